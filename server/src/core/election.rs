@@ -247,7 +247,14 @@ impl Core {
         let needed = active.members.takeover_quorum();
         let needed = if mutant::is_on(Mutant::ElectWithoutQuorum) { 1 } else { needed };
         let enough = counted.len() >= needed && (!patient || counted.len() == active.members.len());
-        if enough { self.appoint_next() } else { self.retry_in(SURVEY_RETRY_INTERVAL) }
+        if enough {
+            self.appoint_next();
+        } else if election.answers.values().any(|it| *it == Some(Standing::Unready)) {
+            // The survey may have overtaken the answer to a registration. The pause grows with the election's age.
+            self.retry_in(self.now.since(election.since).min(SURVEY_RETRY_INTERVAL));
+        } else {
+            self.retry_in(SURVEY_RETRY_INTERVAL);
+        }
     }
 
     /// After a failed change of members: restores the old ones, if the incumbent answers. Returns `false` if the
