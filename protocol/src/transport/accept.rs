@@ -347,7 +347,7 @@ impl Accepted {
     pub fn move_here(&mut self) -> io::Result<()> {
         let stream = match &mut self.stream {
             Socket::Left(stream) => stream,
-            Socket::Right(stream) => stream.get_mut().0,
+            Socket::Right(stream) => &mut stream.get_mut().0.0,
         };
         let socket = SockRef::from(&*stream).try_clone()?;
         *stream = TcpStream::from_std(socket.into())?;

@@ -62,6 +62,8 @@ pub struct Connection<In, Out, S = Socket> {
     peer: Hello,
     input: BytesMut,
     output: BytesMut,
+    /// Something was written since the last flush of the stream.
+    needs_flush: bool,
     /// Runs while the socket accepts no output.
     write_timeout: Option<Pin<Box<Sleep>>>,
     /// The length of the last received frame.
@@ -88,6 +90,7 @@ impl<In, Out, S> Connection<In, Out, S> {
             peer,
             input: BytesMut::new(),
             output: BytesMut::new(),
+            needs_flush: false,
             write_timeout: None,
             last_frame_bytes: 0,
             read_ended: false,
@@ -174,6 +177,7 @@ impl<In, Out, S: AsyncWrite + Unpin> Connection<In, Out, S> {
                 }
                 Poll::Ready(written) => {
                     self.output.advance(written);
+                    self.needs_flush = true;
                     self.write_timeout = None;
                 }
                 Poll::Pending => {
@@ -278,7 +282,11 @@ where
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         let this = self.get_mut();
         ready!(this.poll_drain(cx, 0))?;
-        Pin::new(&mut this.stream).poll_flush(cx).map_err(FrameError::from)
+        if this.needs_flush {
+            ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
+            this.needs_flush = false;
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {

@@ -64,6 +64,7 @@
 //!
 //! * [`hello`]: the handshake before the first frame.
 //! * [`tls`]: certificates, and the identities in them.
+//! * `record_stream`: the socket below TLS.
 //! * [`cluster`]: the process's cluster and its credentials.
 //! * [`frame`]: bounded frames.
 //! * [`wire`]: the messages on a connection: calls and answers.
@@ -100,6 +101,7 @@
 
 pub mod hello;
 pub mod tls;
+mod record_stream;
 pub mod cluster;
 pub mod frame;
 pub mod wire;

@@ -19,7 +19,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::timeout;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
-use tokio_rustls::rustls::crypto::ring::{self, kx_group};
+use tokio_rustls::rustls::crypto::ring::{self, cipher_suite, kx_group};
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
@@ -31,6 +31,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 use super::hello::HELLO_TIMEOUT_MS;
+use super::record_stream::RecordStream;
 use crate::access::Peer;
 
 /// The certificate of the cluster's authority.
@@ -52,7 +53,7 @@ pub const USER_SUFFIX: &str = ".user.quorate.internal";
 const HANDSHAKES_MAX: usize = 128;
 
 /// A socket, with or without TLS.
-pub type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
 
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -138,7 +139,7 @@ impl Tls {
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<Socket> {
         let connector = self.current().connector.clone();
         let name = ServerName::try_from(MACHINE_NAME).expect("a name");
-        let stream = connector.connect(name, stream).await?;
+        let stream = connector.connect(name, RecordStream(stream)).await?;
         Ok(Either::Right(Box::new(TlsStream::Client(stream))))
     }
 
@@ -147,13 +148,13 @@ impl Tls {
         let Some(acceptor) = self.current().acceptor.clone() else {
             return Err(io::Error::other("there is no certificate to accept connections with"));
         };
-        match acceptor.accept(stream).into_fallible().await {
+        match acceptor.accept(RecordStream(stream)).into_fallible().await {
             Ok(stream) => {
                 let theirs = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
                 let peer = theirs.map(owner).unwrap_or_default();
                 Ok((Either::Right(Box::new(TlsStream::Server(stream))), peer))
             }
-            Err((error, stream)) => {
+            Err((error, RecordStream(stream))) => {
                 drain(stream).await;
                 Err(error)
             }
@@ -216,6 +217,12 @@ fn provider() -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     // Without P-384: it would be preferred, and costs both ends milliseconds for each connection.
     provider.kx_groups = vec![kx_group::X25519, kx_group::SECP256R1];
+    // The order of browsers. AES-128 is the fastest, and as strong as these curves.
+    provider.cipher_suites = vec![
+        cipher_suite::TLS13_AES_128_GCM_SHA256,
+        cipher_suite::TLS13_AES_256_GCM_SHA384,
+        cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+    ];
     Arc::new(provider)
 }
 
