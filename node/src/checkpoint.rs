@@ -32,7 +32,7 @@ const MAGIC: &[u8; 8] = b"quorckp1";
 const HEADER_BYTES: usize = 28;
 
 /// How much is written between two syncs.
-const SYNC_BYTES: usize = 4 << 20;
+const SYNC_BYTES: usize = 1 << 20;
 /// How much is read at once.
 const READ_BYTES: usize = 1 << 20;
 

@@ -48,10 +48,11 @@ impl Change {
     /// already, as the `after` of the previous change of the key.
     pub(crate) fn without_duplicate(&self, first: ChangeSeq) -> Self {
         let is_known = self.earlier != ChangeSeq::NONE && self.earlier >= first;
-        Self { before: self.before.clone().filter(|_| !is_known), ..self.clone() }
+        let before = self.before.as_ref().filter(|_| !is_known).cloned();
+        Self { before, key: self.key.clone(), after: self.after.clone(), ..*self }
     }
 
-    /// About how many bytes it takes in a snapshot, at most.
+    /// About how many bytes it takes in a snapshot.
     pub(crate) fn saved_bytes(&self) -> usize {
         self.bytes() + self.after.as_ref().map_or(0, |after| after.value.len())
     }

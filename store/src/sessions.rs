@@ -8,8 +8,8 @@
 //!    has expired, whether its client is known or not.
 //! 4. Any other request is new.
 
-use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_protocol::command::{ANSWER_BYTES_MAX, Answer, Failure, Item, OperationResult};
@@ -28,6 +28,9 @@ const SESSION_ANSWERS_MAX: usize = 32_768;
 
 /// The same limit in bytes. The last answer may exceed it.
 const SESSION_BYTES_MAX: usize = 12 << 20;
+
+/// A session without answers keeps room for at most this many.
+const SPARE_ANSWERS_MAX: usize = 8;
 
 // Snapshots do not split a session, and each part of a snapshot must fit into a message.
 const _: () = assert!(SESSION_BYTES_MAX + ANSWER_BYTES_MAX + (1 << 20) < 32 << 20);
@@ -85,7 +88,8 @@ pub struct Session {
     done: RequestNumber,
     /// The last entry with a request of this client.
     last: Index,
-    answers: BTreeMap<RequestNumber, Arc<Answered>>,
+    /// Sorted by request. Nearly all are added at the back, and all leave at the front.
+    answers: VecDeque<(RequestNumber, Arc<Answered>)>,
     /// About how much memory the answers take.
     #[serde(skip)]
     bytes: usize,
@@ -96,9 +100,17 @@ impl Session {
         SESSION_BYTES + self.bytes
     }
 
+    /// The position of the answer to a request; as an error, where it belongs.
+    fn find(&self, request: RequestNumber) -> Result<usize, usize> {
+        if self.answers.back().is_none_or(|(last, _)| *last < request) {
+            return Err(self.answers.len());
+        }
+        self.answers.binary_search_by_key(&request, |(request, _)| *request)
+    }
+
     /// Computes `bytes`, which snapshots leave out.
     pub(crate) fn counted(mut self) -> Self {
-        self.bytes = self.answers.values().map(|answered| answer_bytes(&answered.answer)).sum();
+        self.bytes = self.answers.iter().map(|(_, answered)| answer_bytes(&answered.answer)).sum();
         self
     }
 }
@@ -150,15 +162,16 @@ impl Sessions {
             return Some(ApplyResult::Outdated);
         }
         session.done = session.done.max(token.done.min(token.request));
-        while let Some(first) = session.answers.first_entry()
-            && *first.key() < session.done
-        {
-            let bytes = answer_bytes(&first.remove().answer);
+        while let Some((_, first)) = session.answers.pop_front_if(|(it, _)| *it < session.done) {
+            let bytes = answer_bytes(&first.answer);
             session.bytes -= bytes;
             self.bytes -= bytes;
         }
-        if let Some(answered) = session.answers.get(&token.request) {
-            return Some(ApplyResult::Answer(Arc::clone(answered)));
+        if session.answers.capacity() > 4 * session.answers.len() + SPARE_ANSWERS_MAX {
+            session.answers.shrink_to(2 * session.answers.len());
+        }
+        if let Ok(at) = session.find(token.request) {
+            return Some(ApplyResult::Answer(Arc::clone(&session.answers[at].1)));
         }
         let is_full =
             session.answers.len() >= SESSION_ANSWERS_MAX || session.bytes >= SESSION_BYTES_MAX;
@@ -194,7 +207,8 @@ impl Sessions {
         if let Some(session) = self.clients.get_mut(&token.client) {
             let bytes = answer_bytes(&answered.answer);
             let session = Arc::make_mut(session);
-            session.answers.insert(token.request, Arc::clone(answered));
+            let (Ok(at) | Err(at)) = session.find(token.request);
+            session.answers.insert(at, (token.request, Arc::clone(answered)));
             session.bytes += bytes;
             self.bytes += bytes;
         }

@@ -209,13 +209,13 @@ impl Store {
             Stage::Changes(next) => {
                 let first = snapshot.head.first_change;
                 let left = (next.0..snapshot.end.0).map_while(|at| self.changes.get(ChangeSeq(at)));
-                let part: Vec<_> = up_to(bytes_max, left, |change| change.saved_bytes())
+                let left = left.map(|change| change.without_duplicate(first));
+                let part: Vec<_> = up_to(bytes_max, left, Change::saved_bytes)
                     .inspect(|change| {
                         for record in change.before.iter().chain(&change.after) {
                             self.check(&change.key, record);
                         }
                     })
-                    .map(|change| change.without_duplicate(first))
                     .collect();
                 let next = match part.len() as u64 {
                     0 => Stage::Records(None),

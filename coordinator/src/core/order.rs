@@ -201,6 +201,11 @@ impl Orderer {
         });
     }
 
+    /// The first entry that was ordered and is not applied yet.
+    pub(super) fn first_unapplied(&self) -> Option<Version> {
+        self.ordered.front().map(|first| first.version)
+    }
+
     /// Whether everything that was ordered is committed.
     pub(super) fn is_all_committed(&self, committed: Version) -> bool {
         self.ordered.back().is_none_or(|last| last.version <= committed)

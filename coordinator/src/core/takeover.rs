@@ -365,4 +365,10 @@ impl Core {
     pub fn is_serving(&self) -> bool {
         matches!(self.phase, Phase::Serving)
     }
+
+    /// Whether a caller may wait for the result of this entry. Nobody waits for those of earlier coordinators.
+    #[must_use]
+    pub fn needs_reply(&self, entry: Version) -> bool {
+        self.orderer.first_unapplied().is_some_and(|first| first <= entry)
+    }
 }

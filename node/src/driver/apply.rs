@@ -6,10 +6,10 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use quorate_coordinator::core::event::OwnReplica;
 use quorate_protocol::command::{Command, RULES};
-use quorate_protocol::entry::{Entry, Frame, decode_batch};
+use quorate_protocol::entry::{Entry, Frame, decode_frames};
 use quorate_protocol::ids::Index;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::store::ChangeReply;
@@ -28,8 +28,11 @@ const READ_BYTES: usize = 8 << 20;
 pub(super) struct Applying {
     /// The last entry that may be applied.
     pub(super) through: Version,
-    /// Entries that were read from the log.
-    read: VecDeque<Entry>,
+    /// Frames that were read from the log. Each is decoded just before it is applied, so that it is still in the
+    /// processor's cache then.
+    read: Bytes,
+    /// The last entry that was committed when they were requested. Later ones may have been replaced since.
+    read_through: Index,
     /// The last entries that were given to the log.
     pub(super) written: VecDeque<Entry>,
     /// The log is being read for the entries after this one.
@@ -91,34 +94,28 @@ impl Driver {
         }
         let through = self.applying.through;
         while self.applying.unfinished.is_none() && store.applied().index < through.index {
-            let Some(mut entries) = self.next_entries(store.applied(), through) else { break };
+            let Some(mut entry) = self.next_entry(store.applied()) else { break };
             if mutant::is_on(Mutant::ApplyOutOfOrder)
-                && let [first, second, ..] = entries.as_mut_slice()
-                && matches!((&first.command, &second.command), (Command::Txn(_), Command::Txn(_)))
+                && let Some(next) = self.applying.written.front_mut()
+                && next.version <= through
+                && matches!((&entry.command, &next.command), (Command::Txn(_), Command::Txn(_)))
             {
-                std::mem::swap(&mut first.command, &mut second.command);
+                std::mem::swap(&mut entry.command, &mut next.command);
             }
-            let mut entries = entries.into_iter();
-            while let Some(entry) = entries.next() {
-                if let Command::Barrier(barrier) = &entry.command
-                    && barrier.rules > RULES
-                {
-                    self.store = Some(store);
-                    return self.out.push(Output::Fail(format!(
-                        "entry {} follows rules of version {}, and this program knows {RULES}; \
-                         upgrade it",
-                        entry.version, barrier.rules
-                    )));
-                }
-                observer.applies(&store, &entry);
-                let Entry { version, token, command } = entry;
-                let result = store.apply(version, token, command);
-                self.entry_applied(version, result, &store, &mut replies, observer);
-                if self.applying.unfinished.is_some() {
-                    self.applying.read = entries.collect();
-                    break;
-                }
+            if let Command::Barrier(barrier) = &entry.command
+                && barrier.rules > RULES
+            {
+                self.store = Some(store);
+                return self.out.push(Output::Fail(format!(
+                    "entry {} follows rules of version {}, and this program knows {RULES}; \
+                     upgrade it",
+                    entry.version, barrier.rules
+                )));
             }
+            observer.applies(&store, &entry);
+            let Entry { version, token, command } = entry;
+            let result = store.apply(version, token, command);
+            self.entry_applied(version, result, &store, &mut replies, observer);
         }
         let applied = store.applied();
         if store.is_damaged() {
@@ -156,8 +153,7 @@ impl Driver {
             }
             Some(result) => {
                 observer.applied(store, &result);
-                let coordinator = self.coordinator.as_ref();
-                if coordinator.is_some_and(|it| it.is_serving() || it.is_taking_over()) {
+                if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(version)) {
                     replies.push((version, result.reply()));
                 }
             }
@@ -177,35 +173,42 @@ impl Driver {
         written.extend(frames.into_iter().map(|frame| frame.entry));
     }
 
-    /// The entries after `after`, or some of them. `None`: the log is being read.
-    fn next_entries(&mut self, after: Version, through: Version) -> Option<Vec<Entry>> {
-        for entries in [&mut self.applying.read, &mut self.applying.written] {
-            while entries.pop_front_if(|entry| entry.version.index <= after.index).is_some() {}
-            if entries.front().is_some_and(|entry| entry.version.index.follows(after.index)) {
-                let count = entries.partition_point(|entry| entry.version.index <= through.index);
-                return Some(entries.drain(..count).collect());
+    /// The entry after `after`. `None`: the log is being read.
+    fn next_entry(&mut self, after: Version) -> Option<Entry> {
+        let Applying { read, read_through, written, .. } = &mut self.applying;
+        while written.pop_front_if(|entry| entry.version.index <= after.index).is_some() {}
+        if let Some(Frame { entry, end, .. }) = first_frame(read, after) {
+            read.advance(end);
+            if read.is_empty() || entry.version.index >= *read_through {
+                *read = Bytes::new();
             }
+            return Some(entry);
         }
-        self.applying.waits_for_log = Some(after);
-        let then = ReadPurpose::Apply { after, through: through.index };
-        self.read_log(after.index, READ_BYTES, then);
-        None
+        let entry = written.pop_front_if(|entry| entry.version.index.follows(after.index));
+        if entry.is_none() {
+            self.applying.waits_for_log = Some(after);
+            let then = ReadPurpose::Apply { after, through: self.applying.through.index };
+            self.read_log(after.index, READ_BYTES, then);
+        }
+        entry
     }
 
-    /// The log was read for entries that are not in memory. Those up to `through` were committed when the read was
-    /// requested, so they never change. Later ones may have been replaced since, and are ignored.
+    /// The log was read for entries that are not in memory.
     pub(super) fn read_to_apply(&mut self, after: Version, through: Index, batch: Option<Bytes>) {
         if self.applying.waits_for_log.take_if(|waits_for| *waits_for == after).is_none() {
             // Requested before a state copy.
             return;
         }
-        let frames = batch.and_then(|batch| decode_batch(after, &batch).ok());
-        let Some(frames) = frames.filter(|frames| !frames.is_empty()) else {
+        let Some(batch) = batch.filter(|batch| first_frame(batch, after).is_some()) else {
             return self.out.push(Output::Fail(format!(
                 "the log does not hold what follows {after}; start the node again"
             )));
         };
-        let entries = frames.into_iter().map(|frame| frame.entry);
-        self.applying.read = entries.take_while(|it| it.version.index <= through).collect();
+        (self.applying.read, self.applying.read_through) = (batch, through);
     }
+}
+
+/// The first frame of a batch, if it is intact and follows `after`.
+fn first_frame(batch: &[u8], after: Version) -> Option<Frame> {
+    decode_frames(batch).next()?.ok().filter(|frame| frame.entry.version.index.follows(after.index))
 }

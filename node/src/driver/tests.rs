@@ -1,4 +1,4 @@
-//! What a simulation would not notice: measurements, and memory that is never freed.
+//! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
 
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn};
 use quorate_protocol::ids::{Fingerprint, StoreId};
@@ -65,4 +65,22 @@ fn an_entry_that_takes_many_slices_begins_once() {
         ("ends with", long),
     ];
     assert_eq!(times.0, expected);
+}
+
+#[test]
+fn an_entry_that_was_read_before_its_commit_is_not_used() {
+    let (mut driver, mut times) = (driver(), Times::default());
+    let [first, replaced, second] = [(1, 1), (1, 2), (2, 2)].map(|(e, i)| Version::new(e, i));
+    driver.applying.through = first;
+    driver.take(Moment(0), Input::ApplyMore, &mut times);
+    let Some(Output::Log(LogJob::Read { then, .. })) = driver.outputs().pop() else {
+        panic!("the log is not read");
+    };
+    let mut batch = bytes::BytesMut::new();
+    Entry::barrier(first).encode(&mut batch);
+    Entry::barrier(replaced).encode(&mut batch);
+    driver.applying.written.push_back(Entry::barrier(second));
+    driver.applying.through = second;
+    driver.take(Moment(0), Input::LogRead { then, batch: Some(batch.freeze()) }, &mut times);
+    assert_eq!(driver.store().map(Store::applied), Some(second));
 }
