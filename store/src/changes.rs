@@ -276,3 +276,27 @@ impl Store {
         Ok((found, WatchPosition { revision: newest.max(from.revision), changes: 0 }))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::command::{Command, Txn};
+    use quorate_protocol::version::Version;
+
+    use super::*;
+
+    #[test]
+    fn a_snapshot_notices_a_flipped_bit_in_any_key_of_the_history() {
+        for damaged in 0..3 {
+            let mut store = Store::new();
+            for (txn, index) in
+                [Txn::put("b", "1"), Txn::put("b", "2"), Txn::delete("b")].into_iter().zip(1..)
+            {
+                store.apply(Version::new(1, index), None, Command::Txn(txn));
+            }
+            store.changes.kept[damaged].key = "c".into();
+            let snapshot = store.snapshot().unwrap();
+            while store.part(snapshot, 1_000).is_some() {}
+            assert!(store.is_damaged(), "change {damaged}");
+        }
+    }
+}

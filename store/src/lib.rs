@@ -10,7 +10,7 @@
 //!
 //! # Revisions
 //!
-//! The store counts the commands that changed something. That count is its *revision*. A command
+//! The store counts the commands that changed something, from 1 on. That count is its *revision*. A command
 //! that changes several keys changes all of them in one revision, and one that changes nothing
 //! leaves the revision alone. Each record knows the revision that created it and the one that
 //! changed it last, so "has this key changed since I read it?" is one comparison.

@@ -79,6 +79,9 @@ impl Loading {
                 return wrong("its first change has an impossible number");
             }
             Part::Head(head) => self.head = Some(head),
+            Part::Sessions(sessions) if !sessions.iter().all(|(_, it)| it.is_sorted()) => {
+                return wrong("the answers of a session are out of order");
+            }
             Part::Sessions(sessions) => {
                 let counted =
                     |session: Arc<Session>| Arc::new(Arc::unwrap_or_clone(session).counted());

@@ -108,6 +108,10 @@ impl Session {
         self.answers.binary_search_by_key(&request, |(request, _)| *request)
     }
 
+    pub(crate) fn is_sorted(&self) -> bool {
+        self.answers.iter().is_sorted_by(|(one, _), (next, _)| one < next)
+    }
+
     /// Computes `bytes`, which snapshots leave out.
     pub(crate) fn counted(mut self) -> Self {
         self.bytes = self.answers.iter().map(|(_, answered)| answer_bytes(&answered.answer)).sum();

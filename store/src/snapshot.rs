@@ -209,7 +209,13 @@ impl Store {
             Stage::Changes(next) => {
                 let first = snapshot.head.first_change;
                 let left = (next.0..snapshot.end.0).map_while(|at| self.changes.get(ChangeSeq(at)));
-                let left = left.map(|change| change.without_duplicate(first));
+                let left = left.map(|change| {
+                    // Only `before` covers the key of a deletion, and it may be left out.
+                    if let (Some(before), None) = (&change.before, &change.after) {
+                        self.check(&change.key, before);
+                    }
+                    change.without_duplicate(first)
+                });
                 let part: Vec<_> = up_to(bytes_max, left, Change::saved_bytes)
                     .inspect(|change| {
                         for record in change.before.iter().chain(&change.after) {

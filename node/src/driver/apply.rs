@@ -210,5 +210,7 @@ impl Driver {
 
 /// The first frame of a batch, if it is intact and follows `after`.
 fn first_frame(batch: &[u8], after: Version) -> Option<Frame> {
-    decode_frames(batch).next()?.ok().filter(|frame| frame.entry.version.index.follows(after.index))
+    let frame = decode_frames(batch).next()?.ok()?;
+    let Version { epoch, index } = frame.entry.version;
+    (index.follows(after.index) && epoch >= after.epoch).then_some(frame)
 }
