@@ -81,7 +81,7 @@ impl Snapshot {
     fn of(mut found: ClusterStatus) -> Self {
         let view = newest_view(&found);
         if let Ok((_, server)) = &found.server {
-            // The registry names all servers, so any other silent address is a node.
+            // The registry names all servers, so any other silent address is listed with the nodes.
             found.silent.retain(|at, _| !server.servers.iter().any(|(server, _)| server == at));
             let silent = std::mem::take(&mut found.silent).into_iter();
             found.nodes.extend(silent.map(|(address, why)| NodeReport {
@@ -330,6 +330,8 @@ impl Snapshot {
             Some((id, view)) if view.coordinator == id => "coordinator",
             _ if says(Role::TakingOver) => "taking over",
             Some((id, view)) if view.members.contains(id) => "member",
+            // An address from the command line, such as that of a machine that was replaced.
+            _ if id.is_none() && status.is_none() => "unknown",
             _ => "learner",
         }
     }

@@ -165,3 +165,12 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     nodes.push(node(2, Role::Learner, None, 0));
     assert!(snapshot(Some(alone), None, nodes).degraded().unwrap().contains("n2 does not take"));
 }
+
+#[test]
+fn a_silent_address_that_the_cluster_does_not_know_is_no_learner() {
+    let mut found = snapshot(Some(view(3, 1)), None, Vec::new()).found;
+    found.silent.insert("old:4747".to_owned(), "no answer".to_owned());
+    let nodes = Snapshot::of(found).nodes_json();
+    let old = nodes.iter().find(|node| node["address"] == "old:4747").unwrap();
+    assert_eq!(old["role"], "unknown");
+}
