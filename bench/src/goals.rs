@@ -4,8 +4,8 @@ use crate::data::KEYS;
 use crate::document::count;
 use crate::results::{Results, Sample, Spread};
 use crate::trials::failover::Failover;
-use crate::trials::keys::Keys;
 use crate::trials::nodes::{FEW, MANY};
+use crate::trials::pair::Pair;
 
 /// One goal and its measured value.
 #[derive(Debug)]
@@ -86,10 +86,10 @@ impl Goal {
     }
 }
 
-const RATE: fn(&Sample) -> f64 = |sample| sample.per_second;
+pub(crate) const RATE: fn(&Sample) -> f64 = |sample| sample.per_second;
 const P50: fn(&Sample) -> f64 = |sample| sample.p50_us;
 const P99: fn(&Sample) -> f64 = |sample| sample.p99_us;
-const CPU: fn(&Sample) -> f64 = |sample| sample.servers_us_per_operation;
+pub(crate) const CPU: fn(&Sample) -> f64 = |sample| sample.servers_us_per_operation;
 
 /// A goal relative to another store: its name, the row, the other store, the figure, the minimum and the aim.
 type Ratio = (&'static str, &'static str, &'static str, fn(&Sample) -> f64, Target, Target);
@@ -176,7 +176,7 @@ fn trial_goals(results: &Results) -> Vec<Goal> {
     });
 
     let keys = results.keys.as_ref();
-    let many = keys.map_or(10_000_000, |keys| keys.many.keys);
+    let many = keys.map_or(10_000_000, |keys| keys.other.keys);
     let with_keys = Goal::new(
         format!("throughput with {} keys, vs {} keys", count(many as f64), count(KEYS as f64)),
         [Over(0.7), Over(0.9)],
@@ -215,8 +215,8 @@ fn gaps(of: &[Failover]) -> Option<Spread> {
 }
 
 /// The lower of the ratios for writes and for reads.
-fn throughput_ratio(keys: &Keys) -> Option<Spread> {
-    let ratios = [keys.ratio("write-64")?, keys.ratio("read-64")?];
+fn throughput_ratio(keys: &Pair) -> Option<Spread> {
+    let ratios = [keys.ratio("write-64", RATE)?, keys.ratio("read-64", RATE)?];
     ratios.into_iter().min_by(|one, other| one.median.total_cmp(&other.median))
 }
 

@@ -242,6 +242,15 @@ impl RunningLoad {
         Ok(WindowStart { at, cpu })
     }
 
+    /// Begins a window right after another one. It also gets the requests that were due in that one and are not
+    /// answered yet: they may be the slowest.
+    pub(crate) fn begin_next_window<S: Store>(&self, store: &mut S) -> Result<WindowStart> {
+        let from = self.shared.counts()?.from;
+        let start = self.begin_window(store)?;
+        self.shared.counts()?.from = from.or(Some(start.at));
+        Ok(start)
+    }
+
     /// Returns the results of a window. The last window also ends the load, after all requests in flight.
     pub(crate) async fn finish_window<S: Store>(
         &mut self,

@@ -59,7 +59,9 @@ use crate::stores::redis::Redis;
 use crate::stores::zookeeper::ZooKeeper;
 use crate::testbed::Testbed;
 use crate::trials::failover::Loss;
-use crate::trials::{Sizes, TRIALS, catch_up, failover, keys, memory, nodes, stalls};
+use crate::trials::{
+    Sizes, TRIALS, catch_up, checkpoint, failover, memory, nodes, pair, restart, stalls,
+};
 
 /// Every store, in the order of the tables.
 const STORES: &[&str] =
@@ -323,6 +325,9 @@ impl Run {
             trials::MEMORY => self.memory(stores, sizes).await,
             trials::NODES => self.nodes().await,
             trials::STALLS => self.stalls(sizes).await,
+            trials::CHECKPOINT => self.checkpoints(sizes).await,
+            trials::TLS => self.tls().await,
+            trials::RESTART => self.restarts(sizes).await,
             _ => self.keys(sizes).await,
         };
         if let Err(error) = done {
@@ -404,9 +409,29 @@ impl Run {
         Ok(())
     }
 
+    async fn checkpoints(&mut self, sizes: &Sizes) -> Result<()> {
+        let Self { testbed, data, results, .. } = self;
+        results.checkpoints = checkpoint::measure(testbed, data, sizes.checkpoint_minutes).await?;
+        Ok(())
+    }
+
+    async fn tls(&mut self) -> Result<()> {
+        self.results.tls = Some(pair::measure(&self.testbed, self.times, KEYS, true).await?);
+        Ok(())
+    }
+
+    async fn restarts(&mut self, sizes: &Sizes) -> Result<()> {
+        for keys in [sizes.keys_memory, sizes.keys_many] {
+            let measured = restart::measure(&self.testbed, keys).await?;
+            eprintln!("restart  {measured:.2?}");
+            self.results.restarts.push(measured);
+        }
+        Ok(())
+    }
+
     async fn keys(&mut self, sizes: &Sizes) -> Result<()> {
         let many = usize::try_from(sizes.keys_many)?;
-        self.results.keys = Some(keys::measure(&self.testbed, self.times, [KEYS, many]).await?);
+        self.results.keys = Some(pair::measure(&self.testbed, self.times, many, false).await?);
         Ok(())
     }
 

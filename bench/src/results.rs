@@ -7,10 +7,12 @@ use crate::limit::Limit;
 use crate::machine::Machine;
 use crate::rows::{LOADS, ROWS};
 use crate::store::Facts;
+use crate::trials::checkpoint::Checkpoints;
 use crate::trials::failover::Failover;
-use crate::trials::keys::Keys;
 use crate::trials::memory::ManyKeys;
 use crate::trials::nodes::Nodes;
+use crate::trials::pair::Pair;
+use crate::trials::restart::Restarts;
 use crate::trials::stalls::Stalls;
 use crate::trials::{self, catch_up::CatchUp};
 
@@ -31,22 +33,17 @@ pub(crate) struct Results {
     pub(crate) samples: Vec<Sample>,
     pub(crate) memory: Vec<Memory>,
     pub(crate) failovers: Vec<Failover>,
-    #[serde(default)]
     pub(crate) hand_overs: Vec<Failover>,
-    #[serde(default)]
     pub(crate) hangs: Vec<Failover>,
-    #[serde(default)]
     pub(crate) catch_up: Option<CatchUp>,
-    #[serde(default)]
     pub(crate) many_keys: Vec<ManyKeys>,
-    #[serde(default)]
     pub(crate) nodes: Vec<Nodes>,
-    #[serde(default)]
     pub(crate) stalls: Option<Stalls>,
-    #[serde(default)]
-    pub(crate) keys: Option<Keys>,
+    pub(crate) keys: Option<Pair>,
+    pub(crate) tls: Option<Pair>,
+    pub(crate) restarts: Vec<Restarts>,
+    pub(crate) checkpoints: Vec<Checkpoints>,
     /// Later runs that replaced some rows.
-    #[serde(default)]
     pub(crate) again: Vec<Rerun>,
 }
 
@@ -57,8 +54,6 @@ pub(crate) struct Rerun {
     pub(crate) date: String,
     pub(crate) commit: String,
     pub(crate) notes: Vec<String>,
-    /// Older results lack it.
-    #[serde(default)]
     pub(crate) machine: Option<Machine>,
 }
 
@@ -92,18 +87,13 @@ pub(crate) struct Sample {
     pub(crate) per_second: f64,
     pub(crate) p50_us: f64,
     pub(crate) p99_us: f64,
-    #[serde(default)]
     pub(crate) p999_us: f64,
-    #[serde(default)]
     pub(crate) p9999_us: f64,
     pub(crate) max_us: f64,
     /// The longest time without any answer.
-    #[serde(default)]
     pub(crate) silence_us: f64,
     /// At a fixed rate: how late the generator's timer was.
-    #[serde(default)]
     pub(crate) late_p99_us: f64,
-    #[serde(default)]
     pub(crate) late_max_us: f64,
     /// Processor time of all server processes.
     pub(crate) servers_us_per_operation: f64,
@@ -194,6 +184,15 @@ impl Results {
         }
         if replaces(trials::STALLS, later.stalls.is_some()) {
             self.stalls = later.stalls;
+        }
+        if replaces(trials::CHECKPOINT, !later.checkpoints.is_empty()) {
+            self.checkpoints = later.checkpoints;
+        }
+        if replaces(trials::TLS, later.tls.is_some()) {
+            self.tls = later.tls;
+        }
+        if replaces(trials::RESTART, !later.restarts.is_empty()) {
+            self.restarts = later.restarts;
         }
         if replaces(trials::KEYS, later.keys.is_some()) {
             self.keys = later.keys;

@@ -24,6 +24,11 @@ pub(crate) struct Row {
 }
 
 impl Row {
+    pub(crate) fn load(&self, round: u32) -> Load {
+        let Self { action, connections, in_flight, per_second, .. } = *self;
+        Load { action, connections, in_flight, per_second, seed: u64::from(round) * 1_000_003 }
+    }
+
     /// Whether its requests start at a fixed rate.
     pub(crate) fn is_paced(&self) -> bool {
         self.per_second.is_some()
@@ -109,14 +114,7 @@ pub(crate) async fn round<S: Store>(
     let filled = store.processes().resident();
     warm_up(&mut store, data, times.warm).await?;
     for row in rows {
-        let load = Load {
-            action: row.action,
-            connections: row.connections,
-            in_flight: row.in_flight,
-            per_second: row.per_second,
-            seed: u64::from(round) * 1_000_003,
-        };
-        let measured = drive(&mut store, data, load, times).await.context(row.name)?;
+        let measured = drive(&mut store, data, row.load(round), times).await.context(row.name)?;
         let sample = sample(S::NAME, row.name, round, measured);
         eprintln!(
             "round {round}  {:<10} {:<13} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  {} errors",

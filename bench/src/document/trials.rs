@@ -6,9 +6,12 @@ use anyhow::Result;
 
 use super::count;
 use crate::data::{KEYS, VALUE_BYTES};
+use crate::goals::{CPU, RATE};
 use crate::results::{Results, Sample, Spread};
+use crate::rows::ROWS;
+use crate::trials::checkpoint::Checkpoints;
 use crate::trials::failover::Failover;
-use crate::trials::keys::{Filled, LOADS};
+use crate::trials::pair::Pair;
 use crate::trials::stalls::{OtherStore, Part};
 
 pub(super) fn write(text: &mut String, results: &Results) -> Result<()> {
@@ -41,7 +44,16 @@ pub(super) fn write(text: &mut String, results: &Results) -> Result<()> {
     memory(text, results)?;
     nodes(text, results)?;
     stalls(text, results)?;
-    keys(text, results)
+    checkpoints(text, results)?;
+    restarts(text, results)?;
+    if let Some(tls) = &results.tls {
+        pair(text, tls, "TLS", "none")?;
+    }
+    if let Some(keys) = &results.keys {
+        let many = format!("{} keys", count(keys.other.keys as f64));
+        pair(text, keys, &many, &count(keys.usual.keys as f64))?;
+    }
+    Ok(())
 }
 
 /// The display name of a store.
@@ -305,67 +317,80 @@ fn minutes_rows(text: &mut String, parts: &[Part]) -> Result<()> {
     Ok(())
 }
 
-fn keys(text: &mut String, results: &Results) -> Result<()> {
-    let Some(keys) = &results.keys else { return Ok(()) };
-    let (few, many) = (&keys.few, &keys.many);
-    writeln!(text, "### {} keys\n", count(many.keys as f64))?;
-    let files = match few.held && many.held {
-        true => "During each load, the nodes' files are locked in memory (`vmtouch`)",
-        false => "Before each load, the nodes' files are read once",
-    };
-    writeln!(
-        text,
-        "Random reads and writes on two clusters, one with {} keys and one with {}. They were \
-         filled in {:.0} s and {:.0} s. Both run all the time and are loaded in turns: {} s of \
-         writes, then as much of reads. {files}. \"Disk reads\" are pages of 4 KiB that were read \
-         anyway, in the round with the most. All other figures are medians of the rounds, with the \
-         lowest and the highest in brackets.\n",
-        count(few.keys as f64),
-        count(many.keys as f64),
-        few.fill_seconds,
-        many.fill_seconds,
-        many.window_seconds,
-    )?;
-    writeln!(
-        text,
-        "| row | few keys: operations/s, p50 us, p99 us | many keys: operations/s, p50 us, p99 us \
-         | many against few | server CPU us/operation: few, many | disk reads/s: few, many | \
-         errors |"
-    )?;
-    writeln!(text, "| --- | --- | --- | --- | --- | --- | --- |")?;
-    let pages = |filled: &Filled, row: &str| filled.disk_pages(row).map_or("?".to_owned(), count);
-    for row in LOADS.as_flattened() {
-        let median_of = |filled: &Filled, figure| filled.median(row, figure).unwrap_or(0.0);
-        let cell = |filled: &Filled| {
-            let figures: [fn(&Sample) -> f64; 3] =
-                [|sample| sample.per_second, |sample| sample.p50_us, |sample| sample.p99_us];
-            figures.map(|figure| count(median_of(filled, figure))).join(", ")
-        };
-        let Some(Spread { median, least, most }) = keys.ratio(row) else { continue };
-        let cpu = |sample: &Sample| sample.servers_us_per_operation;
-        let errors =
-            |filled: &Filled| filled.figures(row, |sample| sample.errors as f64).sum::<f64>();
-        writeln!(
-            text,
-            "| {row} | {} | {} | {median:.2}x ({least:.2} to {most:.2}) | {:.0}, {:.0} | {}, {} | \
-             {} |",
-            cell(few),
-            cell(many),
-            median_of(few, cpu),
-            median_of(many, cpu),
-            pages(few, row),
-            pages(many, row),
-            errors(few) + errors(many),
-        )?;
+fn checkpoints(text: &mut String, results: &Results) -> Result<()> {
+    if results.checkpoints.is_empty() {
+        return Ok(());
     }
     writeln!(
         text,
-        "\nAt the end, the largest process had {} and {} MB of memory, and the three nodes took {} \
-         and {} MB on disk.\n",
-        count(few.largest_mb),
-        count(many.largest_mb),
-        count(few.disk_mb),
-        count(many.disk_mb),
+        "### Writes during a checkpoint\n\n\
+         Each cell has the figure between checkpoints, then that while any node writes one, \
+         or did so within the last second.\n\n\
+         | row | writes | writes/s | p50 | p99 | ratio of p99 | errors |\n\
+         | --- | --- | --- | --- | --- | --- | --- |"
     )?;
-    Ok(())
+    for Checkpoints { between, during } in &results.checkpoints {
+        let both = |figure: fn(&Sample) -> String| [between, during].map(figure).join("; ");
+        writeln!(
+            text,
+            "| {} | {} | {} | {} | {} | {:.2}x | {} |",
+            between.row,
+            both(|sample| count(sample.operations as f64)),
+            both(|sample| count(sample.per_second)),
+            both(|sample| ms(sample.p50_us)),
+            both(|sample| ms(sample.p99_us)),
+            during.p99_us / between.p99_us,
+            between.errors + during.errors,
+        )?;
+    }
+    Ok(writeln!(text)?)
+}
+
+fn restarts(text: &mut String, results: &Results) -> Result<()> {
+    if results.restarts.is_empty() {
+        return Ok(());
+    }
+    writeln!(
+        text,
+        "### A restart\n\n\
+         A cluster of one machine is filled, killed and started again. The time runs until it \
+         answers a majority read. All rounds start from the same files, which may be in the page \
+         cache.\n\n\
+         | keys | median s | best s | worst s |\n| --- | --- | --- | --- |"
+    )?;
+    for restarts in &results.restarts {
+        if let Some(Spread { median, least, most }) = Spread::of(restarts.seconds.iter().copied()) {
+            let keys = count(f64::from(restarts.keys));
+            writeln!(text, "| {keys} | {median:.2} | {least:.2} | {most:.2} |")?;
+        }
+    }
+    Ok(writeln!(text)?)
+}
+
+fn pair(text: &mut String, pair: &Pair, other: &str, usual: &str) -> Result<()> {
+    let sides = [&pair.other, &pair.usual];
+    writeln!(
+        text,
+        "### {other} against {usual}\n\n\
+         Two clusters run all the time and are loaded in short turns. A checkpoint of one can \
+         reach into a turn of the other. Figures are medians of the \
+         rounds, with the lowest and the highest in brackets. At the end, the largest process had \
+         {} MB of memory.\n\n\
+         | row | operations/s | ratio | server CPU us/operation | ratio | errors |\n\
+         | --- | --- | --- | --- | --- | --- |",
+        sides.map(|side| count(side.largest_mb)).join(" against "),
+    )?;
+    for row in ROWS.iter().map(|row| row.name) {
+        let cells = |figure, show: fn(f64) -> String| {
+            let [other, usual] = sides.map(|side| Spread::of(side.figures(row, figure)));
+            let (other, usual) = (show(other?.median), show(usual?.median));
+            let Spread { median, least, most } = pair.ratio(row, figure)?;
+            Some(format!("{other} against {usual} | {median:.2}x ({least:.2} to {most:.2})"))
+        };
+        let errors = sides.iter().flat_map(|side| side.figures(row, |it| it.errors as f64));
+        if let Some((rate, cpu)) = cells(RATE, count).zip(cells(CPU, |us| format!("{us:.1}"))) {
+            writeln!(text, "| {row} | {rate} | {cpu} | {} |", errors.sum::<f64>())?;
+        }
+    }
+    Ok(writeln!(text)?)
 }

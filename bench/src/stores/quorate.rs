@@ -1,12 +1,14 @@
 //! Quorate: three processes of `quorate serve`, or more if a row needs them. Each is a node, and the first three also
 //! keep the registry.
 
+use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use etcd_client::KvClient;
-use quorate_client::{Client, ClusterStatus, Credentials};
+use quorate_client::{Client, ClusterStatus, Credentials, Tls};
 
 use super::{first_line, strings, wait_until};
 use crate::processes::Processes;
@@ -24,6 +26,26 @@ pub(crate) struct Quorate {
     servers: Vec<String>,
     /// The addresses of the nodes, one per process.
     nodes: Vec<String>,
+    /// The data directories, one per process.
+    dirs: Vec<PathBuf>,
+    credentials: Credentials,
+}
+
+/// How a cluster is started.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Setup<'a> {
+    /// Directories are named `NAME-0` and so on. Clusters that run at once need different names.
+    pub(crate) name: &'a str,
+    pub(crate) nodes: usize,
+    /// The addresses for etcd's clients, if any.
+    pub(crate) etcd: &'a [String],
+    pub(crate) tls: bool,
+}
+
+impl Default for Setup<'_> {
+    fn default() -> Self {
+        Self { name: Quorate::NAME, nodes: 3, etcd: &[], tls: false }
+    }
 }
 
 /// Quorate, driven by etcd's client.
@@ -43,42 +65,40 @@ pub(crate) struct NodeStatus {
 }
 
 impl Quorate {
-    /// Like [`Store::start`], with a number of nodes.
-    pub(crate) async fn start_with(testbed: &Testbed, nodes: usize) -> Result<Self> {
-        Self::start_as(testbed, Self::NAME, nodes, &[]).await
-    }
-
-    /// Like `start_with`, for several clusters at once: directories are named `NAME-0` and so on. `etcd` lists the
-    /// addresses for etcd's clients, if any.
-    pub(crate) async fn start_as(
-        testbed: &Testbed,
-        name: &str,
-        nodes: usize,
-        etcd: &[String],
-    ) -> Result<Self> {
+    pub(crate) async fn start_with(testbed: &Testbed, setup: Setup<'_>) -> Result<Self> {
+        let Setup { name, nodes, etcd, tls } = setup;
+        let certificates = tls.then(|| issue_certificates(testbed)).transpose()?;
         let ports = free_pairs(nodes)?;
         let address = |port: u16| format!("127.0.0.1:{port}");
         let servers: Vec<_> = ports.iter().take(SERVERS).map(|port| address(*port)).collect();
         let cluster = servers.join(",");
-        let mut processes = Processes::new(testbed);
+        let (mut processes, mut dirs) = (Processes::new(testbed), Vec::new());
         for (at, port) in ports.iter().enumerate() {
             let dir = testbed.empty_dir(&format!("{name}-{at}"))?;
             let (listen, data) = (address(*port), dir.join("data").display().to_string());
             let args = ["serve", "--cluster", &cluster, "--listen", &listen, "--data", &data];
             let mut args = strings(args);
             args.extend(etcd.get(at).map(|at| format!("--etcd={at}")));
+            args.extend(certificates.iter().map(|dir| format!("--tls={}/machine", dir.display())));
             processes.start(testbed.quorate(), &args, &dir)?;
+            dirs.push(data.into());
         }
         let nodes_at = ports.iter().map(|port| address(port + 1)).collect();
-        let mut store = Self { processes, servers, nodes: nodes_at };
-        let client = Client::connect_lazily(&store.servers, Credentials::default())?;
+        let tls = certificates.map(|dir| Tls::open(&dir.join("root"))).transpose()?;
+        let credentials = Credentials { tls, ..Credentials::default() };
+        let mut store = Self { processes, servers, nodes: nodes_at, dirs, credentials };
+        let client = store.observer()?;
         wait_until(&mut store.processes, async || Ok(is_healthy(&client, nodes).await)).await?;
         Ok(store)
     }
 
     /// A client for [`Quorate::node_status`], without a connection to the coordinator.
     pub(crate) fn observer(&self) -> Result<Client> {
-        Ok(Client::connect_lazily(&self.servers, Credentials::default())?)
+        Ok(Client::connect_lazily(&self.servers, self.credentials.clone())?)
+    }
+
+    pub(crate) fn is_writing_checkpoint(&self) -> bool {
+        self.dirs.iter().any(|dir| dir.join("node/checkpoint.next").exists())
     }
 
     pub(crate) async fn node_status(
@@ -98,6 +118,17 @@ impl Quorate {
             coordinator_position: position(&status, &coordinator),
         })
     }
+}
+
+/// Makes certificates for the machines and for a client. Returns the directory that has both.
+fn issue_certificates(testbed: &Testbed) -> Result<PathBuf> {
+    let dir = testbed.empty_dir("certificates")?;
+    for args in ["certs init", "certs issue machine", "certs issue --client root"] {
+        let ran =
+            Command::new(testbed.quorate()).args(args.split(' ')).current_dir(&dir).output()?;
+        ensure!(ran.status.success(), "{args}: {}", String::from_utf8_lossy(&ran.stderr));
+    }
+    Ok(dir.join("quorate-certs"))
 }
 
 /// The last durable index in the log of a node.
@@ -128,7 +159,7 @@ impl Store for Quorate {
     }
 
     async fn start(testbed: &Testbed) -> Result<Self> {
-        Self::start_with(testbed, 3).await
+        Self::start_with(testbed, Setup::default()).await
     }
 
     fn processes(&mut self) -> &mut Processes {
@@ -136,7 +167,7 @@ impl Store for Quorate {
     }
 
     async fn connect(&self) -> Result<Client> {
-        let client = Client::connect(&self.servers).await?;
+        let client = Client::connect_as(&self.servers, self.credentials.clone()).await?;
         // The first request finds the coordinator.
         client.committed(STATUS_TIMEOUT).await?;
         Ok(client)
@@ -175,7 +206,8 @@ impl Store for QuorateByEtcd {
     async fn start(testbed: &Testbed) -> Result<Self> {
         let ports = free_ports(3)?;
         let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let store = Quorate::start_as(testbed, Self::NAME, 3, &endpoints).await?;
+        let setup = Setup { name: Self::NAME, etcd: &endpoints, ..Setup::default() };
+        let store = Quorate::start_with(testbed, setup).await?;
         Ok(Self { store, endpoints })
     }
 

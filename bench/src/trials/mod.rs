@@ -2,15 +2,20 @@
 //!
 //! * `failover`: how long writes stop when the leader is killed, stopped or paused;
 //! * `catch_up`: how fast a node catches up after it missed many writes;
-//! * `memory`: the memory of a node with a million keys; `keys`: the throughput with ten million;
+//! * `memory`: the memory of a node with a million keys;
+//! * `restart`: how soon a node serves after its start;
+//! * `pair`: what ten million keys cost, and what TLS costs;
+//! * `checkpoint`: what a checkpoint adds to the latency;
 //! * `nodes`: the cost of a write with seven nodes;
 //! * `stalls`: the slowest write in ten minutes at half load.
 
 pub(crate) mod catch_up;
+pub(crate) mod checkpoint;
 pub(crate) mod failover;
-pub(crate) mod keys;
 pub(crate) mod memory;
 pub(crate) mod nodes;
+pub(crate) mod pair;
+pub(crate) mod restart;
 pub(crate) mod stalls;
 
 use clap::Args;
@@ -24,10 +29,13 @@ pub(crate) const MEMORY: &str = "memory";
 pub(crate) const NODES: &str = "nodes";
 pub(crate) const STALLS: &str = "stalls";
 pub(crate) const KEYS: &str = "keys";
+pub(crate) const TLS: &str = "tls";
+pub(crate) const RESTART: &str = "restart";
+pub(crate) const CHECKPOINT: &str = "checkpoint";
 
 /// All trials, in running order.
 pub(crate) const TRIALS: &[&str] =
-    &[FAILOVER, HAND_OVER, HANG, CATCH_UP, MEMORY, NODES, STALLS, KEYS];
+    &[FAILOVER, HAND_OVER, HANG, CATCH_UP, MEMORY, NODES, STALLS, CHECKPOINT, TLS, RESTART, KEYS];
 
 /// Sizes and durations of the trials.
 #[derive(Clone, Debug, Args)]
@@ -38,15 +46,18 @@ pub(crate) struct Sizes {
     /// How many writes a node misses (row "catch-up")
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1_000..=20_000_000))]
     pub(crate) missed_writes: u64,
-    /// With how many keys memory is measured (row "memory")
+    /// With how many keys memory is measured (rows "memory" and "restart")
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(1_000..=20_000_000))]
     pub(crate) keys_memory: u32,
-    /// With how many keys throughput is measured (row "keys")
+    /// With how many keys throughput is measured (rows "keys" and "restart")
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1_000..=20_000_000))]
     pub(crate) keys_many: u32,
     /// How many minutes the run at half load takes (row "stalls")
     #[arg(long, default_value_t = 10.0, value_parser = minutes)]
     pub(crate) stall_minutes: f64,
+    /// How many minutes each load takes (row "checkpoint")
+    #[arg(long, default_value_t = 4.0, value_parser = minutes)]
+    pub(crate) checkpoint_minutes: f64,
     /// Skip Redis in the row "stalls", which halves its time
     #[arg(long)]
     pub(crate) stalls_alone: bool,

@@ -10,7 +10,7 @@ use crate::load::{Action, Load, Times, drive};
 use crate::results::Sample;
 use crate::rows::sample;
 use crate::store::Store;
-use crate::stores::quorate::Quorate;
+use crate::stores::quorate::{Quorate, Setup};
 use crate::testbed::Testbed;
 
 /// The cluster sizes to compare.
@@ -31,7 +31,7 @@ pub(crate) async fn measure(
     nodes: usize,
     round: u32,
 ) -> Result<Nodes> {
-    let mut store = Quorate::start_with(testbed, nodes).await?;
+    let mut store = Quorate::start_with(testbed, Setup { nodes, ..Setup::default() }).await?;
     fill(&store, data, Filling::Separate).await?;
     let measured = drive(&mut store, data, Load::separate(Action::Write), times).await?;
     Ok(Nodes { nodes, sample: sample(Quorate::NAME, super::NODES, round, measured) })

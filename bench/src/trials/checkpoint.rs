@@ -1,0 +1,72 @@
+//! The latency of writes while a node writes a checkpoint, against the time in between.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::data::{Data, Filling, fill};
+use crate::load::{Measured, RunningLoad};
+use crate::results::Sample;
+use crate::rows::{ROWS, sample};
+use crate::store::Store;
+use crate::stores::quorate::Quorate;
+use crate::testbed::Testbed;
+
+/// The rows whose loads are used. The first fills the history, which makes up most of a checkpoint.
+pub(crate) const LOADS: [&str; 2] = ["write-64", "write-rate"];
+
+/// This time after a checkpoint still belongs to it: the node begins to shorten its log.
+const AFTERMATH: Duration = Duration::from_secs(1);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One load, split by whether any node was writing a checkpoint.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Checkpoints {
+    pub(crate) between: Sample,
+    pub(crate) during: Sample,
+}
+
+pub(crate) async fn measure(
+    testbed: &Testbed,
+    data: &Arc<Data>,
+    minutes: f64,
+) -> Result<Vec<Checkpoints>> {
+    let mut store = Quorate::start(testbed).await?;
+    fill(&store, data, Filling::Shared).await?;
+    let mut seen_at = None;
+    let mut is_checkpointing = |store: &Quorate| {
+        seen_at = store.is_writing_checkpoint().then(Instant::now).or(seen_at);
+        seen_at.is_some_and(|at| at.elapsed() < AFTERMATH)
+    };
+    let mut all = Vec::new();
+    for row in ROWS.iter().filter(|row| LOADS.contains(&row.name)) {
+        let end = Instant::now() + Duration::from_secs_f64(minutes * 60.0);
+        let mut running = RunningLoad::start(&store, data, row.load(1)).await?;
+        let (mut sums, mut is_last) = ([None::<Measured>, None], false);
+        while !is_last {
+            let is_during = is_checkpointing(&store);
+            let (start, before) = (running.begin_next_window(&mut store)?, running.answered());
+            loop {
+                sleep(POLL_INTERVAL).await;
+                is_last = Instant::now() >= end;
+                let has_changed = is_checkpointing(&store) != is_during;
+                if is_last || has_changed && running.answered() > before {
+                    break;
+                }
+            }
+            let measured = running.finish_window(&mut store, &start, is_last).await?;
+            match &mut sums[usize::from(is_during)] {
+                Some(sum) => sum.add(measured)?,
+                none => *none = Some(measured),
+            }
+        }
+        let [between, during] = sums.map(|sum| Some(sample(Quorate::NAME, row.name, 1, sum?)));
+        let both = between.zip(during).map(|(between, during)| Checkpoints { between, during });
+        all.push(both.context("no checkpoint began or ended; raise --checkpoint-minutes")?);
+    }
+    Ok(all)
+}

@@ -1,0 +1,104 @@
+//! Compares two clusters of Quorate that differ in one point: the number of keys, or TLS. Both run all the time and are
+//! loaded in turns, because the speed of a virtual machine varies.
+
+use std::sync::Arc;
+
+use anyhow::{Context, Result};
+use serde::{Deserialize, Serialize};
+
+use crate::data::{Data, Filling, KEYS, fill};
+use crate::load::{Times, drive};
+use crate::results::{Sample, Spread};
+use crate::rows::{ROWS, sample};
+use crate::store::Store;
+use crate::stores::quorate::{Quorate, Setup};
+use crate::testbed::Testbed;
+
+/// How often each load runs. Many short turns even out the speed of the machine.
+const ROUNDS: u32 = 30;
+
+/// A turn is this many times shorter than a row of the loads.
+const TURN_DIVISOR: u32 = 5;
+
+/// The same loads on two clusters.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Pair {
+    /// With [`KEYS`] keys, and without TLS.
+    pub(crate) usual: Side,
+    pub(crate) other: Side,
+}
+
+/// The results of one cluster.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Side {
+    pub(crate) keys: usize,
+    pub(crate) samples: Vec<Sample>,
+    /// The memory of the largest process at the end.
+    pub(crate) largest_mb: f64,
+}
+
+impl Pair {
+    /// A figure of the other cluster divided by that of the usual one, from each round.
+    pub(crate) fn ratio(&self, row: &str, figure: fn(&Sample) -> f64) -> Option<Spread> {
+        let rounds = self.other.figures(row, figure).zip(self.usual.figures(row, figure));
+        Spread::of(rounds.map(|(other, usual)| other / usual))
+    }
+}
+
+impl Side {
+    /// A figure of one row, from each round.
+    pub(crate) fn figures(
+        &self,
+        row: &str,
+        figure: fn(&Sample) -> f64,
+    ) -> impl Iterator<Item = f64> {
+        self.samples.iter().filter(move |sample| sample.row == row).map(figure)
+    }
+}
+
+/// Compares the usual cluster with one that has this many keys, and TLS or not.
+pub(crate) async fn measure(
+    testbed: &Testbed,
+    times: Times,
+    keys: usize,
+    tls: bool,
+) -> Result<Pair> {
+    let times = Times { warm: times.warm / TURN_DIVISOR, window: times.window / TURN_DIVISOR };
+    let mut usual = Cluster::fill(testbed, Setup::default(), KEYS).await?;
+    let setup = Setup { name: "other", tls, ..Setup::default() };
+    let mut other = Cluster::fill(testbed, setup, keys).await?;
+    let mut turns = [&mut usual, &mut other];
+    for row in ROWS {
+        for round in 1..=ROUNDS {
+            for Cluster { store, data, samples } in &mut turns {
+                let measured =
+                    drive(store, data, row.load(round), times).await.context(row.name)?;
+                samples.push(sample(Quorate::NAME, row.name, round, measured));
+            }
+            turns.reverse();
+        }
+        eprintln!("pair  {} is done", row.name);
+    }
+    Ok(Pair { usual: usual.end(KEYS), other: other.end(keys) })
+}
+
+/// A running cluster, and its results so far.
+struct Cluster {
+    store: Quorate,
+    data: Arc<Data>,
+    samples: Vec<Sample>,
+}
+
+impl Cluster {
+    async fn fill(testbed: &Testbed, setup: Setup<'_>, keys: usize) -> Result<Self> {
+        let store = Quorate::start_with(testbed, setup).await?;
+        let data = Arc::new(Data::new(keys));
+        fill(&store, &data, Filling::Shared).await?;
+        Ok(Self { store, data, samples: Vec::new() })
+    }
+
+    fn end(mut self, keys: usize) -> Side {
+        let largest_mb = self.store.processes().resident().largest_kb as f64 / 1_024.0;
+        Side { keys, samples: self.samples, largest_mb }
+    }
+}
