@@ -15,10 +15,12 @@ use std::time::{Duration, SystemTime};
 use common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Login, ReadOptions, Refused, Revision, Tls};
+use quorate_protocol::access::Peer;
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::store::{Change, ChangeReply, StoreRequest, StoreResponse};
+use quorate_protocol::transport::port::HANDSHAKES_MAX;
 use quorate_protocol::transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use quorate_protocol::version::Promise;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
@@ -54,6 +56,13 @@ impl Machine {
 
     fn log(&self) -> String {
         std::fs::read_to_string(self.path().join("log")).unwrap()
+    }
+
+    /// Waits until the audit log has `count` lines with this text.
+    #[track_caller]
+    fn wait_for_audit(&self, text: &str, count: usize) {
+        let is_it = |line: &&str| line.contains("quorate::audit") && line.contains(text);
+        wait_until(text, || self.log().lines().filter(is_it).count() >= count);
     }
 
     /// Runs `quorate` with the certificate of `who`.
@@ -152,9 +161,15 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
     let output = quorate(dir, &plain).output().unwrap();
     assert_eq!(output.status.code(), Some(5));
     assert!(stderr(&output).contains("TLS is on there"), "{}", stderr(&output));
-    wait_until("each refusal is in the log", || {
-        machine.log().lines().filter(|line| line.contains("quorate::audit")).count() >= 5
-    });
+    for why in [
+        "our certificate is of another authority",
+        "its certificate is of another authority",
+        "its certificate has expired",
+        "it has neither a certificate nor a password",
+        "the other end does not use TLS",
+    ] {
+        machine.wait_for_audit(why, 1);
+    }
     machine.run_ok("machine", &["write", "k", "v"]);
 }
 
@@ -199,8 +214,48 @@ fn garbage_and_replayed_handshakes_do_nothing() {
         assert!(ended.is_ok() || answer.is_empty(), "it waits for more than {} bytes", bytes.len());
         // No more than its half of a handshake.
         assert!(answer.len() < 4_096, "{} bytes", answer.len());
+        // The connection is still open here, so the line must not wait for its end.
+        machine.wait_for_audit(&format!("turned {} away", stream.local_addr().unwrap()), 1);
     }
     machine.run_ok("machine", &["write", "k", "v"]);
+}
+
+/// Opens as many connections as may be in their handshake, and sends nothing.
+fn silent_connections(address: &str) -> Vec<TcpStream> {
+    (0..HANDSHAKES_MAX).map(|_| TcpStream::connect(address).unwrap()).collect()
+}
+
+#[test]
+fn silent_connections_lock_nobody_out() {
+    let machine = Machine::start();
+    let silent = [machine.server.clone(), machine.node()].map(|at| silent_connections(&at));
+    machine.run_ok("machine", &["write", "k", "v"]);
+    for oldest in silent.iter().map(|silent| silent[0].local_addr().unwrap()) {
+        machine.wait_for_audit(&format!("turned {oldest} away: too many handshakes"), 1);
+    }
+}
+
+/// The ports for HTTP and etcd use no TLS on loopback. So this test accepts as they do, in its own process.
+#[tokio::test]
+async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
+    let machine = Machine::start();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let (accepted, mut peers) = tokio::sync::mpsc::unbounded_channel();
+    let serve = move |_, peer| {
+        accepted.send(peer).unwrap();
+        async {}
+    };
+    tokio::spawn(quorate_etcd::accept(listener, machine.credentials("machine").tls, 1, serve));
+    let silent = silent_connections(&address);
+    let known = KnownCluster::with_credentials(machine.credentials("alice"));
+    let hello = Hello::new(Service::Store, ClusterId::default());
+    // Nobody answers the hello: only the TLS before it matters.
+    let _ = connect::<StoreRequest, StoreResponse>(&address, hello, &known, TIMEOUT).await;
+    assert_eq!(peers.try_recv(), Ok(Peer::User("alice".to_owned())));
+    let newest = silent.last().unwrap();
+    newest.set_nonblocking(true).unwrap();
+    assert!(newest.peek(&mut [0]).is_err(), "alice had to wait for the timeout of the others");
 }
 
 #[tokio::test]
@@ -231,6 +286,7 @@ async fn a_users_certificate_is_not_that_of_a_node() {
         let error = dialed.await.map(drop).unwrap_err();
         assert!(error.to_string().contains("to machines only"), "{error}");
     }
+    machine.wait_for_audit("it has no machine certificate", 4);
 
     let registry = Link::<RegistryRequest, RegistryResponse>::new(
         machine.server.clone(),
@@ -242,6 +298,7 @@ async fn a_users_certificate_is_not_that_of_a_node() {
     let RegistryResponse::Progress(Err(RegistryError::Denied { .. })) = answer else {
         panic!("{answer:?}")
     };
+    machine.wait_for_audit("denied a call to the registry", 1);
 }
 
 #[tokio::test]
@@ -255,11 +312,11 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     let ca = machine.path().join("quorate-certs/ca.pem");
     std::fs::copy(ca, authority.join("ca.pem")).unwrap();
     let tls = Tls::open(&authority).unwrap();
-    let with = |password: &str| {
-        let login = Login::new("root".to_owned(), password.to_owned());
+    let with = |user: &str, password: &str| {
+        let login = Login::new(user.to_owned(), password.to_owned());
         Credentials { tls: Some(Arc::clone(&tls)), login: Some(login), is_machine: false }
     };
-    let known = KnownCluster::with_credentials(with("wrong"));
+    let known = KnownCluster::with_credentials(with("root", "wrong"));
     let mut attempts = tokio::task::JoinSet::new();
     for _ in 0..1_000 {
         let (node, known) = (machine.node(), known.clone());
@@ -278,7 +335,14 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
         }
     }
     assert!(wrong > 50, "{wrong}");
-    let client = Client::connect_as([&machine.server], with("right")).await.unwrap();
+    machine.wait_for_audit("wrong password for user \"root\"", wrong);
+
+    // A name cannot forge a line of the log.
+    let forger = Client::connect_as([&machine.server], with("a\nforged", "wrong")).await;
+    assert!(forger.is_err());
+    machine.wait_for_audit(r#"wrong password for user "a\nforged""#, 1);
+
+    let client = Client::connect_as([&machine.server], with("root", "right")).await.unwrap();
     client.write("k", "v").await.unwrap();
 }
 
@@ -323,7 +387,9 @@ async fn a_user_gets_no_further_than_the_prefix() {
     assert_eq!(std::mem::discriminant(&answer), kind, "{answer:?}");
     assert_eq!(machine.run_ok("machine", &["read", "secret"]), "v\n");
     let log = machine.log();
-    assert!(log.contains("user alice") && !log.contains("mine"), "{log}");
+    assert!(!log.contains("mine"), "{log}");
+    // One line for each of the eight attempts.
+    machine.wait_for_audit("who=user alice", 8);
 }
 
 #[test]

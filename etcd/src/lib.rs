@@ -52,10 +52,11 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use quorate_client::{Client, Version};
-use quorate_protocol::access::{AUDIT, Peer};
+use quorate_protocol::access::Peer;
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_protocol::transport::tls::{Socket, incoming};
-use quorate_protocol::transport::{KnownCluster, Tls};
+use quorate_protocol::transport::port::secure;
+use quorate_protocol::transport::tls::Socket;
+use quorate_protocol::transport::{KnownCluster, Port, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -156,21 +157,21 @@ pub async fn accept<S: Future<Output = ()> + Send + 'static>(
     serve: impl Fn(Socket, Peer) -> S,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let permits = Arc::new(Semaphore::new(connections_max));
-    let mut connections = incoming(listener, tls);
-    while let Some(accepted) = connections.recv().await {
-        match accepted {
-            Ok((socket, peer)) => {
-                let permit = permits.clone().acquire_owned().await?;
-                let serving = serve(socket, peer);
-                tokio::spawn(async move {
-                    serving.await;
-                    drop(permit);
-                });
-            }
-            Err(error) => tracing::warn!(target: AUDIT, "{error}"),
-        }
+    let mut port = Port::new(listener);
+    let handshake = |stream, dialer| {
+        let tls = tls.clone();
+        async move { secure(stream, dialer, tls.as_deref()).await }
+    };
+    loop {
+        let permit = permits.clone().acquire_owned().await?;
+        // The port has logged what matters.
+        let Ok((socket, peer)) = port.accept(handshake).await else { continue };
+        let serving = serve(socket, peer);
+        tokio::spawn(async move {
+            serving.await;
+            drop(permit);
+        });
     }
-    Ok(())
 }
 
 impl Backend {

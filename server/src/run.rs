@@ -186,7 +186,6 @@ impl Server {
                         connections.spawn(serve(accepted, asked.clone()));
                     }
                     Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
-                    Err(why) if why.is_denied => warn!(target: AUDIT, "{why}"),
                     Err(why) => debug!(%why, "turned away"),
                 },
                 Some(_) = connections.join_next() => {}

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::access::AUDIT;
 use quorate_protocol::transport::{Accepted, Listener, Message, Responder, Service, serve_channel};
 use tokio::task::JoinSet;
 
@@ -17,7 +16,6 @@ pub(super) async fn accept(mut listener: Listener, inbox: Inbox, heartbeat: impl
         tokio::select! {
             accepted = listener.accept() => match accepted {
                 Ok(accepted) => route(accepted, &inbox, &heartbeat, &mut connections),
-                Err(error) if error.is_denied => tracing::warn!(target: AUDIT, "{error}"),
                 // Port scans and health checks cause these all the time.
                 Err(error) => tracing::trace!(%error, "a connection failed"),
             },

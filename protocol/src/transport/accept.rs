@@ -1,6 +1,5 @@
 //! Accepting: takes connections from a port, and answers the hello of each.
 
-use std::collections::VecDeque;
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
@@ -10,97 +9,30 @@ use std::time::Duration;
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::sleep;
 
 use super::Message;
 use super::cluster::KnownCluster;
-use super::connection::{ServerConnection, prepare};
+use super::connection::ServerConnection;
 use super::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
 };
-use super::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, HelloPolicy, Service, Status};
+use super::hello::{self, Hello, HelloError, HelloPolicy, Service, Status};
+use super::port::{AcceptError, Port, in_time, secure};
 use super::rate_limit::RateLimit;
-use super::tls::{self, Socket};
+use super::tls::Socket;
 use crate::access::Peer;
 use crate::ids::StoreId;
-
-/// The most hellos in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
-pub const HELLOS_MAX: usize = 128;
 
 /// The delay before the answer to a wrong password.
 const WRONG_PASSWORD_MS: u64 = 300;
 
-/// The pause after the system failed to accept a connection (out of file descriptors, mostly).
-const PAUSE_MS: u64 = 50;
+const BUSY: &str = "there are too many connections";
 
-/// Why a connection was not accepted. The listener goes on.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{why}")]
-pub struct AcceptError {
-    why: String,
-    /// Whether authentication failed. Such errors belong in the audit log.
-    pub is_denied: bool,
-}
-
-impl AcceptError {
-    fn new(why: impl Into<String>) -> Self {
-        Self { why: why.into(), is_denied: false }
-    }
-
-    fn denied(why: impl Into<String>) -> Self {
-        Self { why: why.into(), is_denied: true }
-    }
-
-    fn not_secure(why: &str) -> Self {
-        Self::denied(format!("no secure connection: {why}"))
-    }
-
-    /// The error for a dialer that was refused with this status.
-    fn refused(status: Status, theirs: &Hello) -> Self {
-        match status {
-            Status::OtherVersion => {
-                Self::new(format!("it speaks version {} of the protocol", theirs.version))
-            }
-            // Most likely another node had this address before.
-            Status::OtherStore => Self::new(format!(
-                "it looks for the node with store {}, which is not this one; if that node moved, \
-                 the server learns its address when it registers",
-                theirs.store
-            )),
-            Status::OtherCluster => Self::new("it belongs to another cluster"),
-            Status::NotRegistered => {
-                Self::new("this process has not registered yet and serves no peer")
-            }
-            Status::NoCluster => Self::new("it does not say which cluster it belongs to"),
-            Status::NotMachine => Self::denied("it has no machine certificate"),
-            Status::LoginRequired => Self::denied("it has neither a certificate nor a password"),
-            Status::Busy => Self::new("there are too many connections"),
-            Status::NotServed | Status::Welcome | Status::WrongPassword => {
-                Self::new("it asked for a service that this process does not have")
-            }
-        }
-    }
-}
-
-impl From<io::Error> for AcceptError {
-    fn from(error: io::Error) -> Self {
-        Self::new(format!("the connection failed: {error}"))
-    }
-}
-
-/// A listening port, and the hellos in progress on it.
-///
-/// It accepts connections only while [`accept`](Self::accept) is polled. Dropping it closes the port and aborts
-/// the hellos.
+/// A [`Port`] for our own protocol.
 pub struct Listener {
-    port: TcpListener,
+    port: Port<Accepted>,
     acceptor: Arc<Acceptor>,
-    hellos: JoinSet<Result<Accepted, AcceptError>>,
-    /// The handles of `hellos`, oldest first; some may have finished.
-    handles: VecDeque<AbortHandle>,
-    /// When the pause after a failure ends. Kept here because callers often drop [`accept`](Self::accept).
-    resume_at: Instant,
 }
 
 /// Decides whom to accept. All hellos share it.
@@ -137,13 +69,12 @@ impl Listener {
             clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
             peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
         });
-        let (hellos, handles, resume_at) = (JoinSet::new(), VecDeque::new(), Instant::now());
-        Self { port, acceptor, hellos, handles, resume_at }
+        Self { port: Port::new(port), acceptor }
     }
 
     /// The address it listens at.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.port.local_addr()
+        self.port.listener.local_addr()
     }
 
     /// The next connection whose hello was accepted. Cancel-safe.
@@ -151,40 +82,9 @@ impl Listener {
     /// # Errors
     /// Why one connection failed. Call again: the listener goes on, after a pause if the system needs it.
     pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
-        loop {
-            sleep_until(self.resume_at).await;
-            tokio::select! {
-                Some(done) = self.hellos.join_next() => {
-                    // An aborted hello has no outcome.
-                    if let Ok(outcome) = done { return outcome }
-                }
-                incoming = self.port.accept() => match incoming {
-                    Ok((stream, address)) => {
-                        self.limit_hellos();
-                        let acceptor = Arc::clone(&self.acceptor);
-                        let hello = self.hellos.spawn(acceptor.handshake(stream, address));
-                        self.handles.push_back(hello);
-                    }
-                    Err(error) => {
-                        self.resume_at = Instant::now() + Duration::from_millis(PAUSE_MS);
-                        return Err(AcceptError::new(format!(
-                            "cannot accept connections for the moment: {error}; if it lasts, raise \
-                             the limit of open files"
-                        )));
-                    }
-                },
-            }
-        }
-    }
-
-    /// Aborts the oldest hello if there are too many.
-    fn limit_hellos(&mut self) {
-        self.handles.retain(|hello| !hello.is_finished());
-        if self.handles.len() >= HELLOS_MAX
-            && let Some(oldest) = self.handles.pop_front()
-        {
-            oldest.abort();
-        }
+        self.port
+            .accept(|stream, dialer| Arc::clone(&self.acceptor).handshake(stream, dialer))
+            .await
     }
 }
 
@@ -200,41 +100,26 @@ impl Acceptor {
         stream: TcpStream,
         address: SocketAddr,
     ) -> Result<Accepted, AcceptError> {
-        let outcome = async {
-            prepare(&stream)?;
-            let (mut stream, peer) = in_time(self.start_tls(stream)).await?;
-            let (hello, slot, peer) = in_time(self.answer_hello(&mut stream, peer)).await?;
-            let is_client = peer != Peer::Machine;
-            let rate_limit = is_client.then(|| RateLimit::new(self.policy.cluster.clone()));
-            Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
-        };
-        outcome.await.map_err(|AcceptError { why, is_denied }| AcceptError {
-            why: format!("turned {address} away: {why}"),
-            is_denied,
-        })
-    }
-
-    /// Starts TLS, if it is on. That also identifies peers with a certificate.
-    async fn start_tls(&self, stream: TcpStream) -> Result<(Socket, Peer), AcceptError> {
-        let Some(tls) = &self.policy.cluster.credentials().tls else {
-            return Ok((Socket::Left(stream), Peer::Unknown));
-        };
-        tls.accept(stream).await.map_err(|error| match tls::explain(&error) {
-            Some(why) => AcceptError::not_secure(&why),
-            None => AcceptError::new("it hung up"),
-        })
+        let cluster = &self.policy.cluster;
+        let tls = cluster.credentials().tls.as_deref();
+        let (mut stream, peer) = secure(stream, address, tls).await?;
+        let answering = self.answer_hello(&mut stream, address, peer);
+        let (hello, slot, peer) = in_time(address, answering).await??;
+        let rate_limit = (peer != Peer::Machine).then(|| RateLimit::new(cluster.clone()));
+        Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
     }
 
     /// Reads a dialer's hello, answers it, and lets the dialer log in.
     async fn answer_hello(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        dialer: SocketAddr,
         peer: Peer,
     ) -> Result<(Hello, Slot, Peer), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
-            HelloError::Tls => AcceptError::not_secure("TLS is off here; start with --tls DIR"),
-            HelloError::Garbage => AcceptError::new("what it sent is not Quorate's"),
-            HelloError::Closed => AcceptError::new("it hung up"),
+            HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
+            HelloError::Garbage => AcceptError::new(dialer, "what it sent is not Quorate's"),
+            HelloError::Closed => AcceptError::new(dialer, "it hung up"),
             HelloError::Io(error) => AcceptError::from(error),
         })?;
         let cluster = &self.policy.cluster;
@@ -256,12 +141,12 @@ impl Acceptor {
             Ok(slot)
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
+        let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
         self.policy.reply(stream, &theirs, status).await?;
-        let slot = judged.map_err(|status| AcceptError::refused(status, &theirs))?;
-        if let Some(slot) = slot {
+        if let Some(slot) = judged? {
             return Ok((theirs, slot, cluster.identify(&theirs, peer)));
         }
-        let (slot, peer) = self.log_in(stream, theirs.service).await?;
+        let (slot, peer) = self.log_in(stream, dialer, theirs.service).await?;
         Ok((theirs, slot, peer))
     }
 
@@ -269,27 +154,25 @@ impl Acceptor {
     async fn log_in(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        dialer: SocketAddr,
         service: Service,
     ) -> Result<(Slot, Peer), AcceptError> {
         let (user, key) = hello::read_login(stream).await?;
         let access = self.policy.cluster.access();
         let is_right = access.is_some_and(|access| access.accepts_login(&user, &key));
-        let slot = if is_right { self.take_slot(service) } else { None };
-        let status = match &slot {
-            Some(_) => Status::Welcome,
-            None if is_right => Status::Busy,
+        let (status, outcome) = match is_right.then(|| self.take_slot(service)) {
+            Some(Some(slot)) => (Status::Welcome, Ok((slot, Peer::User(user)))),
+            Some(None) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
+                // The name is escaped, or it could forge a line of the log.
+                let wrong = AcceptError::audit(dialer, format!("wrong password for user {user:?}"));
                 sleep(Duration::from_millis(WRONG_PASSWORD_MS)).await;
-                Status::WrongPassword
+                (Status::WrongPassword, Err(wrong))
             }
         };
         stream.write_u8(status as u8).await?;
         stream.flush().await?;
-        match slot {
-            Some(slot) => Ok((slot, Peer::User(user))),
-            None if is_right => Err(AcceptError::new("there are too many connections")),
-            None => Err(AcceptError::denied(format!("wrong password for user {user}"))),
-        }
+        outcome
     }
 
     fn take_slot(&self, service: Service) -> Option<Slot> {
@@ -299,10 +182,28 @@ impl Acceptor {
     }
 }
 
-/// Limits the time of one step of the handshake.
-async fn in_time<T>(step: impl Future<Output = Result<T, AcceptError>>) -> Result<T, AcceptError> {
-    let late = |_| AcceptError::new(format!("no hello within {HELLO_TIMEOUT_MS} ms"));
-    timeout(Duration::from_millis(HELLO_TIMEOUT_MS), step).await.map_err(late)?
+/// The error for a dialer that is refused with this status.
+fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
+    let audit = |why| AcceptError::audit(dialer, why);
+    let why = match status {
+        Status::NotMachine => return audit("it has no machine certificate"),
+        Status::LoginRequired => return audit("it has neither a certificate nor a password"),
+        Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
+        // Most likely another node had this address before.
+        Status::OtherStore => &format!(
+            "it looks for the node with store {}, which is not this one; if that node moved, the \
+             server learns its address when it registers",
+            theirs.store
+        ),
+        Status::OtherCluster => "it belongs to another cluster",
+        Status::NotRegistered => "this process has not registered yet and serves no peer",
+        Status::NoCluster => "it does not say which cluster it belongs to",
+        Status::Busy => BUSY,
+        Status::NotServed | Status::Welcome | Status::WrongPassword => {
+            "it asked for a service that this process does not have"
+        }
+    };
+    AcceptError::new(dialer, why)
 }
 
 /// An accepted connection after its hello. Its service decides who handles it.
@@ -357,6 +258,7 @@ impl Accepted {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, SocketAddrV4};
     use std::task::{Context, Waker};
 
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
@@ -364,6 +266,8 @@ mod tests {
     use super::hello::{HELLO_BYTES, PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
     use super::*;
     use crate::ids::ClusterId;
+
+    const DIALER: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1));
 
     fn local() -> Acceptor {
         let cluster = KnownCluster::new(ClusterId(1));
@@ -380,7 +284,8 @@ mod tests {
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
         let (mut dialer, mut acceptor) = duplex(1024);
         dialer.write_all(bytes).await.unwrap();
-        let outcome = in_time(local.answer_hello(&mut acceptor, Peer::Unknown)).await;
+        let answering = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown);
+        let outcome = in_time(DIALER, answering).await.flatten();
         drop(acceptor);
         let mut answer = Vec::new();
         dialer.read_to_end(&mut answer).await.unwrap();
@@ -491,7 +396,7 @@ mod tests {
         assert_refused(dial(&local, b"").await.0, "no hello within");
         let (dialer, mut acceptor) = duplex(1024);
         drop(dialer);
-        let outcome = local.answer_hello(&mut acceptor, Peer::Unknown).await;
+        let outcome = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown).await;
         assert_refused(outcome, "it hung up");
     }
 }

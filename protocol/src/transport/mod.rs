@@ -72,7 +72,8 @@
 //! * [`connection`]: a socket after its hello, as a stream and a sink of messages.
 //! * [`connection_limit`]: limits over all connections of a process.
 //! * `rate_limit`: the rate limit of a client.
-//! * [`dial`], [`accept`]: opening and accepting connections.
+//! * [`dial`]: opening connections.
+//! * [`port`], [`accept`]: accepting them.
 //! * [`serve`]: the server side of a connection.
 //! * [`link`]: the client side: calls, and connections for them as needed.
 //!
@@ -81,7 +82,7 @@
 //! | what | at most | beyond that |
 //! | --- | --- | --- |
 //! | a hello | [`HELLO_BYTES`](hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](hello::HELLO_TIMEOUT_MS) | the connection ends |
-//! | hellos in progress | [`HELLOS_MAX`](accept::HELLOS_MAX) | the oldest is aborted |
+//! | handshakes in progress | [`HANDSHAKES_MAX`](port::HANDSHAKES_MAX) | the oldest is aborted |
 //! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | the one that was idle longest is closed; if none is idle, the new one is refused as `Busy` |
 //! | peer connections | [`PEER_CONNECTIONS_MAX`](connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
 //! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](connection_limit::SERVICE_BYTES_MAX) | it reads only from connections that hold less than [`SHARE_BYTES`](connection_limit::SHARE_BYTES) |
@@ -110,6 +111,7 @@ pub mod connection;
 pub mod connection_limit;
 mod rate_limit;
 pub mod dial;
+pub mod port;
 pub mod accept;
 pub mod serve;
 pub mod link;
@@ -117,13 +119,14 @@ pub mod link;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use accept::{AcceptError, Accepted, Listener};
+pub use accept::{Accepted, Listener};
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};
 pub use dial::{ConnectError, IN_FLIGHT_MAX, connect};
 pub use frame::{FRAME_BYTES_MAX, FrameError};
 pub use hello::{Hello, PROTOCOL_VERSION, Service};
 pub use link::{CallError, Link};
+pub use port::{AcceptError, Port};
 pub use serve::{Responder, serve_channel};
 pub use tls::{Tls, TlsError};
 pub use trace_context::Traced;

@@ -14,9 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, mpsc};
-use tokio::time::timeout;
+use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::crypto::ring::{self, cipher_suite, kx_group};
@@ -30,7 +28,6 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
-use super::hello::HELLO_TIMEOUT_MS;
 use super::record_stream::RecordStream;
 use crate::access::Peer;
 
@@ -48,9 +45,6 @@ pub const MACHINE_NAME: &str = "machine.quorate.internal";
 
 /// The suffix of the name in a user certificate. The user's name comes before it.
 pub const USER_SUFFIX: &str = ".user.quorate.internal";
-
-/// The most TLS handshakes in progress in [`incoming`].
-const HANDSHAKES_MAX: usize = 128;
 
 /// A socket, with or without TLS.
 pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
@@ -143,10 +137,15 @@ impl Tls {
         Ok(Either::Right(Box::new(TlsStream::Client(stream))))
     }
 
-    /// Starts TLS on an accepted connection, and identifies the peer by its certificate.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<(Socket, Peer)> {
+    /// Starts TLS on an accepted connection, and identifies the peer by its certificate. On an error, it returns
+    /// the socket.
+    pub(crate) async fn accept(
+        &self,
+        stream: TcpStream,
+    ) -> Result<(Socket, Peer), (io::Error, TcpStream)> {
         let Some(acceptor) = self.current().acceptor.clone() else {
-            return Err(io::Error::other("there is no certificate to accept connections with"));
+            let error = io::Error::other("there is no certificate to accept connections with");
+            return Err((error, stream));
         };
         match acceptor.accept(RecordStream(stream)).into_fallible().await {
             Ok(stream) => {
@@ -154,10 +153,7 @@ impl Tls {
                 let peer = theirs.map(owner).unwrap_or_default();
                 Ok((Either::Right(Box::new(TlsStream::Server(stream))), peer))
             }
-            Err((error, RecordStream(stream))) => {
-                drain(stream).await;
-                Err(error)
-            }
+            Err((error, RecordStream(stream))) => Err((error, stream)),
         }
     }
 }
@@ -294,15 +290,6 @@ fn owner(certificate: &CertificateDer<'_>) -> Peer {
     owner.unwrap_or_default()
 }
 
-/// Reads what a refused dialer still sends. Otherwise a TCP reset could destroy the alert that tells it why.
-async fn drain(mut stream: TcpStream) {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    // Fails if the dialer is gone, which does not matter.
-    let _ = stream.shutdown().await;
-    let mut rest = [0; 1_024];
-    while matches!(stream.read(&mut rest).await, Ok(read) if read > 0) {}
-}
-
 /// Explains a failed handshake, if TLS is the reason.
 pub(crate) fn explain(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
@@ -347,48 +334,4 @@ fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
         }
         _ => None,
     }
-}
-
-/// Accepts connections and does their TLS handshakes, for servers with another protocol. Without `tls`, connections
-/// are plain and all peers unknown. An error names the peer that failed to authenticate, and the reason.
-#[must_use]
-pub fn incoming(
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-) -> mpsc::Receiver<Result<(Socket, Peer), String>> {
-    let (ready, connections) = mpsc::channel(HANDSHAKES_MAX);
-    tokio::spawn(async move {
-        let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-        while let Ok(permit) = permits.clone().acquire_owned().await {
-            let Ok((stream, peer)) = listener.accept().await else {
-                // Out of file descriptors, mostly.
-                tokio::time::sleep(Duration::from_millis(50)).await;
-                continue;
-            };
-            let (tls, ready) = (tls.clone(), ready.clone());
-            tokio::spawn(async move {
-                let _permit = permit;
-                let handshake = async {
-                    stream.set_nodelay(true)?;
-                    match tls {
-                        None => Ok((Either::Left(stream), Peer::Unknown)),
-                        Some(tls) => tls.accept(stream).await,
-                    }
-                };
-                let limit = Duration::from_millis(HELLO_TIMEOUT_MS);
-                let accepted = match timeout(limit, handshake).await {
-                    Ok(Ok(accepted)) => Ok(accepted),
-                    Ok(Err(error)) => match explain(&error) {
-                        Some(why) => Err(format!("turned {peer} away: {why}")),
-                        // The peer closed the connection.
-                        None => return,
-                    },
-                    Err(_) => return,
-                };
-                // Fails if the server has ended.
-                let _ = ready.send(accepted).await;
-            });
-        }
-    });
-    connections
 }

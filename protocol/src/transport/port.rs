@@ -1,0 +1,163 @@
+//! A listening port, and the handshakes in progress on it. Our own protocol, etcd's and HTTP all accept through it.
+//!
+//! A refusal goes to the audit log as soon as it is decided. The handshake may never end: the dialer can hang up or
+//! stall before it has heard the verdict.
+
+use std::collections::VecDeque;
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::connection::prepare;
+use super::hello::HELLO_TIMEOUT_MS;
+use super::tls::{self, Socket, Tls};
+use crate::access::{AUDIT, Peer};
+
+/// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
+pub const HANDSHAKES_MAX: usize = 128;
+
+/// How long each step of a handshake may take.
+const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
+
+/// The pause after the system failed to accept a connection (out of file descriptors, mostly).
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Why a connection was not accepted. The port stays open.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AcceptError(String);
+
+impl AcceptError {
+    /// A failure that is no matter for the audit log, such as a port scan or a peer of another version.
+    pub(super) fn new(dialer: SocketAddr, why: impl Display) -> Self {
+        Self(format!("turned {dialer} away: {why}"))
+    }
+
+    /// Writes a refusal to the audit log, and returns it.
+    pub(super) fn audit(dialer: SocketAddr, why: impl Display) -> Self {
+        let error = Self::new(dialer, why);
+        tracing::warn!(target: AUDIT, "{error}");
+        error
+    }
+}
+
+impl From<io::Error> for AcceptError {
+    fn from(error: io::Error) -> Self {
+        Self(format!("the connection failed: {error}"))
+    }
+}
+
+/// A listening port whose handshakes end in a `T`.
+///
+/// It accepts connections only while [`accept`](Self::accept) is polled. Dropping it closes the port and aborts the
+/// handshakes.
+#[derive(Debug)]
+pub struct Port<T> {
+    pub(super) listener: TcpListener,
+    handshakes: JoinSet<Result<T, AcceptError>>,
+    /// The handles of `handshakes`, oldest first; some may have finished.
+    handles: VecDeque<(AbortHandle, SocketAddr)>,
+    /// When the pause after a failure ends. Kept here because callers often drop [`accept`](Self::accept).
+    resume_at: Instant,
+}
+
+impl<T: Send + 'static> Port<T> {
+    #[must_use]
+    pub fn new(listener: TcpListener) -> Self {
+        let (handshakes, handles, resume_at) = (JoinSet::new(), VecDeque::new(), Instant::now());
+        Self { listener, handshakes, handles, resume_at }
+    }
+
+    /// Starts `handshake` for each new connection, and returns the outcome of the next one that ends. Cancel-safe.
+    ///
+    /// # Errors
+    /// Why one connection failed. Call again: the port goes on, after a pause if the system needs it.
+    pub async fn accept<H>(
+        &mut self,
+        handshake: impl Fn(TcpStream, SocketAddr) -> H,
+    ) -> Result<T, AcceptError>
+    where
+        H: Future<Output = Result<T, AcceptError>> + Send + 'static,
+    {
+        loop {
+            sleep_until(self.resume_at).await;
+            tokio::select! {
+                Some(done) = self.handshakes.join_next() => {
+                    // An aborted handshake has no outcome.
+                    if let Ok(outcome) = done { return outcome }
+                }
+                incoming = self.listener.accept() => match incoming {
+                    Ok((stream, dialer)) => {
+                        self.make_room();
+                        let handle = self.handshakes.spawn(handshake(stream, dialer));
+                        self.handles.push_back((handle, dialer));
+                    }
+                    Err(error) => {
+                        self.resume_at = Instant::now() + PAUSE;
+                        return Err(AcceptError(format!(
+                            "cannot accept connections for the moment: {error}; if it lasts, raise \
+                             the limit of open files"
+                        )));
+                    }
+                },
+            }
+        }
+    }
+
+    /// Aborts the oldest handshake if there are too many.
+    fn make_room(&mut self) {
+        self.handles.retain(|(handle, _)| !handle.is_finished());
+        if self.handles.len() >= HANDSHAKES_MAX
+            && let Some((oldest, dialer)) = self.handles.pop_front()
+        {
+            oldest.abort();
+            AcceptError::audit(dialer, "too many handshakes are in progress");
+        }
+    }
+}
+
+/// The first step of a handshake: starts TLS if it is on, and identifies the dialer by its certificate.
+///
+/// # Errors
+/// If the dialer is refused, is too slow, or hangs up.
+pub async fn secure(
+    stream: TcpStream,
+    dialer: SocketAddr,
+    tls: Option<&Tls>,
+) -> Result<(Socket, Peer), AcceptError> {
+    prepare(&stream)?;
+    let Some(tls) = tls else { return Ok((Socket::Left(stream), Peer::Unknown)) };
+    let (error, stream) = match in_time(dialer, tls.accept(stream)).await? {
+        Ok(secured) => return Ok(secured),
+        Err(failed) => failed,
+    };
+    let refusal = match tls::explain(&error) {
+        Some(why) => AcceptError::audit(dialer, format_args!("no secure connection: {why}")),
+        None => AcceptError::new(dialer, "it hung up"),
+    };
+    let _ = timeout(STEP_TIMEOUT, drain(stream)).await;
+    Err(refusal)
+}
+
+/// Limits the time of one step of a handshake.
+pub(super) async fn in_time<T>(
+    dialer: SocketAddr,
+    step: impl Future<Output = T>,
+) -> Result<T, AcceptError> {
+    let late = |_| AcceptError::audit(dialer, format!("no hello within {HELLO_TIMEOUT_MS} ms"));
+    timeout(STEP_TIMEOUT, step).await.map_err(late)
+}
+
+/// Reads what a refused dialer still sends. Otherwise a TCP reset could destroy the alert that tells it why.
+async fn drain(mut stream: TcpStream) {
+    // Fails if the dialer is gone, which does not matter.
+    let _ = stream.shutdown().await;
+    let mut rest = [0; 1_024];
+    while matches!(stream.read(&mut rest).await, Ok(read) if read > 0) {}
+}
