@@ -166,16 +166,21 @@ impl HttpState {
         }
     }
 
-    /// Whether this machine's node answers; with `ready`, also whether it is an up-to-date member.
+    /// Whether this machine's node answers; with `ready`, also whether it is a member that serves. Its role does not
+    /// tell that: a node that is cut off keeps it.
     async fn health(&self, ready: bool) -> Answer {
-        let unavailable = |why: String| status(StatusCode::SERVICE_UNAVAILABLE, why);
-        match self.client.status_of(&self.node, CLUSTER_TIMEOUT).await {
-            Err(error) => unavailable(error.to_string()),
-            Ok(node) => match node.role {
-                _ if !ready => page("ok\n", "text/plain"),
-                Role::Coordinator | Role::Member if !node.needs_copy => page("ok\n", "text/plain"),
-                role => unavailable(format!("the node is no member of the cluster yet: {role:?}")),
-            },
+        let why = match self.client.status_of(&self.node, CLUSTER_TIMEOUT).await {
+            Err(error) => Some(error.to_string()),
+            Ok(_) if !ready => None,
+            Ok(node) if matches!(node.role, Role::Coordinator | Role::Member) => {
+                let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
+                serving.err().map(|why| format!("the node does not serve: {why}"))
+            }
+            Ok(node) => Some(format!("the node is no member of the cluster yet: {:?}", node.role)),
+        };
+        match why {
+            Some(why) => status(StatusCode::SERVICE_UNAVAILABLE, why),
+            None => page("ok\n", "text/plain"),
         }
     }
 

@@ -1,4 +1,5 @@
-//! The dashboard of a real cluster, in a real browser. Skipped without a browser, unless `QUORATE_BROWSER` is set.
+//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. That test is skipped
+//! without a browser, unless `QUORATE_BROWSER` is set.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
 
@@ -7,6 +8,8 @@
 mod browser;
 mod common;
 
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
@@ -15,27 +18,24 @@ use browser::Browser;
 use common::{free_pairs, quorate, stdout, wait_until};
 use serde_json::{Value as Json, json};
 
-/// Three machines. The first one serves the dashboard.
+/// Three machines. The browser uses the dashboard of the first one.
 struct Machines {
     dir: tempfile::TempDir,
     servers: String,
-    http: String,
+    http: Vec<String>,
     children: Vec<Child>,
 }
 
 impl Machines {
     fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let [http, machines @ ..] = free_pairs::<4>().map(|port| format!("127.0.0.1:{port}"));
-        let addresses: [String; 3] = machines;
+        let mut addresses = free_pairs::<6>().map(|port| format!("127.0.0.1:{port}")).to_vec();
+        let http = addresses.split_off(3);
         let servers = addresses.join(",");
         let children = addresses.iter().enumerate().map(|(at, address)| {
             let data = format!("data-{at}");
             let mut args = vec!["serve", "--cluster", &servers, "--listen", address];
-            args.extend(["--data", &data]);
-            if at == 0 {
-                args.extend(["--http", &http]);
-            }
+            args.extend(["--data", &data, "--http", &http[at]]);
             let log = std::fs::File::create(dir.path().join(format!("log-{at}"))).unwrap();
             quorate(dir.path(), &args).stderr(log).spawn().unwrap()
         });
@@ -46,12 +46,30 @@ impl Machines {
     }
 
     fn status(&self) -> Json {
-        let args = ["status", "-o", "json", "--server", &self.servers];
-        let status = quorate(self.dir.path(), &args).output().unwrap();
+        let status = self.command(&["status", "-o", "json"]).output().unwrap();
         serde_json::from_str(&stdout(&status)).unwrap_or_default()
     }
 
-    /// The machine of the coordinator. If that one also serves the dashboard, drains it first, so that another takes
+    /// The whole answer of a machine's HTTP port.
+    fn get(&self, machine: usize, path: &str) -> String {
+        let mut stream = TcpStream::connect(&self.http[machine]).unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).unwrap();
+        answer
+    }
+
+    /// The value of a metric, given with its labels.
+    fn metric(&self, machine: usize, name: &str) -> Option<u64> {
+        let (text, name) = (self.get(machine, "/metrics"), format!("quorate_{name} "));
+        text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
+    }
+
+    fn command(&self, args: &[&str]) -> std::process::Command {
+        quorate(self.dir.path(), &[args, &["--server", &self.servers]].concat())
+    }
+
+    /// The machine of the coordinator. If that is the first one, drains it first, so that another takes
     /// over.
     fn coordinator(&self) -> usize {
         loop {
@@ -64,8 +82,7 @@ impl Machines {
             if let Some(at @ 1..) = at {
                 return at;
             }
-            let drain = ["drain", &status["coordinator"].to_string(), "--server", &self.servers];
-            quorate(self.dir.path(), &drain).output().unwrap();
+            self.command(&["drain", &status["coordinator"].to_string()]).output().unwrap();
         }
     }
 }
@@ -77,6 +94,49 @@ impl Drop for Machines {
             let _ = child.wait();
         }
     }
+}
+
+#[test]
+fn a_member_without_a_majority_is_healthy_but_not_ready() {
+    let mut machines = Machines::start();
+    machines.coordinator();
+    wait_until("it is ready", || machines.get(0, "/readyz").starts_with("HTTP/1.1 200"));
+    for child in &mut machines.children[1..] {
+        child.kill().unwrap();
+    }
+    for child in &mut machines.children[1..] {
+        child.wait().unwrap();
+    }
+    let answer = machines.get(0, "/readyz");
+    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("does not serve"), "{answer}");
+    assert!(machines.get(0, "/healthz").starts_with("HTTP/1.1 200"));
+}
+
+#[test]
+fn metrics_count_requests_leases_watchers_and_elections() {
+    let mut machines = Machines::start();
+    let coordinator = machines.coordinator();
+    let run = |args: &[&str]| machines.command(args).output().unwrap().status.code();
+    assert_eq!(run(&["write", "the-key", "v", "--ttl", "1h"]), Some(0));
+    assert_eq!(run(&["read", "the-key", "--at", "1000"]), Some(3));
+    let text = machines.get(coordinator, "/metrics");
+    assert!(!text.contains("the-key"), "{text}");
+    let metric = |name: &str| machines.metric(coordinator, name);
+    for (operation, outcome) in [("grant", "ok"), ("write", "ok"), ("read", "failed")] {
+        let name = format!("requests_total{{operation={operation:?},outcome={outcome:?}}}");
+        assert_eq!(metric(&name), Some(1), "{text}");
+    }
+    assert_eq!(["queue_seconds_count", "leases", "lag"].map(metric), [2, 1, 0].map(Some));
+
+    let mut watch = machines.command(&["watch", "the-key"]).spawn().unwrap();
+    let watchers = || (0..3).filter_map(|at| machines.metric(at, "watchers")).sum::<u64>();
+    wait_until("a node counts the watch", || watchers() == 1);
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+
+    let before = machines.metric(0, "elections_total");
+    machines.children[coordinator].kill().unwrap();
+    wait_until("it counts the election", || machines.metric(0, "elections_total") > before);
 }
 
 /// Saves a screenshot for people to look at.
@@ -103,14 +163,13 @@ fn the_dashboard_shows_a_takeover_within_two_seconds() {
     let coordinator = machines.coordinator();
     let load =
         ["bench", "--duration", "12s", "--rate", "300", "--workload", "mixed", "--keys", "20"];
-    let load = [&load[..], &["--server", &machines.servers]].concat();
-    let mut load = quorate(machines.dir.path(), &load).spawn().unwrap();
-    let args = ["write", "config/database", "postgres://db-1/app", "--server", &machines.servers];
-    assert!(quorate(machines.dir.path(), &args).output().unwrap().status.success());
+    let mut load = machines.command(&load).spawn().unwrap();
+    let write = ["write", "config/database", "postgres://db-1/app"];
+    assert!(machines.command(&write).output().unwrap().status.success());
 
     let mut browser = Browser::start(&program);
     browser.size(1280, 1000, false);
-    let url = format!("http://{}/", machines.http);
+    let url = format!("http://{}/", machines.http[0]);
     browser.call("Page.navigate", &json!({ "url": url }));
     let until = |browser: &mut Browser, condition: &str, timeout: Duration| {
         let began = Instant::now();

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
 use quorate_protocol::rpc::leader::ask_leader;
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryRequest, RegistryResponse, ServerStatus, SettingChange,
 };
-use quorate_protocol::rpc::store::{NodeStatus, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::store::{Level, NodeStatus, Read, StoreRequest, StoreResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::transport::CallError;
 use quorate_protocol::view::Registration;
@@ -155,6 +156,21 @@ impl Client {
             Ok(metrics) => Ok(*metrics),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
+    }
+
+    /// Checks that the node at this address serves: a majority confirms what is committed, and the node has applied it.
+    pub async fn check_serving(
+        &self,
+        address: &str,
+        timeout: Duration,
+    ) -> Result<(), OperatorError> {
+        let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
+        let link = self.finder().links.store(address);
+        let why = match link.call(StoreRequest::Read { read }, timeout).await {
+            Ok(response) => response.refused().map(ToString::to_string),
+            Err(error) => Some(explain(&error)),
+        };
+        why.map_or(Ok(()), |why| Err(OperatorError::Unavailable { why }))
     }
 
     async fn node_status(&self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {

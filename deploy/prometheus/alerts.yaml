@@ -24,7 +24,7 @@ groups:
           summary: "A machine is missing."
           action: "`quorate status` names it. Start it again, or replace it."
       - alert: QuorateNodeLags
-        expr: max(quorate_position) - on() group_right quorate_applied > 10000
+        expr: quorate_lag > 10000
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -37,6 +37,26 @@ groups:
         annotations:
           summary: "1 of 100 log writes takes {{ $value | humanizeDuration }} or longer on {{ $labels.instance }}."
           action: "Move the machine to a faster disk, or find out what else uses this one."
+      - alert: QuorateElectsOften
+        expr: max(increase(quorate_elections_total[15m])) > 5
+        labels: { severity: warning }
+        annotations:
+          summary: "The coordinator has changed {{ $value | humanize }} times in 15 minutes."
+          action: "Run `quorate doctor`. If disks or the network stall, raise the setting suspect_after."
+      - alert: QuorateMemoryFills
+        expr: quorate_state_bytes / quorate_state_bytes_max > 0.8
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The state takes {{ $value | humanizePercentage }} of the memory that {{ $labels.instance }} has for it."
+          action: "Delete data, lower the setting history_bytes, or move to larger machines. At 100% writes are refused."
+      - alert: QuorateDiskFills
+        expr: quorate_disk_free_bytes < quorate_state_bytes + 2 ^ 30
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has only {{ $value | humanize1024 }}B of disk left."
+          action: "Free or enlarge its disk. It needs room for another checkpoint and a growing log, and stops without it."
       - alert: QuorateCertificateExpires
         expr: quorate_certificate_valid_seconds < 14 * 86400
         labels: { severity: warning }

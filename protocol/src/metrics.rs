@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::list;
+use crate::since::Since;
 
 /// The upper bounds of the buckets of a [`Histogram`], in microseconds. One more bucket takes the rest.
 pub const BUCKETS_US: [u64; 16] = [
@@ -14,6 +15,9 @@ pub const BUCKETS_US: [u64; 16] = [
 
 /// How many slow requests are kept.
 pub const SLOW_MAX: usize = 20;
+
+/// More than there are pairs of an operation and an outcome.
+const REQUEST_COUNTS_MAX: usize = 256;
 
 /// The clock of this machine, in milliseconds since 1970.
 #[must_use]
@@ -78,6 +82,25 @@ pub struct Metrics {
     /// The slowest recent requests, slowest first.
     #[serde(deserialize_with = "list::at_most::<_, _, SLOW_MAX>")]
     pub slow: Vec<SlowRequest>,
+    /// Changes, from arrival until they are ordered.
+    #[serde(with = "Since::<7>")]
+    pub queue: Histogram,
+    #[serde(with = "Since::<7>")]
+    pub counts: Counts,
+}
+
+/// What a node counts besides refusals.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Answered requests: the operation, the outcome, and how many.
+    #[serde(deserialize_with = "list::at_most::<_, _, REQUEST_COUNTS_MAX>")]
+    pub requests: Vec<(String, String, u64)>,
+    /// How often it saw another node become the coordinator.
+    pub elections: u64,
+    /// The watches that wait here now.
+    pub watchers: u64,
+    /// The leases in its state now.
+    pub leases: u64,
 }
 
 /// A slow request and its phases.

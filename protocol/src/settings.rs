@@ -18,7 +18,6 @@ pub use self::table::docs_table;
 use self::table::{Kind, Row};
 use crate::access::{Access, AccessChange};
 use crate::entry::FRAME_BODY_BYTES_MAX;
-use crate::since::Since;
 use crate::time::Millis;
 
 /// Letters and digits only, for keys and values.
@@ -136,7 +135,6 @@ settings! {
     access: Access;
 
     /// The most requests per second of one client connection; further ones wait. `0` is no limit.
-    #[serde(with = "Since::<6>")]
     client_rate: u32 = 0, Count(0, 10_000_000);
 }
 

@@ -1,17 +1,17 @@
 //! Fields that older versions of the protocol lack.
 //!
 //! Each version of the protocol works with the one before, so that a cluster can be upgraded machine by machine. Both
-//! ends of a connection use the older of their two versions. A field that version 6 added is marked like this:
+//! ends of a connection use the older of their two versions. A field that version 7 added is marked like this:
 //!
 //! ```
 //! use quorate_protocol::since::Since;
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Serialize, Deserialize)]
-//! struct RegisterRequest {
-//!     address: String,
-//!     #[serde(with = "Since::<6>")]
-//!     public_address: Option<String>,
+//! struct Metrics {
+//!     refused: u64,
+//!     #[serde(with = "Since::<7>")]
+//!     queue: Vec<u64>,
 //! }
 //! ```
 //!

@@ -10,7 +10,6 @@ use crate::ids::{Epoch, History, NodeId, StoreId};
 use crate::list;
 use crate::mutant::{self, Mutant};
 use crate::quorum;
-use crate::since::Since;
 use crate::version::{Promise, Version};
 
 /// The most registered nodes, and the most nodes in a list from a peer. Real clusters have far fewer.
@@ -133,7 +132,6 @@ pub struct Registration {
     /// Where the node listens, as `host:port`.
     pub address: String,
     /// The address for clients outside the cluster's network, if they need another one.
-    #[serde(with = "Since::<6>")]
     pub public_address: Option<String>,
     /// The store the node id is bound to.
     pub store: StoreId,

@@ -4,8 +4,8 @@
 //! server.state:  magic "QUORREG\n" | version u32 LE | length u32 LE | crc32c u32 LE | body
 //! ```
 //!
-//! The body is the [`Record`] in postcard; the checksum covers it. A new state is written beside
-//! the old one, synced, renamed over it, and the directory is synced. So a crash leaves the old
+//! The body is the [`Record`] in postcard; the checksum covers it and the version. A new state is written
+//! beside the old one, synced, renamed over it, and the directory is synced. So a crash leaves the old
 //! state or the new one, never a mixture. A lock file keeps a second server out of the directory.
 //!
 //! An older copy that was restored looks healthy here. The core detects it at the first epoch that
@@ -123,9 +123,16 @@ pub fn encode(state: &Record) -> Vec<u8> {
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
     bytes.extend_from_slice(&length.to_le_bytes());
-    bytes.extend_from_slice(&crc32c::crc32c(&body).to_le_bytes());
+    bytes.extend_from_slice(&checksum(FORMAT_VERSION, &body).to_le_bytes());
     bytes.extend_from_slice(&body);
     bytes
+}
+
+/// The checksum of a state. It depends on the version, because the two that can be read may differ in one bit. For
+/// version 6 it is the plain checksum of the body.
+#[must_use]
+pub fn checksum(version: u32, body: &[u8]) -> u32 {
+    crc32c::crc32c_append(version ^ 6, body)
 }
 
 /// Decodes the contents of a state file. Errors name `path`.
@@ -145,7 +152,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
         let bytes = numbers[at * 4..at * 4 + 4].try_into().expect("the header has three numbers");
         u32::from_le_bytes(bytes)
     };
-    let (version, length, checksum) = (number(0), number(1), number(2));
+    let (version, length, expected) = (number(0), number(1), number(2));
     let written_by = [PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE];
     let Some(written_by) = written_by.into_iter().find(|known| u32::from(*known) == version) else {
         return Err(StoreError::OtherVersion { file: path.to_owned(), found: version });
@@ -153,7 +160,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     if body.len() != length as usize {
         return Err(damaged("its length does not match its header"));
     }
-    if crc32c::crc32c(body) != checksum {
+    if checksum(version, body) != expected {
         return Err(damaged("its checksum does not match"));
     }
     with_protocol_version(written_by, || exact::decode(body))

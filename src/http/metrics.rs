@@ -14,7 +14,7 @@ pub(super) fn render(
 ) -> String {
     let mut text = String::new();
     let mut gauge = |name: &str, help: &str, value: u64| {
-        let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} gauge");
+        describe(&mut text, name, help, "gauge");
         let _ = writeln!(text, "quorate_{name} {value}");
     };
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
@@ -32,10 +32,14 @@ pub(super) fn render(
     if let Some(node) = node {
         let is = |role| u64::from(node.role == role);
         let counts = is(Role::Coordinator) + is(Role::Member);
+        let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
+        let newest = all.filter(|it| it.history == node.history).map(|it| it.applied.index.0).max();
+        let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
         gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
         gauge("counts", "Whether this node is a member of the active view.", counts);
         gauge("position", "The last entry of its log.", node.position.index.0);
         gauge("applied", "The last entry in its state.", node.applied.index.0);
+        gauge("lag", "How many entries its state is behind the newest one.", lag);
         gauge("checkpoint", "The last entry in its checkpoint.", node.durable_applied.index.0);
         gauge("revision", "The revision of its state.", node.revision.0);
         gauge("keys", "How many keys there are.", node.keys);
@@ -46,16 +50,28 @@ pub(super) fn render(
         }
     }
     let Some(metrics) = metrics else { return text };
+    let Metrics { state_bytes_max, disk_free_bytes, counts, .. } = metrics;
+    gauge("state_bytes_max", "How much memory this machine has for the state.", *state_bytes_max);
+    gauge("disk_free_bytes", "The free space on the disk of its data.", *disk_free_bytes);
+    gauge("watchers", "How many watches wait at this node.", counts.watchers);
+    gauge("leases", "How many leases there are.", counts.leases);
     for (name, help, value) in [
         ("refused_total", "Requests that were refused.", metrics.refused),
         ("denied_total", "Requests that the user may not make.", metrics.denied),
+        ("elections_total", "Changes of the coordinator that this node saw.", counts.elections),
     ] {
-        let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} counter");
+        describe(&mut text, name, help, "counter");
         let _ = writeln!(text, "quorate_{name} {value}");
+    }
+    describe(&mut text, "requests_total", "Requests that this node answered.", "counter");
+    for (operation, outcome, count) in &counts.requests {
+        let labels = format!("operation={operation:?},outcome={outcome:?}");
+        let _ = writeln!(text, "quorate_requests_total{{{labels}}} {count}");
     }
     for (name, help, histogram) in [
         ("read_seconds", "Reads, until they were answered.", &metrics.reads),
         ("change_seconds", "Changes, until they were answered.", &metrics.changes),
+        ("queue_seconds", "Changes, until they were ordered.", &metrics.queue),
         ("log_write_seconds", "Writes of the log, synced.", &metrics.log),
         ("commit_seconds", "Batches, until a majority had them.", &metrics.commit),
         ("apply_seconds", "Applying committed entries.", &metrics.apply),
@@ -65,8 +81,12 @@ pub(super) fn render(
     text
 }
 
+fn describe(text: &mut String, name: &str, help: &str, kind: &str) {
+    let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}");
+}
+
 fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histogram) {
-    let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} histogram");
+    describe(text, name, help, "histogram");
     let mut total = 0;
     for (at, count) in histogram.counts.iter().enumerate() {
         total += count;

@@ -65,7 +65,6 @@ fn request<M: Serialize + DeserializeOwned + Traced>(seeds: &Seeds, choice: u8, 
     for (number, body) in requests.into_iter().enumerate() {
         message(seeds, choice, number, &Call::Request { id: 3, deadline_ms: 0, body });
     }
-    message(seeds, choice, 99, &Call::<M>::Cancel { id: 3 });
 }
 
 fn answer<M: Serialize + DeserializeOwned + Traced>(seeds: &Seeds, choice: u8, answers: Vec<M>) {

@@ -49,6 +49,12 @@ impl Reads {
 }
 
 impl Driver {
+    /// How many watches wait for changes.
+    #[must_use]
+    pub fn watchers(&self) -> usize {
+        self.reads.watches.len()
+    }
+
     pub(super) fn read(&mut self, call: CallId, read: Read, deadline: Moment) {
         if !read.txn.is_read() {
             let why = "a read changes nothing; send it as a change".to_owned();

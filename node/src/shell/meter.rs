@@ -1,16 +1,19 @@
 //! Measures how long requests take, and which steps take the time.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::metrics::{Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
+use quorate_protocol::command::Answer;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::metrics::{Counts, Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{ChangeReply, Refused, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::store::{ChangeReply, ReadReply, Refused, StoreRequest, StoreResponse};
 use quorate_protocol::transport::Traced as _;
 use quorate_protocol::version::Version;
 
 use crate::core::event::Ticket;
+use crate::driver::Driver;
 
 /// How many batches, and how many log writes, are tracked at once.
 const TRACKED_MAX: usize = 1 << 12;
@@ -45,6 +48,10 @@ struct Batch {
 #[derive(Default)]
 pub(super) struct Meter {
     meters: Metrics,
+    /// Answered requests, by operation and outcome.
+    requests: BTreeMap<(&'static str, &'static str), u64>,
+    coordinator: Option<NodeId>,
+    /// The batches whose changes are not all answered, oldest first.
     batches: VecDeque<Batch>,
     log_writes: VecDeque<(Ticket, Instant)>,
     apply_began: Option<Instant>,
@@ -99,11 +106,28 @@ impl Meter {
         }
     }
 
-    /// The results, with figures of the machine.
-    pub(super) fn results(&mut self, data: &Path) -> Metrics {
+    /// Notes the coordinator of the newest active view.
+    pub(super) fn follows(&mut self, coordinator: NodeId) {
+        let before = self.coordinator.replace(coordinator);
+        self.meters.counts.elections += u64::from(before.is_some_and(|it| it != coordinator));
+    }
+
+    /// The results, with figures of the node and the machine.
+    pub(super) fn results(&mut self, driver: &Driver, data: &Path) -> Metrics {
         self.forget_old();
         let disk = rustix::fs::statvfs(data);
+        let requests = self.requests.iter();
+        let requests = requests.map(|((what, outcome), count)| {
+            (what.trim_start_matches("store.").to_owned(), (*outcome).to_owned(), *count)
+        });
+        let counts = Counts {
+            requests: requests.collect(),
+            watchers: driver.watchers() as u64,
+            leases: driver.store().map_or(0, |store| store.leases().count()) as u64,
+            ..self.meters.counts
+        };
         Metrics {
+            counts,
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
@@ -114,22 +138,33 @@ impl Meter {
 
     /// A request is answered.
     pub(super) fn answered(&mut self, asked: PendingRequest, response: &StoreResponse) {
+        *self.requests.entry((asked.what, outcome(response))).or_default() += 1;
+        if let Some(why) = response.refused() {
+            self.meters.refused += 1;
+            self.meters.denied += u64::from(matches!(why, Refused::Denied { .. }));
+            return;
+        }
         let histogram = match response {
             StoreResponse::Read(_) => &mut self.meters.reads,
             StoreResponse::Change(_) => &mut self.meters.changes,
             // A watch is slow on purpose.
             _ => return,
         };
-        if let Some(why) = response.refused() {
-            self.meters.refused += 1;
-            self.meters.denied += u64::from(matches!(why, Refused::Denied { .. }));
-            return;
-        }
         let total = asked.at.elapsed();
         record(histogram, total);
+        let (mut queue, mut commit) = (Duration::ZERO, Duration::ZERO);
+        if let StoreResponse::Change(ChangeReply::Applied { version, .. }) = response {
+            // Changes are answered in order. A retry names the entry of its first attempt, so its phases are rough.
+            while self.batches.pop_front_if(|batch| batch.last < *version).is_some() {}
+            if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.front() {
+                queue = ordered.saturating_duration_since(asked.at).min(total);
+                commit = committed.saturating_duration_since(*ordered).min(total - queue);
+                record(&mut self.meters.queue, queue);
+            }
+        }
         let slow = &self.meters.slow;
         if slow.len() < SLOW_MAX || slow.last().is_some_and(|it| it.total_us < micros(total)) {
-            self.remember(asked, total, response);
+            self.remember(asked, [total, queue, commit]);
         }
     }
 
@@ -138,16 +173,7 @@ impl Meter {
         self.meters.slow.retain(|it| it.at_ms >= oldest);
     }
 
-    fn remember(&mut self, asked: PendingRequest, total: Duration, response: &StoreResponse) {
-        let (mut queue, mut commit) = (Duration::ZERO, Duration::ZERO);
-        if let StoreResponse::Change(ChangeReply::Applied { version, .. }) = response {
-            let at = self.batches.partition_point(|batch| batch.last < *version);
-            if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.get(at) {
-                queue = ordered.saturating_duration_since(asked.at);
-                commit =
-                    committed.saturating_duration_since(*ordered).min(total - queue.min(total));
-            }
-        }
+    fn remember(&mut self, asked: PendingRequest, [total, queue, commit]: [Duration; 3]) {
         let key = asked.key.map(|key| key.to_string()).unwrap_or_default();
         let key: String = key.chars().take(KEY_CHARS_MAX).collect();
         let at_ms = now_ms();
@@ -163,6 +189,21 @@ impl Meter {
         });
         slow.sort_by_key(|it| std::cmp::Reverse(it.total_us));
         slow.truncate(SLOW_MAX);
+    }
+}
+
+/// How a request ended, in one word. A transaction whose condition is not met has run, so it is "ok".
+fn outcome(response: &StoreResponse) -> &'static str {
+    match response {
+        StoreResponse::Read(ReadReply::Found { answer: Answer::Failed(_), .. })
+        | StoreResponse::Change(ChangeReply::Applied { answer: Answer::Failed(_), .. }) => "failed",
+        StoreResponse::Change(ChangeReply::Unknown) => "unknown",
+        StoreResponse::Change(ChangeReply::Expired { .. }) => "expired",
+        _ => match response.refused() {
+            Some(Refused::Denied { .. }) => "denied",
+            Some(_) => "refused",
+            None => "ok",
+        },
     }
 }
 

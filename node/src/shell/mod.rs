@@ -373,7 +373,7 @@ impl Shell {
                         status.etcd_port = self.etcd_port;
                     }
                     StoreResponse::Metrics(meters) => {
-                        **meters = self.timeline.meter.results(self.directory.path());
+                        **meters = self.timeline.meter.results(&self.driver, self.directory.path());
                     }
                     _ => {}
                 }
@@ -499,6 +499,9 @@ impl Shell {
         let node = self.driver.node();
         if node.is_registered() {
             self.cluster.apply_settings(node.settings());
+        }
+        if let Some(view) = node.view() {
+            self.timeline.meter.follows(view.coordinator);
         }
         self.drive(driver::Input::Tick);
         self.watch_memory();

@@ -6,7 +6,6 @@ use crate::access::AccessChange;
 use crate::ids::{ClusterId, Epoch, History, NodeId, ProcessId, StoreId};
 use crate::list;
 use crate::settings::Settings;
-use crate::since::Since;
 use crate::version::{Promise, Version};
 use crate::view::{Directory, Members, NODES_MAX, Registration, View};
 
@@ -49,7 +48,6 @@ pub const SERVERS_MAX: usize = 16;
 pub struct RegisterRequest {
     pub address: String,
     /// The address for clients outside the cluster's network, if they need another one.
-    #[serde(with = "Since::<6>")]
     pub public_address: Option<String>,
     pub store: StoreId,
     /// This process. The server uses it to recognize a repeated or delayed registration.

@@ -35,7 +35,7 @@ use crate::ids::{ClusterId, StoreId};
 
 /// This program's version of the protocol. It rises with each release that changes a message: see
 /// [`since`](crate::since).
-pub const PROTOCOL_VERSION: u16 = 6;
+pub const PROTOCOL_VERSION: u16 = 7;
 
 /// The previous version, which is supported as well.
 pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;

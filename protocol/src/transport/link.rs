@@ -474,7 +474,7 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         shared: &Shared<Req, Resp>,
         cx: &mut Context<'_>,
     ) -> Result<(), FrameError> {
-        // Version 5 answers no call after its deadline.
+        // Calls that the peer never answers must not use up the room.
         while let Some(oldest) = self.in_flight.first_entry()
             && oldest.get().is_closed()
         {

@@ -253,7 +253,6 @@ where
                 Some(Call::Request { id, deadline_ms, body }) => {
                     may_hold = self.accept(id, deadline_ms, body);
                 }
-                Some(Call::Cancel { .. }) => {}
                 None => return Poll::Ready(Ok(())),
             }
         }
@@ -447,12 +446,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_request_gets_one_answer_even_if_it_is_cancelled() {
+    async fn each_request_gets_one_answer_even_if_it_is_dropped() {
         let (mut client, stream) = duplex(1 << 16);
         let inbox = Inbox::default();
         let mut serving = pin!(serve(stream, &inbox));
         client.write_all(&requests(1..3, b"")).await.unwrap();
-        client.write_all(&calls([Call::Cancel { id: 1 }, Call::Cancel { id: 7 }])).await.unwrap();
         settle(&mut serving).await;
         let mut taken = std::mem::take(&mut *inbox.borrow_mut());
         drop(taken.pop());

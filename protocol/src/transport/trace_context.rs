@@ -64,7 +64,7 @@ pub fn recorder() -> Option<&'static Recorder> {
 pub(crate) struct ConnectionTrace {
     recorder: Recorder,
     peer: Peer,
-    /// Calls without a reply so far. The oldest are dropped: version 5 does not answer cancelled calls.
+    /// Calls without a reply so far. The oldest are dropped: the peer may never answer them.
     calls: BTreeMap<u64, TracedCall>,
     /// Whether there are events that are not in the file yet.
     unflushed: bool,

@@ -23,11 +23,6 @@ pub enum Call<B> {
         /// The request.
         body: B,
     },
-    /// The caller has stopped waiting. Version 5 sends this, and nobody needs it.
-    Cancel {
-        /// The id of the call.
-        id: u64,
-    },
 }
 
 /// A message from the acceptor.
@@ -59,10 +54,8 @@ pub trait Wire: Serialize + DeserializeOwned {
 
 impl<B: Serialize + DeserializeOwned + Traced> Wire for Call<B> {
     fn logged(&self) -> Option<LoggedMessage<'_>> {
-        match self {
-            Self::Request { id, body, .. } => Some(LoggedMessage::Request { id: *id, body }),
-            Self::Cancel { .. } => None,
-        }
+        let Self::Request { id, body, .. } = self;
+        Some(LoggedMessage::Request { id: *id, body })
     }
 }
 
@@ -91,7 +84,6 @@ mod tests {
     #[test]
     fn messages_have_the_same_bytes_in_all_versions() {
         check(&Call::Request { id: 300, deadline_ms: 1_000, body: 7_u32 }, &[0, 172, 2, 232, 7, 7]);
-        check(&Call::<u32>::Cancel { id: 9 }, &[1, 9]);
         check(&Answer::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
         for kind in [0, 1] {
             let failed = Answer::<u32>::Failed { id: 3, kind, detail: "no".to_owned() };
