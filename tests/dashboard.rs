@@ -192,6 +192,9 @@ fn the_dashboard_shows_a_takeover_within_two_seconds() {
     eprintln!("shown after {} ms", took.as_millis());
     assert!(took < Duration::from_secs(2), "{took:?}");
     until(&mut browser, "document.querySelector('.away')", common::TIMEOUT);
+    let registry = "document.querySelector('#servers').innerText";
+    let shows_both = format!("/leads/.test({registry}) && /does not answer/.test({registry})");
+    until(&mut browser, &shows_both, common::TIMEOUT);
     for scheme in ["light", "dark"] {
         set_color_scheme(&mut browser, scheme);
         save_picture(&mut browser, scheme);
