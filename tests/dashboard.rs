@@ -134,9 +134,9 @@ fn metrics_count_requests_leases_watchers_and_elections() {
     watch.kill().unwrap();
     watch.wait().unwrap();
 
-    let before = machines.metric(0, "elections_total");
+    let before = machines.metric(0, "elections_total").unwrap();
     machines.children[coordinator].kill().unwrap();
-    wait_until("it counts the election", || machines.metric(0, "elections_total") > before);
+    wait_until("it counts the election", || machines.metric(0, "elections_total") > Some(before));
 }
 
 /// Saves a screenshot for people to look at.

@@ -214,15 +214,15 @@ fn garbage_and_replayed_handshakes_do_nothing() {
         assert!(ended.is_ok() || answer.is_empty(), "it waits for more than {} bytes", bytes.len());
         // No more than its half of a handshake.
         assert!(answer.len() < 4_096, "{} bytes", answer.len());
-        // The connection is still open here, so the line must not wait for its end.
+        // We keep the connection open: that must not keep it out of the log.
         machine.wait_for_audit(&format!("turned {} away", stream.local_addr().unwrap()), 1);
     }
     machine.run_ok("machine", &["write", "k", "v"]);
 }
 
-/// Opens as many connections as may be in their handshake, and sends nothing.
+/// Opens one connection more than may be in their handshake, and sends nothing.
 fn silent_connections(address: &str) -> Vec<TcpStream> {
-    (0..HANDSHAKES_MAX).map(|_| TcpStream::connect(address).unwrap()).collect()
+    (0..=HANDSHAKES_MAX).map(|_| TcpStream::connect(address).unwrap()).collect()
 }
 
 #[test]

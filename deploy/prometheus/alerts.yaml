@@ -24,7 +24,7 @@ groups:
           summary: "A machine is missing."
           action: "`quorate status` names it. Start it again, or replace it."
       - alert: QuorateNodeLags
-        expr: quorate_lag > 10000
+        expr: max(quorate_position) - on() group_right quorate_applied > 10000
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -48,8 +48,8 @@ groups:
         for: 10m
         labels: { severity: warning }
         annotations:
-          summary: "The state takes {{ $value | humanizePercentage }} of the memory that {{ $labels.instance }} has for it."
-          action: "Delete data, lower the setting history_bytes, or move to larger machines. At 100% writes are refused."
+          summary: "The state takes {{ $value | humanizePercentage }} of its limit on {{ $labels.instance }}."
+          action: "Delete data, lower the setting history_bytes, or raise the limit: state_bytes_max, or the memory of the smallest machine. At 100% writes are refused."
       - alert: QuorateDiskFills
         expr: quorate_disk_free_bytes < quorate_state_bytes + 2 ^ 30
         for: 10m

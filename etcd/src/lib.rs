@@ -83,6 +83,10 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many long lists are built at once. Further ones wait, because each takes much memory.
 const LONG_LISTS_MAX: usize = 2;
 
+/// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
+/// should queue instead of aborting one another.
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
+
 /// Returns the metrics of this machine, in the format of Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = String> + Send>> + Send + Sync>;
 
@@ -157,14 +161,14 @@ pub async fn accept<S: Future<Output = ()> + Send + 'static>(
     serve: impl Fn(Socket, Peer) -> S,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let permits = Arc::new(Semaphore::new(connections_max));
-    let mut port = Port::new(listener);
+    let mut port = Port::new(listener, HANDSHAKE_GRACE);
     let handshake = |stream, dialer| {
         let tls = tls.clone();
         async move { secure(stream, dialer, tls.as_deref()).await }
     };
     loop {
         let permit = permits.clone().acquire_owned().await?;
-        // The port has logged what matters.
+        // An error concerns one connection. If that was refused, it is in the audit log already.
         let Ok((socket, peer)) = port.accept(handshake).await else { continue };
         let serving = serve(socket, peer);
         tokio::spawn(async move {

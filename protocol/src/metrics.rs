@@ -89,7 +89,7 @@ pub struct Metrics {
     pub counts: Counts,
 }
 
-/// What a node counts besides refusals.
+/// Counters and levels for Prometheus.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// Answered requests: the operation, the outcome, and how many.
@@ -101,6 +101,8 @@ pub struct Counts {
     pub watchers: u64,
     /// The leases in its state now.
     pub leases: u64,
+    /// The cluster's limit for the state: the setting, or the memory of the smallest machine.
+    pub state_bytes_max: u64,
 }
 
 /// A slow request and its phases.

@@ -39,7 +39,7 @@ pub(super) fn render(
         gauge("counts", "Whether this node is a member of the active view.", counts);
         gauge("position", "The last entry of its log.", node.position.index.0);
         gauge("applied", "The last entry in its state.", node.applied.index.0);
-        gauge("lag", "How many entries its state is behind the newest one.", lag);
+        gauge("lag", "How many entries its state is behind the nodes that it reaches.", lag);
         gauge("checkpoint", "The last entry in its checkpoint.", node.durable_applied.index.0);
         gauge("revision", "The revision of its state.", node.revision.0);
         gauge("keys", "How many keys there are.", node.keys);
@@ -50,8 +50,12 @@ pub(super) fn render(
         }
     }
     let Some(metrics) = metrics else { return text };
-    let Metrics { state_bytes_max, disk_free_bytes, counts, .. } = metrics;
-    gauge("state_bytes_max", "How much memory this machine has for the state.", *state_bytes_max);
+    let Metrics { disk_free_bytes, counts, .. } = metrics;
+    gauge(
+        "state_bytes_max",
+        "How large the state may become before writes are refused.",
+        counts.state_bytes_max,
+    );
     gauge("disk_free_bytes", "The free space on the disk of its data.", *disk_free_bytes);
     gauge("watchers", "How many watches wait at this node.", counts.watchers);
     gauge("leases", "How many leases there are.", counts.leases);

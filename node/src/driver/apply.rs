@@ -67,7 +67,7 @@ impl Driver {
 
     /// How large the state may become: as the settings say, or as large as the smallest machine can
     /// keep it.
-    fn state_room(&self) -> u64 {
+    pub(crate) fn state_room(&self) -> u64 {
         match self.node.settings().state_bytes_max {
             0 => self.node.least_state_bytes_max().min(self.state_bytes_max),
             bytes => bytes,

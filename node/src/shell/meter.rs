@@ -124,6 +124,7 @@ impl Meter {
             requests: requests.collect(),
             watchers: driver.watchers() as u64,
             leases: driver.store().map_or(0, |store| store.leases().count()) as u64,
+            state_bytes_max: driver.state_room(),
             ..self.meters.counts
         };
         Metrics {

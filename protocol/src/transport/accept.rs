@@ -69,7 +69,8 @@ impl Listener {
             clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
             peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
         });
-        Self { port: Port::new(port), acceptor }
+        // No grace: heartbeats must not queue behind strangers, and our own dialers try again.
+        Self { port: Port::new(port, Duration::ZERO), acceptor }
     }
 
     /// The address it listens at.

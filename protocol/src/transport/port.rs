@@ -62,16 +62,26 @@ pub struct Port<T> {
     pub(super) listener: TcpListener,
     handshakes: JoinSet<Result<T, AcceptError>>,
     /// The handles of `handshakes`, oldest first; some may have finished.
-    handles: VecDeque<(AbortHandle, SocketAddr)>,
+    handles: VecDeque<Handshake>,
+    /// How old a handshake must be before a new connection may abort it.
+    grace: Duration,
     /// When the pause after a failure ends. Kept here because callers often drop [`accept`](Self::accept).
     resume_at: Instant,
 }
 
+#[derive(Debug)]
+struct Handshake {
+    task: AbortHandle,
+    dialer: SocketAddr,
+    began: Instant,
+}
+
 impl<T: Send + 'static> Port<T> {
+    /// While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the system's queue.
     #[must_use]
-    pub fn new(listener: TcpListener) -> Self {
+    pub fn new(listener: TcpListener, grace: Duration) -> Self {
         let (handshakes, handles, resume_at) = (JoinSet::new(), VecDeque::new(), Instant::now());
-        Self { listener, handshakes, handles, resume_at }
+        Self { listener, handshakes, handles, grace, resume_at }
     }
 
     /// Starts `handshake` for each new connection, and returns the outcome of the next one that ends. Cancel-safe.
@@ -86,17 +96,22 @@ impl<T: Send + 'static> Port<T> {
         H: Future<Output = Result<T, AcceptError>> + Send + 'static,
     {
         loop {
-            sleep_until(self.resume_at).await;
+            let began = self.oldest_if_full().map(|oldest| oldest.began);
+            let at = began.map_or(self.resume_at, |began| self.resume_at.max(began + self.grace));
+            let connection = async {
+                sleep_until(at).await;
+                self.listener.accept().await
+            };
             tokio::select! {
                 Some(done) = self.handshakes.join_next() => {
                     // An aborted handshake has no outcome.
                     if let Ok(outcome) = done { return outcome }
                 }
-                incoming = self.listener.accept() => match incoming {
+                incoming = connection => match incoming {
                     Ok((stream, dialer)) => {
                         self.make_room();
-                        let handle = self.handshakes.spawn(handshake(stream, dialer));
-                        self.handles.push_back((handle, dialer));
+                        let task = self.handshakes.spawn(handshake(stream, dialer));
+                        self.handles.push_back(Handshake { task, dialer, began: Instant::now() });
                     }
                     Err(error) => {
                         self.resume_at = Instant::now() + PAUSE;
@@ -110,14 +125,17 @@ impl<T: Send + 'static> Port<T> {
         }
     }
 
-    /// Aborts the oldest handshake if there are too many.
+    /// The oldest handshake, if there is no room for another.
+    fn oldest_if_full(&mut self) -> Option<&Handshake> {
+        self.handles.retain(|handshake| !handshake.task.is_finished());
+        self.handles.front().filter(|_| self.handles.len() >= HANDSHAKES_MAX)
+    }
+
     fn make_room(&mut self) {
-        self.handles.retain(|(handle, _)| !handle.is_finished());
-        if self.handles.len() >= HANDSHAKES_MAX
-            && let Some((oldest, dialer)) = self.handles.pop_front()
-        {
-            oldest.abort();
-            AcceptError::audit(dialer, "too many handshakes are in progress");
+        if let Some(oldest) = self.oldest_if_full() {
+            oldest.task.abort();
+            AcceptError::audit(oldest.dialer, "too many handshakes are in progress");
+            self.handles.pop_front();
         }
     }
 }
