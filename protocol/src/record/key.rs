@@ -3,6 +3,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -10,9 +11,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// How much of a key logs and messages show.
 pub const KEY_SHOWN_BYTES_MAX: usize = 64;
 
-/// The longest inline key. With it, a [`Key`] is no larger than [`Bytes`].
-const SHORT_BYTES_MAX: usize = 23;
-const _: () = assert!(size_of::<Key>() == size_of::<Bytes>());
+/// The longest inline key. With it, a [`Key`] is no larger than a long one needs.
+const SHORT_BYTES_MAX: usize = 22;
+const _: () = assert!(size_of::<Key>() == 24);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Key(Repr);
@@ -21,7 +22,7 @@ pub struct Key(Repr);
 #[derive(Clone, PartialEq, Eq, Hash)]
 enum Repr {
     Short { length: u8, bytes: [u8; SHORT_BYTES_MAX] },
-    Long(Bytes),
+    Long(Arc<[u8]>),
 }
 
 impl Key {
@@ -59,19 +60,19 @@ impl Key {
 
 impl From<&[u8]> for Key {
     fn from(bytes: &[u8]) -> Self {
-        Self::short(bytes).unwrap_or_else(|| Self(Repr::Long(Bytes::copy_from_slice(bytes))))
+        Self::short(bytes).unwrap_or_else(|| Self(Repr::Long(bytes.into())))
     }
 }
 
 impl From<Bytes> for Key {
     fn from(bytes: Bytes) -> Self {
-        Self::short(&bytes).unwrap_or(Self(Repr::Long(bytes)))
+        bytes[..].into()
     }
 }
 
 impl From<Vec<u8>> for Key {
     fn from(bytes: Vec<u8>) -> Self {
-        Bytes::from(bytes).into()
+        bytes[..].into()
     }
 }
 
@@ -96,7 +97,7 @@ impl Default for Key {
 /// The bytes as numbers, which are compared faster and have the same order.
 fn numbers(bytes: &[u8; SHORT_BYTES_MAX]) -> (u128, u64) {
     let (first, last) = (bytes.first_chunk(), bytes.last_chunk());
-    let (first, last) = (first.expect("of 23 bytes"), last.expect("of 23 bytes"));
+    let (first, last) = (first.expect("of 22 bytes"), last.expect("of 22 bytes"));
     (u128::from_be_bytes(*first), u64::from_be_bytes(*last))
 }
 
