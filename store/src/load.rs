@@ -103,6 +103,12 @@ impl Loading {
                     if let Some(earlier) = self.change(change.earlier) {
                         change.before.clone_from(&earlier.after);
                     }
+                    // A put that keeps the value shares it. Copies could take far more than the saved state did.
+                    if let (Some(before), Some(after)) = (&change.before, &mut change.after)
+                        && before.value == after.value
+                    {
+                        Arc::make_mut(after).value = before.value.clone();
+                    }
                     let mut records = change.before.iter().chain(&change.after);
                     if !records.all(|record| record.matches_hash(&change.key)) {
                         return wrong("a record of its history does not match its hash");

@@ -98,3 +98,19 @@ impl Record {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Other versions read these bytes in checkpoints and copies, and compare the hash in fingerprints.
+    #[test]
+    fn the_encoding_and_the_hash_never_change() {
+        let record =
+            Record::new(&"k".into(), "v".into(), LeaseId(5), None, (Revision(7), ChangeSeq(9)));
+        let hash: [u64; 2] = [0xe0a0_eb7b_071c_94f0, 0xa4cd_2d1b_020e_d4e2];
+        let bytes = [&[1, b'v', 7, 7, 1, 5, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
+        assert_eq!(postcard::to_stdvec(&record).unwrap(), bytes);
+        assert_eq!(postcard::from_bytes(&bytes), Ok(record));
+    }
+}

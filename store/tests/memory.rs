@@ -1,0 +1,54 @@
+//! How much memory a state takes.
+
+use quorate_heap::{Counting, measured};
+use quorate_protocol::command::{Command, Operation, Put, Txn};
+use quorate_protocol::version::Version;
+use quorate_store::{Loading, Store};
+
+#[global_allocator]
+static HEAP: Counting = Counting;
+
+/// One test, because the allocator counts the whole process.
+#[test]
+fn memory_is_bounded() {
+    a_state_takes_no_more_than_it_says();
+    a_kept_value_is_not_copied_by_a_put_or_by_loading();
+}
+
+fn apply(store: &mut Store, txn: Txn) {
+    store.apply(Version::new(1, store.applied().index.0 + 1), None, Command::Txn(txn));
+}
+
+fn a_state_takes_no_more_than_it_says() {
+    let mut store = Store::new();
+    let ((), bytes) = measured(|| {
+        // In order, which leaves the nodes of the map emptiest.
+        for key in (0..1 << 18).map(|number| format!("key-{number:07}")) {
+            apply(&mut store, Txn::put(key.as_str(), vec![7; 256]));
+            drop(store.read(&Txn::get(key)));
+        }
+    });
+    assert!(bytes <= store.bytes(), "it takes {bytes} bytes, and says {}", store.bytes());
+}
+
+/// Such a put is a few bytes long, so no limit on requests or batches would hold the copies back.
+fn a_kept_value_is_not_copied_by_a_put_or_by_loading() {
+    const VALUE_BYTES: usize = 1 << 20;
+    let (revision, bytes) = measured(|| {
+        let (mut store, mut loading) = (Store::new(), Loading::default());
+        apply(&mut store, Txn::put("k", vec![7; VALUE_BYTES]));
+        for _ in 0..100 {
+            let keep = Put { key: "k".into(), value: None, lease: None, previous: false };
+            apply(&mut store, Txn::of([Operation::Put(keep)]));
+        }
+        let snapshot = store.snapshot().expect("no entry is under way");
+        while let Some(part) = store.part(snapshot, 1) {
+            let mut frame = Vec::new();
+            part.encode(&mut frame);
+            loading.take(&frame).expect("it is not damaged");
+        }
+        loading.finish().expect("it is whole").revision()
+    });
+    assert_eq!(revision.0, 102);
+    assert!(bytes < 16 * VALUE_BYTES, "100 puts take {bytes} bytes");
+}
