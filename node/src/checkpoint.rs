@@ -10,10 +10,11 @@
 //!
 //! The crate `store` describes the parts. Each has a checksum, and the last one marks the end. A new checkpoint
 //! replaces the old one when it is complete and synced. It is synced piece by piece, because one long sync would delay
-//! the log's.
+//! the log's. For the same reason the old one is freed piece by piece.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::dirs;
@@ -33,6 +34,8 @@ const HEADER_BYTES: usize = 28;
 
 /// How much is written between two syncs.
 const SYNC_BYTES: usize = 1 << 20;
+/// How much of a replaced checkpoint is freed at once.
+const FREE_BYTES: u64 = 4 << 20;
 /// How much is read at once.
 const READ_BYTES: usize = 1 << 20;
 
@@ -139,13 +142,29 @@ impl Writer {
         Ok(())
     }
 
-    /// Makes it the newest checkpoint, durably. Returns the loaded state if it was a copy.
-    pub(crate) fn end(self) -> io::Result<Option<Store>> {
+    /// Makes it the newest checkpoint, durably. Returns the loaded state if it was a copy, and the old checkpoint.
+    pub(crate) fn end(self) -> io::Result<(Option<Store>, Option<Replaced>)> {
         let store = self.copied.map(Loading::finish).transpose().map_err(io::Error::other)?;
         self.file.sync_all()?;
+        let old = File::options().write(true).open(self.dir.join(NAME)).ok();
         fs::rename(self.dir.join(format!("{NAME}.next")), self.dir.join(NAME))?;
         dirs::sync(&self.dir)?;
-        Ok(store)
+        Ok((store, old.map(Replaced)))
+    }
+}
+
+/// A checkpoint that has lost its name to a newer one. Dropping it frees all its blocks at once, and a disk that is told
+/// of freed blocks (`discard`) then stalls the log: by a tenth of a second for 250 MiB. Another program that still
+/// reads it sees it cut short.
+pub(crate) struct Replaced(File);
+
+impl Replaced {
+    /// Frees a piece, and returns the rest. Gives up after an error, and spares a file to which somebody made a link.
+    pub(crate) fn shrink(self) -> Option<Self> {
+        let unnamed = self.0.metadata().ok().filter(|it| it.nlink() == 0)?;
+        self.0.set_len(unnamed.len().checked_sub(FREE_BYTES)?).ok()?;
+        self.0.sync_data().ok()?;
+        Some(self)
     }
 }
 
@@ -174,10 +193,28 @@ mod tests {
         std::iter::from_fn(|| store.part(id, 1_000)).collect()
     }
 
-    fn save(dir: &Path, store: &mut Store) {
+    fn save(dir: &Path, store: &mut Store) -> Option<Replaced> {
         let mut writer = Writer::begin(dir, MINE).unwrap();
         parts(store).iter().for_each(|part| writer.write_part(part).unwrap());
-        assert!(writer.end().unwrap().is_none());
+        writer.end().unwrap().1
+    }
+
+    #[test]
+    fn a_replaced_checkpoint_is_freed_in_pieces_unless_it_has_another_name() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, link) = (dir.path().join(NAME), dir.path().join("link"));
+        let replace = |old: File| {
+            old.set_len(3 * FREE_BYTES + 1).unwrap();
+            let (mut replaced, mut pieces) = (save(dir.path(), &mut filled(3)).unwrap(), 0);
+            while let Some(rest) = replaced.shrink() {
+                (replaced, pieces) = (rest, pieces + 1);
+            }
+            assert_eq!(load(dir.path(), MINE).unwrap().unwrap().keys(), 3);
+            (pieces, old.metadata().unwrap().len())
+        };
+        assert_eq!(replace(File::create(&path).unwrap()), (3, 1));
+        fs::hard_link(&path, &link).unwrap();
+        assert_eq!(replace(File::create(&link).unwrap()), (0, 3 * FREE_BYTES + 1));
     }
 
     #[test]
@@ -197,7 +234,7 @@ mod tests {
         parts(&mut store).iter().for_each(|part| part.encode(&mut bytes));
         let mut writer = Writer::begin(dir.path(), MINE).unwrap();
         bytes.chunks(999).for_each(|piece| writer.write_copied(piece).unwrap());
-        let mut made = writer.end().unwrap().unwrap();
+        let mut made = writer.end().unwrap().0.unwrap();
         let mut found = load(dir.path(), MINE).unwrap().unwrap();
         assert_eq!(parts(&mut made), parts(&mut store));
         assert_eq!(parts(&mut found), parts(&mut store));

@@ -1,7 +1,7 @@
 //! What the checkpoint thread does: it writes checkpoints, and loads those that are copied from another node.
 
 use std::path::Path;
-use std::sync::mpsc::Receiver;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use quorate_protocol::ids::StoreId;
 
 use super::Error;
 use super::inbox::{Inbox, Input};
-use crate::checkpoint::{self, Writer};
+use crate::checkpoint::{self, Replaced, Writer};
 use crate::driver::{self, CheckpointOutcome, CheckpointStep};
 
 /// After writing a part of our own state, the thread pauses this many times as long, unless it is urgent. That leaves
@@ -27,8 +27,9 @@ pub(super) fn run(
     inbox: &Inbox,
 ) {
     let mut writer: Option<Writer> = None;
+    let mut replaced = None;
     let more = |()| CheckpointOutcome::More;
-    while let Ok((number, step)) = steps.recv() {
+    while let Some((number, step)) = next_step(steps, replaced.take()) {
         // Without a writer, the checkpoint has failed. Ignore the parts that were still on their way.
         let result = match step {
             CheckpointStep::Begin => {
@@ -38,7 +39,7 @@ pub(super) fn run(
                 let begun = Instant::now();
                 let written = writer.as_mut().map_or(Ok(()), |writer| writer.write_part(&part));
                 if !urgent {
-                    thread::sleep((begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                    thread::sleep(pause(begun));
                 }
                 written.map(more)
             }
@@ -47,8 +48,10 @@ pub(super) fn run(
             }
             CheckpointStep::End(at) => {
                 let Some(writer) = writer.take() else { continue };
-                let copied = writer.end().map(|copied| copied.map(Box::new));
-                copied.map(|copied| CheckpointOutcome::Done { at, copied })
+                writer.end().map(|(copied, old)| {
+                    replaced = old;
+                    CheckpointOutcome::Done { at, copied: copied.map(Box::new) }
+                })
             }
             CheckpointStep::GiveUp => {
                 writer = None;
@@ -70,4 +73,22 @@ pub(super) fn run(
         });
         inbox.drive(driver::Input::CheckpointOutcome(number, outcome));
     }
+}
+
+/// Waits for a step, and meanwhile frees the old checkpoint. A step frees the rest at once, as it may need the room.
+fn next_step<T>(steps: &Receiver<T>, mut replaced: Option<Replaced>) -> Option<T> {
+    while let Some(rest) = replaced {
+        let begun = Instant::now();
+        replaced = rest.shrink();
+        match steps.recv_timeout(pause(begun)) {
+            Err(RecvTimeoutError::Timeout) => {}
+            received => return received.ok(),
+        }
+    }
+    steps.recv().ok()
+}
+
+/// How long to leave the disk alone after work that began at this time.
+fn pause(begun: Instant) -> Duration {
+    (begun.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX)
 }
