@@ -71,7 +71,10 @@ impl Auth {
         let rules = self.rules()?;
         let is_on = rules.is_on();
         let who = match token.filter(|_| is_on) {
-            Some(token) => user_of(&rules, token).ok_or_else(errors::bad_token)?,
+            Some(token) => user_of(&rules, token).ok_or_else(|| {
+                tracing::warn!(target: AUDIT, "a token is forged or no longer valid");
+                errors::bad_token()
+            })?,
             None => peer.clone(),
         };
         if (is_on || self.needs_login) && who == Peer::Unknown {

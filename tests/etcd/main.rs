@@ -13,6 +13,7 @@ mod keys;
 mod random;
 mod users;
 
+use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
@@ -44,7 +45,8 @@ fn start_quorate(dir: &Path, port: u16) -> Server {
     let server = format!("127.0.0.1:{}", free_pair());
     let etcd = format!("127.0.0.1:{port}");
     let args = ["serve", "--cluster", &server, "--etcd", &etcd];
-    let child = quorate(dir, &args).stderr(Stdio::null()).stdout(Stdio::null()).spawn().unwrap();
+    let log = File::create(dir.join("quorate.log")).unwrap();
+    let child = quorate(dir, &args).stderr(log).stdout(Stdio::null()).spawn().unwrap();
     let child = Server(child);
     wait_until("it serves", || {
         quorate(dir, &["status", "--server", &server]).output().unwrap().status.success()
@@ -171,6 +173,9 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
     assert_eq!(ask("kv/range", &alice, json!({ "key": other })).0, 403);
     assert_eq!(ask("auth/user/list", &alice, json!({})).0, 403);
     assert_eq!(put(&format!("{alice}0"), own), 401);
+    let log = || fs::read_to_string(dir.path().join("quorate.log")).unwrap();
+    wait_until("it is audited", || log().contains("quorate::audit: a token is forged"));
+    assert!(!log().contains(&alice));
 
     // Revoking a lease deletes its keys. The one that alice may not write comes after the 1,000 that are listed.
     let attach = |key: &str| {
