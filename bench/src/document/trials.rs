@@ -325,7 +325,7 @@ fn checkpoints(text: &mut String, results: &Results) -> Result<()> {
         text,
         "### Writes during a checkpoint\n\n\
          Each cell has the figure between checkpoints, then that while any node writes one, \
-         or did so within the last second.\n\n\
+         or did so within the last two seconds.\n\n\
          | row | writes | writes/s | p50 | p99 | ratio of p99 | errors |\n\
          | --- | --- | --- | --- | --- | --- | --- |"
     )?;
@@ -372,8 +372,8 @@ fn pair(text: &mut String, pair: &Pair, other: &str, usual: &str) -> Result<()> 
     writeln!(
         text,
         "### {other} against {usual}\n\n\
-         Two clusters run all the time and are loaded in short turns. A checkpoint of one can \
-         reach into a turn of the other. Figures are medians of the \
+         Two clusters run all the time and are loaded in short turns. A turn begins when no \
+         node writes a checkpoint. Figures are medians of the \
          rounds, with the lowest and the highest in brackets. At the end, the largest process had \
          {} MB of memory.\n\n\
          | row | operations/s | ratio | server CPU us/operation | ratio | errors |\n\

@@ -18,10 +18,10 @@ use crate::testbed::Testbed;
 /// The rows whose loads are used. The first fills the history, which makes up most of a checkpoint.
 pub(crate) const LOADS: [&str; 2] = ["write-64", "write-rate"];
 
-/// This time after a checkpoint still belongs to it: the node begins to shorten its log.
-const AFTERMATH: Duration = Duration::from_secs(1);
+/// This time after a checkpoint still belongs to it: the node frees the old one, and shortens its log.
+pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One load, split by whether any node was writing a checkpoint.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -2,9 +2,11 @@
 //! loaded in turns, because the speed of a virtual machine varies.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
 
 use crate::data::{Data, Filling, KEYS, fill};
 use crate::load::{Times, drive};
@@ -13,12 +15,15 @@ use crate::rows::{ROWS, sample};
 use crate::store::Store;
 use crate::stores::quorate::{Quorate, Setup};
 use crate::testbed::Testbed;
+use crate::trials::checkpoint::{AFTERMATH, POLL_INTERVAL};
 
 /// How often each load runs. Many short turns even out the speed of the machine.
 const ROUNDS: u32 = 30;
 
 /// A turn is this many times shorter than a row of the loads.
 const TURN_DIVISOR: u32 = 5;
+
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The same loads on two clusters.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -70,7 +75,10 @@ pub(crate) async fn measure(
     let mut turns = [&mut usual, &mut other];
     for row in ROWS {
         for round in 1..=ROUNDS {
-            for Cluster { store, data, samples } in &mut turns {
+            for turn in 0..turns.len() {
+                let finished = timeout(CHECKPOINT_TIMEOUT, finish_checkpoints(&turns));
+                finished.await.context("a checkpoint does not end")?;
+                let Cluster { store, data, samples } = &mut turns[turn];
                 let measured =
                     drive(store, data, row.load(round), times).await.context(row.name)?;
                 samples.push(sample(Quorate::NAME, row.name, round, measured));
@@ -80,6 +88,17 @@ pub(crate) async fn measure(
         eprintln!("pair  {} is done", row.name);
     }
     Ok(Pair { usual: usual.end(KEYS), other: other.end(keys) })
+}
+
+/// Waits until no node writes a checkpoint, or has just done so. It would slow both clusters, as they share a disk.
+async fn finish_checkpoints(clusters: &[&mut Cluster]) {
+    let is_writing = || clusters.iter().any(|cluster| cluster.store.is_writing_checkpoint());
+    while is_writing() {
+        while is_writing() {
+            sleep(POLL_INTERVAL).await;
+        }
+        sleep(AFTERMATH).await;
+    }
 }
 
 /// A running cluster, and its results so far.
