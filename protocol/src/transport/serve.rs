@@ -278,6 +278,7 @@ where
 mod tests {
     use std::cell::RefCell;
     use std::pin::pin;
+    use std::rc::Rc;
 
     use bytes::{Bytes, BytesMut};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
@@ -287,17 +288,16 @@ mod tests {
     use super::*;
     use crate::ids::ClusterId;
 
-    type Inbox = RefCell<Vec<(Bytes, Responder<Bytes>)>>;
+    type Inbox = Rc<RefCell<Vec<(Bytes, Responder<Bytes>)>>>;
+    type Serving = Pin<Box<dyn Future<Output = Result<(), FrameError>>>>;
 
-    fn serve(
-        stream: DuplexStream,
-        inbox: &Inbox,
-    ) -> impl Future<Output = Result<(), FrameError>> + '_ {
+    /// The client's end of a connection that buffers this many bytes, the requests that arrive, and the server's end.
+    fn connect(bytes: usize) -> (DuplexStream, Inbox, Serving) {
+        let ((client, stream), inbox) = (duplex(bytes), Inbox::default());
         let hello = Hello::new(Service::Store, ClusterId(1));
-        let connection = ServerConnection::new(stream, hello, None);
-        serve_channel(connection, |request, responder| {
-            inbox.borrow_mut().push((request, responder));
-        })
+        let (connection, arrived) = (ServerConnection::new(stream, hello, None), Rc::clone(&inbox));
+        let arrive = move |request, responder| arrived.borrow_mut().push((request, responder));
+        (client, inbox, Box::pin(serve_channel(connection, arrive)))
     }
 
     fn requests(ids: std::ops::Range<u64>, body: &[u8]) -> BytesMut {
@@ -314,7 +314,7 @@ mod tests {
     }
 
     /// Lets the connection do all it can for now.
-    async fn settle(serving: &mut Pin<&mut impl Future<Output = Result<(), FrameError>>>) {
+    async fn settle(serving: &mut Serving) {
         for _ in 0..1000 {
             assert!(futures::poll!(serving.as_mut()).is_pending());
             tokio::task::yield_now().await;
@@ -331,9 +331,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_late_answer_is_replaced_by_a_short_error() {
-        let (mut client, stream) = duplex(1 << 16);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1 << 16);
         let late = Call::Request { id: 1, deadline_ms: 0, body: Bytes::new() };
         client.write_all(&calls([late])).await.unwrap();
         settle(&mut serving).await;
@@ -346,10 +344,8 @@ mod tests {
     #[tokio::test]
     async fn requests_over_the_bound_wait_unread() {
         let more = 10;
-        let (mut client, stream) = duplex(1 << 20);
+        let (mut client, inbox, mut serving) = connect(1 << 20);
         client.write_all(&requests(0..(IN_FLIGHT_MAX + more) as u64, b"")).await.unwrap();
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
         settle(&mut serving).await;
         assert_eq!(inbox.borrow().len(), IN_FLIGHT_MAX);
 
@@ -365,9 +361,7 @@ mod tests {
     #[tokio::test]
     async fn large_requests_are_bounded_by_their_bytes() {
         let body = vec![0; 1 << 20];
-        let (mut client, stream) = duplex(4 << 20);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(4 << 20);
         let fits = IN_FLIGHT_BYTES_MAX / body.len();
         let mut sending = pin!(async {
             for id in 0..2 * fits as u64 {
@@ -385,9 +379,7 @@ mod tests {
     #[tokio::test]
     async fn reading_stops_while_a_client_reads_no_answers() {
         let body = Bytes::from(vec![0; 100_000]);
-        let (mut client, stream) = duplex(1024);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1024);
         let mut id = 0;
         loop {
             let frame = requests(id..id + 1, b"");
@@ -397,8 +389,7 @@ mod tests {
             id += 1;
             assert!(id < 1000, "nothing holds it back");
             settle(&mut serving).await;
-            let taken = std::mem::take(&mut *inbox.borrow_mut());
-            for (_, responder) in taken {
+            for (_, responder) in inbox.take() {
                 responder.send(body.clone());
             }
         }
@@ -409,17 +400,14 @@ mod tests {
         let body = Bytes::from(vec![0; 1 << 20]);
         let more = 10;
         let asked = QUEUED_ANSWER_BYTES_MAX / body.len() + more;
-        let (mut client, stream) = duplex(1024);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1024);
         let asking = requests(0..asked as u64, b"");
         let mut sending = pin!(client.write_all(&asking));
         while inbox.borrow().len() < asked {
             assert!(futures::poll!(serving.as_mut()).is_pending());
             let _ = futures::poll!(sending.as_mut());
         }
-        for (n, (_, responder)) in std::mem::take(&mut *inbox.borrow_mut()).into_iter().enumerate()
-        {
+        for (n, (_, responder)) in inbox.take().into_iter().enumerate() {
             assert_eq!(responder.has_room(), n * body.len() < QUEUED_ANSWER_BYTES_MAX / 2);
             responder.send(body.clone());
         }
@@ -447,12 +435,10 @@ mod tests {
 
     #[tokio::test]
     async fn each_request_gets_one_answer_even_if_it_is_dropped() {
-        let (mut client, stream) = duplex(1 << 16);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1 << 16);
         client.write_all(&requests(1..3, b"")).await.unwrap();
         settle(&mut serving).await;
-        let mut taken = std::mem::take(&mut *inbox.borrow_mut());
+        let mut taken = inbox.take();
         drop(taken.pop());
         let (body, responder) = taken.pop().unwrap();
         responder.send(body);
@@ -468,9 +454,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_hostile_deadline_is_clamped() {
-        let (mut client, stream) = duplex(1 << 16);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1 << 16);
         client.write_all(&requests(1..2, b"")).await.unwrap();
         settle(&mut serving).await;
         let latest = Instant::now() + Duration::from_millis(DEADLINE_MS_MAX.into());
@@ -479,9 +463,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_answer_that_cannot_be_encoded_fails_its_own_request() {
-        let (mut client, stream) = duplex(1 << 16);
-        let inbox = Inbox::default();
-        let mut serving = pin!(serve(stream, &inbox));
+        let (mut client, inbox, mut serving) = connect(1 << 16);
         client.write_all(&requests(1..3, b"")).await.unwrap();
         settle(&mut serving).await;
         let long = Bytes::from(vec![0; FRAME_BYTES_MAX]);
@@ -498,14 +480,12 @@ mod tests {
 
     #[tokio::test]
     async fn answers_outlive_the_connection_harmlessly() {
-        let (mut client, stream) = duplex(1 << 16);
-        let inbox = Inbox::default();
+        let (mut client, inbox, mut serving) = connect(1 << 16);
         client.write_all(&requests(1..2, b"")).await.unwrap();
         client.write_all(&[1, 0]).await.unwrap();
         drop(client);
-        assert!(serve(stream, &inbox).await.is_err());
-        let taken = std::mem::take(&mut *inbox.borrow_mut());
-        for (_, responder) in taken {
+        assert!(serving.as_mut().await.is_err());
+        for (_, responder) in inbox.take() {
             responder.send(Bytes::new());
         }
     }
