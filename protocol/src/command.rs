@@ -30,6 +30,10 @@ pub const TXN_DEPTH_MAX: u32 = 8;
 /// nothing.
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
+/// About how many bytes of records the conditions and reads of one transaction may look at, returned or not. Finding a
+/// record counts as well: see `docs/guarantees.md`.
+pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
+
 /// The version of the state machine's rules. Every member must support the one that a [`Barrier`]
 /// names.
 pub const RULES: u32 = 1;
@@ -513,8 +517,10 @@ pub struct WatchPosition {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     #[error(
-        "the answer would exceed {max} MiB; ask for less at once, with a limit or without values",
-        max = ANSWER_BYTES_MAX >> 20
+        "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
+         a smaller range, a limit, or no values",
+        answer = ANSWER_BYTES_MAX >> 20,
+        scanned = SCANNED_BYTES_MAX >> 20
     )]
     TooLarge,
     #[error("revision {oldest} is the oldest that is kept; see the setting history_keep")]

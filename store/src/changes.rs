@@ -12,8 +12,8 @@ use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use serde::{Deserialize, Serialize};
 
-use crate::Store;
 use crate::record::Record;
+use crate::{Store, effort};
 
 /// About how much memory a change takes, without its key and the old value.
 const CHANGE_BYTES: usize = 120;
@@ -162,19 +162,38 @@ impl Changes {
         revision: Revision,
         key: &Key,
         live: Option<&'a Arc<Record>>,
+        spend: impl Fn(u64),
     ) -> Option<&'a Arc<Record>> {
+        spend(effort::LINK);
         let (mut record, mut seq) = (live, self.last_of(key, live));
         while let Some(change) = self.get(seq)
             && change.revision > revision
         {
+            spend(effort::LINK);
             (record, seq) = (change.before.as_ref(), change.earlier);
         }
         record
     }
 
-    /// The keys of a range that were deleted lately: earlier revisions may still have them.
-    pub(crate) fn deleted(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
-        self.deleted.range::<Key, _>(range.bounds()).map(|(key, _)| key)
+    /// The keys of a range that were deleted after a revision.
+    pub(crate) fn deleted(
+        &self,
+        range: &Range,
+        after: Revision,
+        spend: impl Fn(u64),
+    ) -> impl DoubleEndedIterator<Item = &Key> {
+        let [readable, wanted] =
+            [self.oldest, after].map(|it| ChangeSeq(self.first.0 + self.count_through(it) as u64));
+        // Compacted ones cost nothing: some nodes have freed them already, and all must count the same.
+        let all = self.deleted.range::<Key, _>(range.bounds());
+        let kept = all.filter(move |(_, seq)| **seq >= readable);
+        let kept = kept.inspect(move |_| spend(effort::NEXT_KEY));
+        kept.filter_map(move |(key, seq)| (*seq >= wanted).then_some(key))
+    }
+
+    /// How many changes are kept of this revision and earlier ones.
+    fn count_through(&self, revision: Revision) -> usize {
+        self.kept.partition_point(|change| change.revision <= revision)
     }
 
     /// Makes this the oldest revision that can be read. [`drop_old`](Self::drop_old) frees the memory.
@@ -239,7 +258,7 @@ impl Store {
         if from.revision < *oldest {
             return Err(*oldest);
         }
-        let start = kept.partition_point(|change| change.revision <= from.revision);
+        let start = self.changes.count_through(from.revision);
         let known = usize::try_from(from.changes).unwrap_or(usize::MAX);
         let start = start.saturating_add(known).min(kept.len());
         let (mut found, mut bytes, mut at) = (Vec::new(), 0, from);
@@ -255,6 +274,7 @@ impl Store {
                 }
                 return Ok((found, at));
             }
+            self.spend(effort::NEXT_CHANGE);
             at.changes += 1;
             if range.contains(&change.key) {
                 let item = |record: &Option<Arc<Record>>| {

@@ -16,10 +16,10 @@ use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::version::Version;
 
-use crate::Store;
 use crate::changes::ChangeSeq;
 use crate::read::Budget;
 use crate::record::Record;
+use crate::{Store, effort};
 
 /// A transaction under way.
 #[derive(Debug)]
@@ -100,9 +100,11 @@ impl Execution {
         }
     }
 
-    /// Runs up to `steps` steps. Returns `None` if there are more.
-    pub(crate) fn advance(&mut self, store: &mut Store, steps: usize) -> Option<Answer> {
-        for _ in 0..steps {
+    /// Runs one slice. Returns `None` if there are more.
+    pub(crate) fn advance(&mut self, store: &mut Store) -> Option<Answer> {
+        let end = store.effort() + effort::SLICE;
+        while store.effort() < end {
+            store.spend(effort::STEP);
             if self.failure.is_some() {
                 if !store.undo_last(self.first) {
                     return self.failure.take().map(Answer::Failed);

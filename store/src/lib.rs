@@ -49,6 +49,7 @@
 //!
 //! # Modules
 //!
+//! * `effort`: what each kind of work costs.
 //! * `record`, `records`: what a key holds; all keys, with their fingerprint.
 //! * `changes`: the history.
 //! * `sessions`, `leases`: as above.
@@ -58,6 +59,7 @@
 //!
 //! What is deliberately absent: time, disks, the network, and access control.
 
+mod effort;
 mod record;
 mod records;
 mod changes;
@@ -95,9 +97,6 @@ use snapshot::Snapshot;
 /// The fingerprints of this many recent entries are kept.
 pub const FINGERPRINTS_MAX: usize = 1 << 16;
 
-/// The most steps of a transaction in one slice. Only deletes of very many keys take several slices.
-const STEPS_AT_ONCE: usize = 16_384;
-
 /// How many compacted changes each entry frees. Freeing all at once would stall the node.
 const DROPPED_AT_ONCE: usize = 64;
 
@@ -124,6 +123,9 @@ pub struct Store {
     next_snapshot: SnapshotId,
     /// A record did not match its hash when it was used.
     damaged: Cell<bool>,
+    effort: Cell<u64>,
+    /// The part of it that does not make the store busy: all before the last [`rest`](Self::rest), and that of entries.
+    excused: u64,
 }
 
 impl Store {
@@ -149,6 +151,8 @@ impl Store {
             snapshots: BTreeMap::new(),
             next_snapshot: SnapshotId(1),
             damaged: Cell::new(false),
+            effort: Cell::new(0),
+            excused: 0,
         }
     }
 
@@ -169,11 +173,14 @@ impl Store {
             self.finish_entry(version);
             return Some(result);
         }
+        let begun = self.effort();
         let answer = match command {
-            Command::Txn(txn) => return self.run(Execution::of_txn(self, version, token, txn)),
+            Command::Txn(txn) => {
+                return self.run(begun, Execution::of_txn(self, version, token, txn));
+            }
             Command::Revoke { lease, granted_at } => match self.leases.get(&lease) {
                 Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                    return self.run(Execution::of_revoke(self, version, token, lease));
+                    return self.run(begun, Execution::of_revoke(self, version, token, lease));
                 }
                 _ => Answer::Failed(Failure::NoLease { lease }),
             },
@@ -187,20 +194,21 @@ impl Store {
         Some(self.record_answer(version, token, answer))
     }
 
-    fn run(&mut self, mut execution: Execution) -> Option<ApplyResult> {
-        match execution.advance(self, STEPS_AT_ONCE) {
-            Some(answer) => Some(self.record_answer(execution.version, execution.token, answer)),
-            None => {
-                self.execution = Some(Box::new(execution));
-                None
-            }
-        }
+    /// Runs a slice that began at the effort `begun`.
+    fn run(&mut self, begun: u64, mut execution: Execution) -> Option<ApplyResult> {
+        let answer = execution.advance(self);
+        self.excused += self.effort() - begun;
+        let Some(answer) = answer else {
+            self.execution = Some(Box::new(execution));
+            return None;
+        };
+        Some(self.record_answer(execution.version, execution.token, answer))
     }
 
     /// Runs the next slice of the entry under way. Returns `None` if there are more.
     pub fn apply_more(&mut self) -> Option<ApplyResult> {
         let execution = self.execution.take()?;
-        self.run(*execution)
+        self.run(self.effort(), *execution)
     }
 
     fn open_epoch(&mut self, barrier: &Barrier) -> Answer {
@@ -242,7 +250,7 @@ impl Store {
     /// Frees more compacted history than `apply` does. Call it from time to time.
     pub fn free_history(&mut self) {
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
-        self.changes.drop_old(needed, STEPS_AT_ONCE);
+        self.changes.drop_old(needed, 256 * DROPPED_AT_ONCE);
     }
 
     /// Does what follows when the record of a key was replaced or deleted.
@@ -270,9 +278,31 @@ impl Store {
 
     /// Marks the store as damaged if the record does not match its hash: memory can flip bits.
     fn check(&self, key: &Key, record: &Record) {
+        self.spend(effort::RECORD + (key.len() + record.value.len()) as u64);
         if !record.matches_hash(key) {
             self.damaged.set(true);
         }
+    }
+
+    fn spend(&self, effort: u64) {
+        self.effort.update(|spent| spent + effort);
+    }
+
+    /// All work so far, counted in bytes that take as long to hash.
+    #[must_use]
+    pub fn effort(&self) -> u64 {
+        self.effort.get()
+    }
+
+    /// Whether so much was read since the last [`rest`](Self::rest) that further reads should be refused.
+    #[must_use]
+    pub fn is_busy(&self) -> bool {
+        self.effort() - self.excused > effort::BUSY
+    }
+
+    /// Call it when the node's other work has had its turn.
+    pub fn rest(&mut self) {
+        self.excused = self.effort();
     }
 
     /// Whether a record did not match its hash. Then no answer of this store can be trusted.

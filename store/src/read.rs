@@ -6,36 +6,32 @@ use std::sync::Arc;
 
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, Answer, Compare, Failure, Get, Got, Item, Operation, OperationResult,
-    Outcome, Range, Relation, Target, Txn,
+    Outcome, Range, Relation, SCANNED_BYTES_MAX, Target, Txn,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::Key;
 
-use crate::Store;
 use crate::record::Record;
-
-/// How many keys one transaction may scan to count or compare them. Longer scans would stall all
-/// other requests.
-const SCANNED_MAX: usize = 1 << 20;
+use crate::{Store, effort};
 
 /// What one transaction may still use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
-    keys: usize,
     bytes: usize,
+    effort: u64,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { keys: SCANNED_MAX, bytes: ANSWER_BYTES_MAX }
+        Self { bytes: ANSWER_BYTES_MAX, effort: SCANNED_BYTES_MAX }
     }
 }
 
 impl Budget {
-    /// Pays for a key that is scanned.
-    fn take_key(&mut self) -> Result<(), Failure> {
-        self.keys = self.keys.checked_sub(1).ok_or(Failure::TooLarge)?;
-        Ok(())
+    /// The store's effort at which a condition or read that begins now has used up the budget. Each counts from its
+    /// own beginning, because what happens between two of them differs from node to node.
+    fn end(&self, store: &Store) -> Result<u64, Failure> {
+        (self.effort > 0).then(|| store.effort() + self.effort).ok_or(Failure::TooLarge)
     }
 
     /// Pays for an item of the answer.
@@ -90,16 +86,19 @@ impl Store {
     }
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, Failure> {
-        let mut is_there = false;
+        let (mut holds, end) = (satisfies(None, compare), budget.end(self)?);
         for (key, record) in self.select(&compare.range, self.revision, false) {
-            budget.take_key()?;
-            is_there = true;
             self.check(key, record);
-            if !satisfies(Some(record), compare) {
-                return Ok(false);
+            holds = satisfies(Some(record), compare);
+            if !holds {
+                break;
+            }
+            if self.effort() > end {
+                return Err(Failure::TooLarge);
             }
         }
-        Ok(is_there || satisfies(None, compare))
+        budget.effort = end.saturating_sub(self.effort());
+        Ok(holds)
     }
 
     /// Reads a range, at `now` unless the request names a revision.
@@ -120,17 +119,22 @@ impl Store {
         let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
         let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
         let mut got = Got { items: Vec::new(), more: false, count: get.count.then_some(0) };
-        for (key, record) in self.select(&get.range, at, get.reverse) {
-            if let Some(count) = &mut got.count {
-                budget.take_key()?;
-                *count += 1;
+        let end = budget.end(self)?;
+        let page_end = get.bytes_max.map_or(u64::MAX, |_| self.effort() + effort::SLICE);
+        for (nth, (key, record)) in self.select(&get.range, at, get.reverse).enumerate() {
+            let is_page_full = bytes_left == 0 || self.effort() > page_end;
+            got.more |= got.items.len() == limit || is_page_full && nth > 0;
+            if got.more && !get.count {
+                break;
             }
-            got.more |= got.items.len() == limit || bytes_left == 0 && !got.items.is_empty();
+            // The first key is returned whatever it took to find, so that a list always gets on.
+            if nth > 0 && self.effort() > end {
+                return Err(Failure::TooLarge);
+            }
+            self.spend(effort::NEXT_KEY);
+            got.count = got.count.map(|count| count + 1);
             if got.more {
-                match got.count {
-                    Some(_) => continue,
-                    None => break,
-                }
+                continue;
             }
             self.check(key, record);
             let item = record.item(key, get.keys_only);
@@ -138,19 +142,23 @@ impl Store {
             bytes_left = bytes_left.saturating_sub(item.bytes());
             got.items.push(item);
         }
+        budget.effort = end.saturating_sub(self.effort());
         Ok(got)
     }
 
     /// The records of a range as of a revision, in key order or reversed.
-    pub(crate) fn select<'a>(
+    fn select<'a>(
         &'a self,
         range: &'a Range,
         at: Revision,
         reverse: bool,
     ) -> Box<dyn Iterator<Item = (&'a Key, &'a Arc<Record>)> + 'a> {
+        self.spend(effort::RECORD);
+        let spend = |effort| self.spend(effort);
+        let then = move |key, live| self.changes.at(at, key, live, spend);
         if let Range::Key(key) = range {
             let record = self.records.get(key);
-            let record = if self.is_now(at) { record } else { self.changes.at(at, key, record) };
+            let record = if self.is_now(at) { record } else { then(key, record) };
             return Box::new(record.map(|record| (key, record)).into_iter());
         }
         let live = self.records.range(range);
@@ -158,12 +166,12 @@ impl Store {
             return if reverse { Box::new(live.rev()) } else { Box::new(live) };
         }
         let live = live.map(|(key, record)| (key, Some(record)));
-        let deleted = self.changes.deleted(range).map(|key| (key, None));
+        let deleted = self.changes.deleted(range, at, spend).map(|key| (key, None));
         let all: Box<dyn Iterator<Item = _>> = match reverse {
             true => Box::new(merge(live.rev(), deleted.rev(), Ordering::Greater)),
             false => Box::new(merge(live, deleted, Ordering::Less)),
         };
-        Box::new(all.filter_map(move |(key, live)| Some((key, self.changes.at(at, key, live)?))))
+        Box::new(all.filter_map(move |(key, live)| Some((key, then(key, live)?))))
     }
 
     /// Whether the live records are the state at this revision. A transaction under way may already

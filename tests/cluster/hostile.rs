@@ -9,8 +9,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::{DEFAULT_TIMEOUT, Level, ReadOptions};
-use quorate_protocol::command::Txn;
+use quorate_client::{DEFAULT_TIMEOUT, Error, Level, ReadOptions};
+use quorate_protocol::command::{
+    Compare, Failure, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
+    Target, Txn,
+};
 use quorate_protocol::record::Value;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::store::{Read, StoreRequest};
@@ -20,7 +23,7 @@ use quorate_protocol::transport::{FRAME_BYTES_MAX, PROTOCOL_VERSION, Service};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::alone;
 use crate::cluster::Cluster;
@@ -294,6 +297,72 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
                 read.await.unwrap();
             }
         }
+        cluster.end();
+    });
+}
+
+/// Conditions that hold, and for which a node hashes every record this many times.
+fn hashes_everything(times: usize) -> Vec<Compare> {
+    let (range, relation, target) = (Range::all(), Relation::Greater, Target::Changes(0));
+    vec![Compare { range, relation, target }; times]
+}
+
+/// Each of these requests is short, but takes a node much work. Without a limit, each kind would block it for seconds.
+#[test]
+fn costly_requests_stop_no_heartbeat() {
+    const KEYS: usize = 80;
+    alone(async {
+        let cluster = Cluster::start(3).await;
+        let client = cluster.client().await;
+        let keys = || (0..KEYS).map(|n| format!("large-{n}"));
+        for key in keys() {
+            client.write(key, Value::from(vec![b'x'; VALUE_BYTES])).await.unwrap();
+        }
+        let view = cluster.settled(&cluster.up()).await;
+
+        // One transaction that is too much fails, on every node alike.
+        let compares = hashes_everything(OPERATIONS_MAX - 1);
+        let failed = client.txn(Txn { compares, ..Txn::put("small", "1") }).await;
+        assert!(matches!(failed, Err(Error::Failed(Failure::TooLarge))), "{failed:?}");
+        let keys_only = Get { keys_only: true, ..Get::of(Range::all()) };
+        let times = SCANNED_BYTES_MAX as usize / (KEYS * VALUE_BYTES) + 1;
+        let gets = Txn::of(vec![Operation::Get(keys_only.clone()); times]);
+        let failed = client.query(gets, ReadOptions::default()).await;
+        assert!(matches!(failed, Err(Error::Failed(Failure::TooLarge))), "{failed:?}");
+
+        // A list never is too much, because its pages end early.
+        let mut listing = client.list(keys_only, ReadOptions::default());
+        let first = listing.next().await.unwrap().unwrap_or_default().len();
+        assert!(first < KEYS, "the first page has all keys");
+        assert_eq!(first + listing.all().await.unwrap().len(), KEYS);
+
+        // Many reads are answered as far as time permits.
+        for level in [Level::Majority, Level::Nearby, Level::Weak] {
+            let mut reads = JoinSet::new();
+            for _ in 0..500 {
+                let client = client.clone();
+                let txn = Txn { compares: hashes_everything(2), ..Txn::get("small") };
+                let options = ReadOptions::default().level(level).timeout(Duration::from_secs(2));
+                reads.spawn_local(async move { client.query(txn, options).await });
+            }
+            assert!(reads.join_all().await.iter().any(Result::is_ok), "no {level:?} read succeeds");
+        }
+
+        // Many changes are all applied. Each alone is shorter than a slice.
+        let mut changes = JoinSet::new();
+        for _ in 0..200 {
+            let client = client.clone();
+            let keep =
+                |key: String| Put { key: key.into(), value: None, lease: None, previous: false };
+            let puts: Vec<_> = keys().take(KEYS / 2).map(keep).map(Operation::Put).collect();
+            changes.spawn_local(async move { client.txn(Txn::of(puts)).await.unwrap() });
+        }
+        changes.join_all().await;
+
+        for node in cluster.up() {
+            assert!(!cluster.log(node).contains("the core hangs"), "{node} sent no heartbeats");
+        }
+        assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
         cluster.end();
     });
 }

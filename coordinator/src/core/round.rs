@@ -17,6 +17,7 @@ use quorate_protocol::rpc::store::{KeepAliveReply, ReadReply, Refused, StoreResp
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::version::Version;
 use quorate_protocol::view::{Members, View};
+use quorate_store::Store;
 
 use super::effect::Effect;
 use super::event::{CallId, Query};
@@ -27,8 +28,7 @@ use super::{BATCH_INTERVAL_MIN, Core, Phase, Step, order};
 
 /// How many requests may wait for a round. More are refused as busy.
 pub const QUERIES_WAITING_MAX: usize = 1 << 16;
-/// How many requests one round answers; the rest waits for the next. Reading so many of the largest
-/// values must not take so long that others suspect the coordinator.
+/// How many requests one round answers. The rest waits for the next, so that writes get their turn.
 pub const ROUND_QUERIES_MAX: usize = 1_024;
 /// How many rounds may be in flight. Requests that come meanwhile share the next one.
 pub const ROUNDS_IN_FLIGHT_MAX: usize = 4;
@@ -212,6 +212,9 @@ impl Round {
         for waiting in std::mem::take(&mut self.waiting) {
             let call = waiting.call;
             step.effects.push(match &waiting.query {
+                Query::Read(_) if step.replica.store.is_some_and(Store::is_busy) => {
+                    refuse(&waiting, Refused::Busy)
+                }
                 Query::Read(txn) => match step.replica.read(txn) {
                     Some(answer) => {
                         let found = ReadReply::Found { answer, applied, by, heard_ms_ago: None };

@@ -1,8 +1,8 @@
 //! Applies entries to the state, and passes on the answers.
 //!
 //! Entries stay in memory from when they are written until they are applied. Those that were written before the process
-//! started, or while there was no state, are read from the log. An entry that takes very long is applied in slices,
-//! with other work in between.
+//! started, or while there was no state, are read from the log. Entries that take very long, alone or together, are
+//! applied in slices, with other work in between.
 
 use std::collections::VecDeque;
 
@@ -23,6 +23,9 @@ use crate::core::event::Event;
 /// How much of the log is read at once to be applied.
 const READ_BYTES: usize = 8 << 20;
 
+/// Applying pauses after this much effort for each byte of [`part_bytes`](super::InitialState::part_bytes).
+const EFFORT_PER_PART_BYTE: u64 = 256;
+
 /// Where applying stands.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
@@ -37,8 +40,12 @@ pub(super) struct Applying {
     pub(super) written: VecDeque<Entry>,
     /// The log is being read for the entries after this one.
     waits_for_log: Option<Version>,
-    /// The entry that is not finished. It goes on at the next `ApplyMore`, after other work.
-    pub(super) unfinished: Option<Version>,
+    /// The entry that is not finished.
+    unfinished: Option<Version>,
+    /// Applying goes on at the next `ApplyMore`, after other work.
+    pub(super) is_paused: bool,
+    /// The [effort](Store::effort) of applying since the last [`rest`](Driver::rest).
+    effort: u64,
     /// Something was applied since the process started, or since the state was copied.
     has_begun: bool,
 }
@@ -76,16 +83,28 @@ impl Driver {
 
     /// Whether there is something to apply now.
     pub(super) fn may_apply(&self) -> bool {
-        let Applying { through, waits_for_log, unfinished, .. } = &self.applying;
+        let Applying { through, waits_for_log, unfinished, is_paused, .. } = &self.applying;
         let Some(store) = &self.store else { return false };
-        through.index > store.applied().index && waits_for_log.is_none() && unfinished.is_none()
+        let has_more = through.index > store.applied().index && waits_for_log.is_none();
+        (has_more || unfinished.is_some()) && !is_paused
     }
 
-    /// Applies entries until there are no more, or one takes too long.
+    /// Gives reading and applying their full share of effort again.
+    pub(super) fn rest(&mut self) {
+        self.applying.effort = 0;
+        self.store.iter_mut().for_each(Store::rest);
+    }
+
+    fn pause(&mut self) {
+        self.applying.is_paused = true;
+        self.out.push(Output::ApplyMore);
+    }
+
+    /// Applies entries until there are no more, or they take too long.
     pub(super) fn apply(&mut self, observer: &mut impl Observer) {
         let Some(mut store) = self.store.take() else { return };
         let mut replies = Vec::new();
-        let before = store.applied();
+        let (before, effort_before) = (store.applied(), store.effort());
         if let Some(version) = self.applying.unfinished.take() {
             let result = store.apply_more();
             self.entry_applied(version, result, &store, &mut replies, observer);
@@ -93,7 +112,12 @@ impl Driver {
             observer.before_batch(before);
         }
         let through = self.applying.through;
-        while self.applying.unfinished.is_none() && store.applied().index < through.index {
+        let effort_max = self.part_bytes as u64 * EFFORT_PER_PART_BYTE;
+        while !self.applying.is_paused && store.applied().index < through.index {
+            if self.applying.effort + (store.effort() - effort_before) > effort_max {
+                self.pause();
+                break;
+            }
             let Some(mut entry) = self.next_entry(store.applied()) else { break };
             if mutant::is_on(Mutant::ApplyOutOfOrder)
                 && let Some(next) = self.applying.written.front_mut()
@@ -118,6 +142,7 @@ impl Driver {
             self.entry_applied(version, result, &store, &mut replies, observer);
         }
         let applied = store.applied();
+        self.applying.effort += store.effort() - effort_before;
         if store.is_damaged() {
             // The answers may be wrong.
             replies.iter_mut().for_each(|(_, reply)| *reply = ChangeReply::Unknown);
@@ -149,7 +174,7 @@ impl Driver {
         match result {
             None => {
                 self.applying.unfinished = Some(version);
-                self.out.push(Output::ApplyMore);
+                self.pause();
             }
             Some(result) => {
                 observer.applied(store, &result);

@@ -95,8 +95,8 @@ pub enum Output {
     Identify(ClusterId, NodeId),
     /// Send heartbeats to these nodes from now on.
     Peers(Directory),
-    /// Answer with the input `ApplyMore`, but only after all inputs that are ready now. They must not wait until a long
-    /// entry is applied.
+    /// Answer with the input `ApplyMore`, but only after all inputs that are ready now. They must not wait until long
+    /// entries are applied.
     ApplyMore,
     /// End the process: going on would break a promise.
     Fail(String),

@@ -179,9 +179,7 @@ impl Driver {
             Input::LogRead { then, batch } => self.log_read(then, batch),
             Input::CheckpointOutcome(number, outcome) => self.checkpoint_answered(number, outcome),
             Input::Heard(event) => self.work.push_back(Work::Node(event)),
-            Input::ApplyMore if self.applying.unfinished.is_some() => self.apply(observer),
-            // A state copy has replaced the state.
-            Input::ApplyMore => {}
+            Input::ApplyMore => self.applying.is_paused = false,
             Input::Tick => self.tick(),
         }
         self.run_cores(observer);
@@ -190,8 +188,11 @@ impl Driver {
     /// Sends the batches and read rounds that are due, and returns what is to be done. Call it once no more inputs are
     /// ready, so that batches are as large as possible.
     pub fn settle(&mut self, observer: &mut impl Observer) -> Vec<Output> {
+        // Before and after, so that neither the reads of rounds nor other reads can starve the other kind.
+        self.rest();
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Drained));
         self.run_cores(observer);
+        self.rest();
         std::mem::take(&mut self.out)
     }
 

@@ -98,6 +98,9 @@ impl Driver {
     /// Answers from our own state, as it is.
     fn answer_read(&mut self, call: CallId, txn: &Txn, is_weak: bool) {
         let Some(store) = &self.store else { return self.refuse_read(call, Refused::Damaged) };
+        if store.is_busy() {
+            return self.refuse_read(call, Refused::Busy);
+        }
         let answer = store.read(txn);
         if store.is_damaged() {
             return self.refuse_read(call, Refused::Damaged);
@@ -201,6 +204,9 @@ impl Driver {
         let Some(store) = &self.store else { return Some(WatchReply::Refused(Refused::Damaged)) };
         // Otherwise wait: nothing is new, or the client has seen a newer revision on another node.
         if store.revision() > watch.after.revision {
+            if store.is_busy() {
+                return Some(WatchReply::Refused(Refused::Busy));
+            }
             // A watcher that has part of a revision may wait for the rest. Answer it even if no change follows.
             let has_part = watch.after.changes > 0;
             let changes = store.changes_after(watch.after, &watch.range, self.part_bytes);

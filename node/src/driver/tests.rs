@@ -1,8 +1,9 @@
 //! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
 
-use quorate_protocol::command::{Command, Delete, Operation, Range, Txn};
-use quorate_protocol::ids::{Fingerprint, StoreId};
+use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
+use quorate_protocol::ids::{Fingerprint, Revision, StoreId};
 use quorate_protocol::rpc::replica::Confirmed;
+use quorate_protocol::rpc::store::Watch;
 use quorate_protocol::settings::Settings;
 
 use super::*;
@@ -83,4 +84,19 @@ fn an_entry_that_was_read_before_its_commit_is_not_used() {
     driver.applying.through = second;
     driver.take(Moment(0), Input::LogRead { then, batch: Some(batch.freeze()) }, &mut times);
     assert_eq!(driver.store().map(Store::applied), Some(second));
+}
+
+#[test]
+fn one_turn_answers_only_so_many_watches() {
+    let mut driver = driver();
+    let put = Command::Txn(Txn::put("a", vec![0; 1 << 20]));
+    driver.store.as_mut().unwrap().apply(Version::new(1, 1), None, put);
+    let after = WatchPosition { revision: Revision(1), changes: 0 };
+    for _turn in 0..2 {
+        for call in (0..135).map(CallId) {
+            driver.watch(call, Watch { range: Range::all(), after, previous: false }, Moment(9));
+        }
+        let answers = format!("{:?}", driver.settle(&mut Times::default()));
+        assert_eq!(answers.matches("Refused(Busy)").count(), 7);
+    }
 }

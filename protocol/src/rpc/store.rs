@@ -215,7 +215,7 @@ pub enum Refused {
     /// The coordinator is taking over, or lacks a majority. Try again.
     #[error("the coordinator cannot serve yet")]
     NotServing,
-    /// Too many requests are waiting. Try again.
+    /// Too many requests are waiting, or too costly ones. Try again.
     #[error("too many requests are waiting")]
     Busy,
     /// The request is invalid; retrying does not help.
