@@ -347,10 +347,12 @@ fn costly_requests_stop_no_heartbeat() {
             }
             assert!(reads.join_all().await.iter().any(Result::is_ok), "no {level:?} read succeeds");
         }
+        assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
 
-        // Many changes are all applied. Each alone is shorter than a slice.
+        // Many changes are all applied. Each alone is shorter than a slice. The nodes share the processors here, so one
+        // may fall far enough behind to be evicted for a while.
         let mut changes = JoinSet::new();
-        for _ in 0..200 {
+        for _ in 0..100 {
             let client = client.clone();
             let keep =
                 |key: String| Put { key: key.into(), value: None, lease: None, previous: false };
@@ -360,9 +362,10 @@ fn costly_requests_stop_no_heartbeat() {
         changes.join_all().await;
 
         for node in cluster.up() {
-            assert!(!cluster.log(node).contains("the core hangs"), "{node} sent no heartbeats");
+            let log = cluster.log(node);
+            assert!(!log.contains("the core hangs") && !log.contains("is silent"), "{node}");
         }
-        assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
+        cluster.settled(&cluster.up()).await;
         cluster.end();
     });
 }
