@@ -24,6 +24,11 @@ use crate::host;
 use crate::message::Response;
 use crate::rng::RngExt;
 
+/// The time to live of the lease keeper's lease. It is short, so that it ends while a partition lasts.
+const KEEPER_TTL: Millis = Millis(400);
+/// The lease keeper's pause between two requests.
+const KEEPER_PAUSE_MS: u64 = 100;
+
 #[derive(Clone, Debug)]
 enum Task {
     /// Asks for the committed index, which the tokens of changes carry as `born`.
@@ -122,6 +127,18 @@ impl Client {
         self.pending.is_none() && !self.reads_everything
     }
 
+    /// The first client does nothing but keep a lease alive. Any other request would fail at a coordinator that is
+    /// cut off, and lead the client to the new one. This one stays for as long as its keepalives are confirmed.
+    fn is_lease_keeper(&self) -> bool {
+        self.id == ClientId(1)
+    }
+
+    /// How long the client waits after an answer.
+    pub(crate) fn pause_ms(&self, think_ms: u64, rng: &mut SeededRng) -> u64 {
+        let is_resting = self.is_lease_keeper() && self.lease.is_some() && self.pending.is_none();
+        if is_resting { KEEPER_PAUSE_MS } else { rng.below(think_ms + 1) }
+    }
+
     /// Ends the client's load with a final read of everything.
     pub(crate) fn finish(&mut self) {
         (self.is_finishing, self.reads_everything) = (true, true);
@@ -184,15 +201,14 @@ impl Client {
             return reads_everything.then(|| Task::Read(Read::majority(everything)));
         }
         let rng = &mut *env.rng;
-        // Client 2 does little but keep its lease alive, so it keeps talking to a deposed coordinator.
-        let keep_alive_percent = if self.id.0 == 2 { 99 } else { 25 };
-        if let Some(lease) = self.lease.filter(|_| rng.percent(keep_alive_percent)) {
+        let is_keeper = self.is_lease_keeper();
+        if let Some(lease) = self.lease.filter(|_| is_keeper || rng.percent(25)) {
             return Some(Task::KeepAlive(lease));
         }
-        if rng.percent(40) {
+        if !is_keeper && rng.percent(40) {
             return Some(Task::Read(self.random_read(env.keys, rng)));
         }
-        if rng.percent(15) {
+        if !is_keeper && rng.percent(15) {
             let range = random_range(env.keys, rng);
             return Some(Task::Watch(Watch { range, after: self.watched, previous: true }));
         }
@@ -228,7 +244,9 @@ impl Client {
         let key = key(rng.below(env.keys));
         let value = Value::from(format!("{}.{}", self.id.0, token.request.0).as_str());
         let put = Operation::Put(Put { previous: true, ..Put::of(key.clone(), value.clone()) });
+        let lease = LeaseId((self.id.0 as u64) << 32 | token.request.0);
         match (rng.below(100), self.lease) {
+            _ if self.is_lease_keeper() => Command::Grant { lease, ttl: KEEPER_TTL },
             (0..15, _) => Command::Txn(Txn::of([Operation::Delete(Delete::of(Range::Key(key)))])),
             (15..20, _) => {
                 let range = random_range(env.keys, rng);
@@ -246,9 +264,7 @@ impl Client {
                 })
             }
             (45..55, None) => {
-                let lease = LeaseId((self.id.0 as u64) << 32 | token.request.0);
-                let ttl = Millis(rng.one_of(&[400, 1_000, 3_000]));
-                Command::Grant { lease, ttl }
+                Command::Grant { lease, ttl: Millis(rng.one_of(&[400, 1_000, 3_000])) }
             }
             (45..50, Some(lease)) => {
                 self.lease = None;

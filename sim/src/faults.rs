@@ -401,14 +401,16 @@ impl World {
 
     /// The second part of [`Fault::Amnesia`], after `lags` was isolated for a while.
     pub(crate) fn amnesia(&mut self, lags: u32) {
-        let others: Vec<u32> = self.hosts.keys().copied().filter(|host| *host != lags).collect();
+        let mut others: Vec<u32> = self.hosts.keys().copied().filter(|it| *it != lags).collect();
         let loses = self.rng.one_of(&others);
+        others.retain(|it| *it != loses);
         let away = self.rng.one_of(&others);
-        if self.healed || loses == away || !self.is_settled_member(away) {
+        if self.healed || !self.is_settled_member(away) {
             return;
         }
-        if self.kill(loses, true) && self.damage_disk(Fault::FlipLog, loses) {
-            self.kill(away, true);
+        // The third node stays down for long enough that the other two could form a view.
+        if self.kill_for(loses, true, 50) && self.damage_disk(Fault::FlipLog, loses) {
+            self.kill_for(away, true, 3_000);
             self.net.heal();
             self.figures.count("amnesiac");
         }

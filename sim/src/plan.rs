@@ -18,6 +18,7 @@ pub(crate) struct Plan {
     pub(crate) nodes_max: u32,
     /// Servers of the registry.
     pub(crate) seats: u32,
+    /// Clients, with the one that only keeps a lease alive.
     pub(crate) clients: usize,
     pub(crate) keys: u64,
     /// The size of a snapshot part.
@@ -83,7 +84,7 @@ impl Plan {
             nodes,
             nodes_max: nodes + 2,
             seats: rng.one_of(&[1, 1, 3, 3, 3, 5]),
-            clients: rng.one_of(&[2, 3, 4, 5]),
+            clients: rng.one_of(&[3, 4, 5, 6]),
             keys: rng.one_of(&[1, 2, 4]),
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
             sessions_max: rng.one_of(&[1, 2, 4, 64, 64, 64]),

@@ -64,7 +64,9 @@ impl World {
     ) {
         let failed = response.is_none();
         self.with_client(client, |client, env| client.receive(attempt, response, env));
-        let pause = if failed { 25 } else { self.rng.below(self.plan.think_ms + 1) };
+        let think_ms = self.plan.think_ms;
+        let pause =
+            if failed { 25 } else { self.clients[client].pause_ms(think_ms, &mut self.rng) };
         self.wake(client, pause);
     }
 }

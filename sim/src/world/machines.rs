@@ -64,6 +64,12 @@ impl World {
 
     /// Kills a process or, with `power`, cuts the power of its machine. It starts again later.
     pub(crate) fn kill(&mut self, host: u32, power: bool) -> bool {
+        let away_ms = self.rng.between(1, self.plan.away_ms);
+        self.kill_for(host, power, away_ms)
+    }
+
+    /// The same, with a given time until it restarts.
+    pub(crate) fn kill_for(&mut self, host: u32, power: bool, away_ms: u64) -> bool {
         let Self { hosts, rng, .. } = self;
         let it = hosts.get_mut(&host).expect("hosts are never removed");
         if it.process.is_none() {
@@ -75,8 +81,7 @@ impl World {
         } else {
             it.kill(rng);
         }
-        let away = self.rng.between(1, self.plan.away_ms);
-        self.after_ms(away, Due::Start { host });
+        self.after_ms(away_ms, Due::Start { host });
         if !power {
             self.connections_close(Endpoint::Host(host));
         }
