@@ -518,7 +518,7 @@ pub struct WatchPosition {
 pub enum Failure {
     #[error(
         "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
-         a smaller range, a limit, or no values",
+         a smaller range, a limit, no values, or a newer revision",
         answer = ANSWER_BYTES_MAX >> 20,
         scanned = SCANNED_BYTES_MAX >> 20
     )]

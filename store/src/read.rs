@@ -30,8 +30,8 @@ impl Default for Budget {
 impl Budget {
     /// The store's effort at which a condition or read that begins now has used up the budget. Each counts from its
     /// own beginning, because what happens between two of them differs from node to node.
-    fn end(&self, store: &Store) -> Result<u64, Failure> {
-        (self.effort > 0).then(|| store.effort() + self.effort).ok_or(Failure::TooLarge)
+    fn end(&self, store: &Store) -> u64 {
+        store.effort() + self.effort
     }
 
     /// Pays for an item of the answer.
@@ -86,18 +86,15 @@ impl Store {
     }
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, Failure> {
-        let (mut holds, end) = (satisfies(None, compare), budget.end(self)?);
-        for (key, record) in self.select(&compare.range, self.revision, false) {
+        let (mut holds, end) = (satisfies(None, compare), budget.end(self));
+        for (key, record) in self.select(&compare.range, self.revision, false, end) {
             self.check(key, record);
             holds = satisfies(Some(record), compare);
-            if !holds {
+            if !holds || self.effort() > end {
                 break;
             }
-            if self.effort() > end {
-                return Err(Failure::TooLarge);
-            }
         }
-        budget.effort = end.saturating_sub(self.effort());
+        budget.effort = end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?;
         Ok(holds)
     }
 
@@ -119,17 +116,13 @@ impl Store {
         let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
         let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
         let mut got = Got { items: Vec::new(), more: false, count: get.count.then_some(0) };
-        let end = budget.end(self)?;
+        let end = budget.end(self);
         let page_end = get.bytes_max.map_or(u64::MAX, |_| self.effort() + effort::SLICE);
-        for (nth, (key, record)) in self.select(&get.range, at, get.reverse).enumerate() {
+        for (nth, (key, record)) in self.select(&get.range, at, get.reverse, end).enumerate() {
             let is_page_full = bytes_left == 0 || self.effort() > page_end;
             got.more |= got.items.len() == limit || is_page_full && nth > 0;
-            if got.more && !get.count {
+            if got.more && !get.count || self.effort() > end {
                 break;
-            }
-            // The first key is returned whatever it took to find, so that a list always gets on.
-            if nth > 0 && self.effort() > end {
-                return Err(Failure::TooLarge);
             }
             self.spend(effort::NEXT_KEY);
             got.count = got.count.map(|count| count + 1);
@@ -142,16 +135,18 @@ impl Store {
             bytes_left = bytes_left.saturating_sub(item.bytes());
             got.items.push(item);
         }
-        budget.effort = end.saturating_sub(self.effort());
+        budget.effort = end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?;
         Ok(got)
     }
 
-    /// The records of a range as of a revision, in key order or reversed.
+    /// The records of a range as of a revision, in key order or reversed. The search for the next one gives
+    /// up once the effort exceeds `end`, so the result is complete only if it does not.
     fn select<'a>(
         &'a self,
         range: &'a Range,
         at: Revision,
         reverse: bool,
+        end: u64,
     ) -> Box<dyn Iterator<Item = (&'a Key, &'a Arc<Record>)> + 'a> {
         self.spend(effort::RECORD);
         let spend = |effort| self.spend(effort);
@@ -171,6 +166,7 @@ impl Store {
             true => Box::new(merge(live.rev(), deleted.rev(), Ordering::Greater)),
             false => Box::new(merge(live, deleted, Ordering::Less)),
         };
+        let all = all.take_while(move |_| self.effort() <= end);
         Box::new(all.filter_map(move |(key, live)| Some((key, then(key, live)?))))
     }
 

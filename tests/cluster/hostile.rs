@@ -330,7 +330,7 @@ fn costly_requests_stop_no_heartbeat() {
         let failed = client.query(gets, ReadOptions::default()).await;
         assert!(matches!(failed, Err(Error::Failed(Failure::TooLarge))), "{failed:?}");
 
-        // A list never is too much, because its pages end early.
+        // A list of them is not too much, because its pages end early.
         let mut listing = client.list(keys_only, ReadOptions::default());
         let first = listing.next().await.unwrap().unwrap_or_default().len();
         assert!(first < KEYS, "the first page has all keys");

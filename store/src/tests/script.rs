@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 use goldenscript::{Command as Line, Context};
 use quorate_golden::{Args, Outcome, parse, print};
 use quorate_protocol::command::{
-    Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
-    WatchPosition,
+    Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
+    Target, Txn, WatchPosition,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, History, Index, LeaseId, RequestNumber};
@@ -178,8 +178,9 @@ impl Runner {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {
-                let txn = Txn::of([Operation::Get(get(args)?)]);
+                let (txn, begun) = (Txn::of([Operation::Get(get(args)?)]), self.store.effort());
                 output = format!("{}\n", print::answer(&self.store.read(&txn)));
+                assert!(self.store.effort() - begun < SCANNED_BYTES_MAX + (1 << 20), "no stop");
             }
             "if" => self.txn.compares.push(compare(args)?),
             "then" | "else" => self.add_operation(name == "then", args)?,
