@@ -24,6 +24,8 @@ mod cluster;
 mod linear;
 mod load;
 mod process;
+#[path = "../../traces/tests/view/skip.rs"]
+mod skip;
 mod small_disk;
 mod status_monitor;
 

@@ -19,7 +19,7 @@ impl SmallDisk {
         match run("mount", args.into_iter().chain([dir.path().as_os_str()])) {
             Ok(()) => Some(Self(dir)),
             Err(why) => {
-                eprintln!("skipped: this needs the right to mount a small disk: {why}");
+                crate::skip::skip(&format!("no small disk can be mounted: {why}"));
                 None
             }
         }

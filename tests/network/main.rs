@@ -39,6 +39,8 @@ mod load;
 mod process;
 mod proxy;
 mod scenarios;
+#[path = "../../traces/tests/view/skip.rs"]
+mod skip;
 #[allow(dead_code, reason = "shared with tests/cluster, which uses all of it")]
 #[path = "../cluster/small_disk.rs"]
 mod small_disk;
@@ -151,7 +153,7 @@ fn main() -> ExitCode {
     hosts::delete_leftovers();
     let probe = std::thread::spawn(|| Network::enter(&[Host(1)], Topology::Proxied).map(drop));
     if let Err(why) = probe.join().expect("it does not panic") {
-        eprintln!("network: skipped; this machine allows no network namespaces: {why}");
+        skip::skip(&format!("this machine allows no network namespaces: {why}"));
         return ExitCode::SUCCESS;
     }
     let first = std::env::var("QUORATE_NETWORK_SEED")
@@ -213,7 +215,7 @@ impl Run {
             }
             Ok(Err(why)) => {
                 self.skipped += 1;
-                eprintln!("  skipped: {why}");
+                skip::skip(&why);
             }
             Ok(Ok((kills, figures))) => {
                 self.passed += 1;

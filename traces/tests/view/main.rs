@@ -1,6 +1,6 @@
 //! The page of a trace, in a real browser.
 //!
-//! Without a Chromium the tests are skipped, but fail if `QUORATE_BROWSER=1` is set, as it is in `.ci/run`.
+//! Without a Chromium the tests are skipped, except in the gate: see [`skip`].
 //! `QUORATE_BROWSER_PATH` names another browser. The pictures are left in `target/tmp/view/`.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
@@ -9,6 +9,7 @@
 mod browser;
 mod cluster;
 mod expected;
+mod skip;
 mod stage;
 
 use serde_json::json;

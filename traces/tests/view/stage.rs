@@ -21,9 +21,7 @@ impl Stage {
     /// Prints why and returns `None` if there is no browser.
     pub(crate) fn new() -> Option<Self> {
         let Some(program) = browser::find() else {
-            let must = std::env::var_os("QUORATE_BROWSER").is_some();
-            assert!(!must, "QUORATE_BROWSER is set, but there is no chromium in the path");
-            eprintln!("skipped: there is no chromium in the path (apt-get install chromium)");
+            crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
             return None;
         };
         let one = ONE.lock().unwrap_or_else(PoisonError::into_inner);

@@ -3,11 +3,7 @@
 //! The modules [`keys`], [`elections`] and [`users`] send random requests to etcd, too, and compare the answers. They
 //! are skipped if there is no etcd (`apt-get install etcd-server`).
 
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
-
 mod both;
-#[path = "../common/mod.rs"]
-mod common;
 mod elections;
 mod keys;
 mod random;
@@ -19,9 +15,9 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::{Child, Stdio};
 
+use crate::common::{free_pair, quorate, wait_until};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use common::{free_pair, quorate, wait_until};
 use futures::{Stream, StreamExt as _};
 use quorate_etcd::pb;
 use serde_json::{Value as Json, json};
@@ -214,7 +210,7 @@ async fn a_lock_ignores_other_keys_below_its_name() {
     put(&channel, b"config/a").await;
     let lock = pb::v3lockpb::LockRequest { name: b"config".to_vec(), lease: 0 };
     let locked = call::<_, pb::v3lockpb::LockResponse>(&channel, "/v3lockpb.Lock/Lock", lock);
-    tokio::time::timeout(common::TIMEOUT / 6, locked).await.unwrap().unwrap();
+    tokio::time::timeout(crate::common::TIMEOUT / 6, locked).await.unwrap().unwrap();
 }
 
 /// Watches the key `k` on a stream of its own.
@@ -239,7 +235,7 @@ async fn a_long_change_is_reported_before_the_next_one() {
     });
     let txn = pb::TxnRequest { success: success.into(), ..Default::default() };
     let _: pb::TxnResponse = call(&channel, "/etcdserverpb.KV/Txn", txn).await.unwrap();
-    let answer = tokio::time::timeout(common::TIMEOUT / 6, watch.message()).await.unwrap();
+    let answer = tokio::time::timeout(crate::common::TIMEOUT / 6, watch.message()).await.unwrap();
     assert_eq!(answer.unwrap().unwrap().events.len(), 1);
 }
 

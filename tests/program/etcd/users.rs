@@ -5,10 +5,10 @@ use std::time::Instant;
 use quorate_etcd::pb;
 use quorate_protocol::seeded::SeededRng;
 
-use crate::both::{Answer, Both, Outcome, Request};
+use super::both::{Answer, Both, Outcome, Request};
+use super::random::RandomRequests;
+use super::{call, call_with_token};
 use crate::common::TIMEOUT;
-use crate::random::RandomRequests;
-use crate::{call, call_with_token};
 
 const PASSWORD: &str = "secret";
 

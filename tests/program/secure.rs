@@ -1,9 +1,5 @@
 //! TLS, users and roles, against a real process.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,7 +8,7 @@ use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
+use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Login, ReadOptions, Refused, Revision, Tls};
 use quorate_protocol::access::Peer;

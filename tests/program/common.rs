@@ -1,7 +1,5 @@
 //! Runs `quorate` in tests: in a given directory, without the `QUORATE_*` variables of the test run.
 
-#![allow(dead_code, reason = "each test uses only a part")]
-
 use std::io::Write;
 use std::net::TcpListener;
 use std::path::Path;
@@ -13,6 +11,9 @@ use serde_json::Value as Json;
 
 /// The timeout for everything. Generous, for busy machines.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The pause between two checks of a condition, which leaves the processor to what is waited for.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(crate) fn quorate(dir: &Path, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
@@ -75,7 +76,7 @@ pub(crate) fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let deadline = Instant::now() + TIMEOUT;
     while !holds() {
         assert!(Instant::now() < deadline, "not in time: {what}");
-        std::thread::yield_now();
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

@@ -1,9 +1,5 @@
 //! `quorate up` with real processes. Each test has its own directory, and so its own cluster.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -11,7 +7,7 @@ use std::process::{Child, Stdio};
 
 use serde_json::Value as Json;
 
-use common::{
+use crate::common::{
     Detached, is_alive, pids, quorate, run_ok, run_script, runtime, stderr, stdout, wait_until,
 };
 
@@ -237,7 +233,7 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     }
     run_ok(dir, &["down"]);
     // Another test may use the old ports by now.
-    let servers = common::free_pairs::<3>().map(|port| format!("127.0.0.1:{port}"));
+    let servers = crate::common::free_pairs::<3>().map(|port| format!("127.0.0.1:{port}"));
     let all = servers.join(",");
     let start = |slot: usize, server: &str| {
         let data = dir.join(format!(".quorate/node-{slot}"));
@@ -275,7 +271,7 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
 #[test]
 fn clients_get_the_address_of_advertise_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, port) = (dir.path(), common::free_pair());
+    let (dir, port) = (dir.path(), crate::common::free_pair());
     let server = format!("127.0.0.1:{port}");
     let args = ["serve", "--cluster", &server, "--advertise-clients", "localhost"];
     let log = File::create(dir.join("log")).unwrap();

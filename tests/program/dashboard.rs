@@ -1,12 +1,5 @@
 //! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. That test is skipped
-//! without a browser, unless `QUORATE_BROWSER` is set.
-
-#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
-
-#[path = "../traces/tests/view/browser.rs"]
-#[allow(dead_code, reason = "shared with the tests of traces")]
-mod browser;
-mod common;
+//! without a browser.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -14,8 +7,9 @@ use std::path::Path;
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use crate::browser;
+use crate::common::{TIMEOUT, free_pairs, quorate, stdout, wait_until};
 use browser::Browser;
-use common::{free_pairs, quorate, stdout, wait_until};
 use serde_json::{Value as Json, json};
 
 /// Three machines. The browser uses the dashboard of the first one.
@@ -154,9 +148,7 @@ fn set_color_scheme(browser: &mut Browser, scheme: &str) {
 #[test]
 fn the_dashboard_shows_a_takeover_within_two_seconds() {
     let Some(program) = browser::find() else {
-        let must = std::env::var_os("QUORATE_BROWSER").is_some();
-        assert!(!must, "QUORATE_BROWSER is set, but there is no chromium in the path");
-        eprintln!("skipped: there is no chromium in the path (apt-get install chromium)");
+        crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
         return;
     };
     let mut machines = Machines::start();
@@ -179,22 +171,22 @@ fn the_dashboard_shows_a_takeover_within_two_seconds() {
         }
         began.elapsed()
     };
-    until(&mut browser, "document.querySelectorAll('.node').length == 3", common::TIMEOUT);
-    until(&mut browser, "document.body.innerText.includes('config/database')", common::TIMEOUT);
-    until(&mut browser, "points.length > 6", common::TIMEOUT);
+    until(&mut browser, "document.querySelectorAll('.node').length == 3", TIMEOUT);
+    until(&mut browser, "document.body.innerText.includes('config/database')", TIMEOUT);
+    until(&mut browser, "points.length > 6", TIMEOUT);
 
     machines.children[coordinator].kill().unwrap();
     let took = until(
         &mut browser,
         "document.querySelector('#events').innerText.includes('took over from')",
-        common::TIMEOUT,
+        TIMEOUT,
     );
     eprintln!("shown after {} ms", took.as_millis());
     assert!(took < Duration::from_secs(2), "{took:?}");
-    until(&mut browser, "document.querySelector('.away')", common::TIMEOUT);
+    until(&mut browser, "document.querySelector('.away')", TIMEOUT);
     let registry = "document.querySelector('#servers').innerText";
     let shows_both = format!("/leads/.test({registry}) && /does not answer/.test({registry})");
-    until(&mut browser, &shows_both, common::TIMEOUT);
+    until(&mut browser, &shows_both, TIMEOUT);
     for scheme in ["light", "dark"] {
         set_color_scheme(&mut browser, scheme);
         save_picture(&mut browser, scheme);

@@ -1,24 +1,16 @@
 //! Traces a cluster under load while the coordinator and another node are killed. Then checks the raw logs and
 //! everything that `quorate trace` makes of them: merged trace, ShiViz log, explanations, page.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-#![allow(clippy::print_stderr, reason = "skipped tests say so")]
-
-#[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../traces/tests/view/browser.rs"]
-mod browser;
-#[path = "../../traces/src/print/tests/chrome_rules.rs"]
+#[path = "../../../traces/src/print/tests/chrome_rules.rs"]
 mod chrome_rules;
-#[path = "../common/mod.rs"]
-mod common;
 #[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../traces/tests/view/expected.rs"]
+#[path = "../../../traces/tests/view/expected.rs"]
 mod expected;
 mod logs;
-#[path = "../../traces/src/print/tests/shiviz_rules.rs"]
+#[path = "../../../traces/src/print/tests/shiviz_rules.rs"]
 mod shiviz_rules;
 #[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../traces/tests/view/stage.rs"]
+#[path = "../../../traces/tests/view/stage.rs"]
 mod stage;
 
 use std::collections::BTreeSet;
@@ -30,7 +22,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use serde_json::{Value as Json, json};
 
-use common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
+use crate::common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 use expected::{Expected, strings_of};
 use stage::Stage;
 

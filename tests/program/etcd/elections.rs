@@ -8,9 +8,9 @@ use quorate_etcd::pb::v3electionpb::{
 use quorate_etcd::pb::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use quorate_protocol::seeded::SeededRng;
 
-use crate::both::Both;
-use crate::call;
-use crate::random::{LEASES, RandomRequests};
+use super::both::Both;
+use super::call;
+use super::random::{LEASES, RandomRequests};
 
 /// Waits until two leases are in the queue of a name.
 async fn wait_for_two(both: &Both, name: &[u8]) {

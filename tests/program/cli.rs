@@ -1,13 +1,9 @@
 //! The command line without a cluster: usage errors, exit codes, standard output and standard error.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::io::{BufRead, BufReader};
 use std::process::{Output, Stdio};
 
-use common::quorate;
+use crate::common::quorate;
 
 struct Ended {
     code: i32,

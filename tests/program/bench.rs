@@ -1,15 +1,11 @@
 //! `quorate bench` against real processes: its output and exit codes, not its results.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::process::Output;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
-use common::{Detached, quorate, run_ok, stderr, stdout, wait_until};
+use crate::common::{Detached, quorate, run_ok, stderr, stdout, wait_until};
 
 fn cluster() -> Detached {
     Detached::start(&["--temporary", "--nodes", "3"])

@@ -1,15 +1,11 @@
 //! The commands on keys, as a user types them, against real processes.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
 use serde_json::Value as Json;
 
-use common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
+use crate::common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 
 /// The exit code, standard output and standard error.
 fn run(cluster: &Detached, args: &[&str]) -> (i32, String, String) {

@@ -11,8 +11,8 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_prost::prost::Message;
 
+use super::{Server, call_with_token, start_quorate};
 use crate::common::{TIMEOUT, free_pair, free_pairs};
-use crate::{Server, call_with_token, start_quorate};
 
 pub(crate) trait Request: Message + Clone + Debug + 'static {}
 
@@ -82,7 +82,7 @@ impl Both {
     pub(crate) async fn start() -> Option<Self> {
         let (dir, ports) = (tempfile::tempdir().unwrap(), free_pairs::<2>());
         let Some(etcd) = start_etcd(dir.path(), ports[0]) else {
-            eprintln!("skipped: there is no etcd in the path (apt-get install etcd-server)");
+            crate::skip::skip("there is no etcd in the path (apt-get install etcd-server)");
             return None;
         };
         let quorate = start_quorate(dir.path(), ports[1]);

@@ -6,8 +6,6 @@
 //! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
 //!   `docs/guarantees.md` names as proof.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot read the tree has failed")]
-
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -6,9 +6,9 @@ use quorate_etcd::pb::response_op;
 use quorate_protocol::seeded::SeededRng;
 use tonic::transport::Channel;
 
-use crate::both::{Both, Outcome};
-use crate::random::{LEASES, RandomRequests};
-use crate::watch;
+use super::both::{Both, Outcome};
+use super::random::{LEASES, RandomRequests};
+use super::watch;
 
 /// How many requests are compared.
 const REQUESTS: usize = 3_000;

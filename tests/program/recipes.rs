@@ -1,12 +1,8 @@
 //! Runs the examples of `docs/recipes.md`.
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::path::Path;
 
-use common::{Detached, quorate, stderr, stdout};
+use crate::common::{Detached, quorate, stderr, stdout};
 
 /// Each command in the examples, with its expected output.
 fn examples(text: &str) -> Vec<(String, String)> {
@@ -26,7 +22,7 @@ fn examples(text: &str) -> Vec<(String, String)> {
 #[test]
 fn every_example_prints_what_the_page_shows() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
-    let text = include_str!("../docs/recipes.md");
+    let text = include_str!("../../docs/recipes.md");
     let program = Path::new(env!("CARGO_BIN_EXE_quorate"));
     let path =
         format!("{}:{}", program.parent().unwrap().display(), std::env::var("PATH").unwrap());

@@ -1,9 +1,5 @@
 //! The interactive shell, on a terminal that the program `script` provides (Debian's package `bsdutils`).
 
-#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-
-mod common;
-
 use std::io::{Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -27,7 +23,7 @@ impl Terminal {
     fn start(home: &Path, args: &str) -> Option<Self> {
         let line = format!("{} {args}", env!("CARGO_BIN_EXE_quorate"));
         let mut command = Command::new("script");
-        for (name, _) in common::quorate(home, &[]).get_envs() {
+        for (name, _) in crate::common::quorate(home, &[]).get_envs() {
             command.env_remove(name);
         }
         command.args(["-q", "-e", "-c", &line, "/dev/null"]).current_dir(home);
@@ -55,7 +51,7 @@ impl Terminal {
     /// Consumes the output up to and including `text`.
     #[track_caller]
     fn wait_for(&mut self, text: &str) {
-        let deadline = Instant::now() + common::TIMEOUT;
+        let deadline = Instant::now() + crate::common::TIMEOUT;
         loop {
             if let Some(at) = self.seen.find(text) {
                 self.seen.drain(..at + text.len());
