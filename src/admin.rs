@@ -1,26 +1,19 @@
-//! Administrative commands: `settings`, `drain`, `replace`, `remove`, `rebuild` and `abandon-data`. Those that can lose
-//! data ask for confirmation.
+//! Administrative commands: `settings`, `rebuild` and `abandon-data`. Those that can lose data ask for confirmation.
 
 use std::fmt::Write as _;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use quorate_client::{Client, OperatorError};
-use quorate_protocol::ids::NodeId;
+use quorate_client::Client;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
 use quorate_protocol::rpc::store::NodeStatus;
-use quorate_protocol::version::Version;
-use quorate_protocol::view::Members;
+use quorate_protocol::view::{Members, node_beside};
 use quorate_server::rebuild;
 
-use crate::args::{self, Format, NodeArgs, OperatorArgs, Rebuild, Replace, SettingsChange};
+use crate::args::{self, Format, OperatorArgs, Rebuild, SettingsChange};
 use crate::daemon;
 use crate::discover::Target;
 use crate::exit::{Code, Failure};
 use crate::output::{confirm, print_data, print_message, table};
-use crate::status::Snapshot;
-
-/// How long to wait before retrying a command that was refused.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What to do if the disks of most machines are lost, and with them the registry.
 pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \
@@ -58,90 +51,14 @@ pub(crate) async fn abandon_data(yes: bool, typed: &OperatorArgs) -> Result<Code
         )));
     }
     print_message(&what_is_lost(&server));
-    // A rebuilt registry has no view yet, but may wait for a node that never returns.
-    let waits = server.nodes.values().any(|known| known.floor > Version::ZERO || known.marked);
+    // A new or rebuilt registry has no view yet, but may wait for nodes that never come.
+    let waits = server.nodes.values().any(|known| known.counted || known.marked);
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
     }
     confirm(yes, "Go on without the majority?")?;
     client.admin(AdminCommand::AbandonData { history: server.history }, timeout).await?;
     print_message("done; `quorate status` shows which node the cluster continues with");
-    Ok(Code::Done)
-}
-
-/// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.
-pub(crate) async fn drain(typed: NodeArgs) -> Result<Code, Failure> {
-    let (client, server, timeout) = ask_registry(&typed.operator).await?;
-    let node = typed.node;
-    let view = server.active.ok_or_else(|| Failure::unavailable("no view is active"))?;
-    let known = server.nodes.get(&node);
-    let known = known.ok_or_else(|| Failure::usage(format!("no node {node} is known here")))?;
-    let is_same_machine = |at: &String| crate::up::node_of(at).as_ref() == Some(&known.address);
-    let all = &server.servers;
-    let others = all.iter().filter(|(at, _)| !is_same_machine(at));
-    let heard = others.filter(|(_, heard)| *heard).count();
-    if heard <= all.len() / 2 {
-        return Err(Failure::refused(format!(
-            "without {node} only {heard} of the {} servers would be left, too few to elect a \
-             coordinator; see `quorate status`",
-            all.len()
-        )));
-    }
-    let snapshot = Snapshot::take(&client, timeout).await;
-    let others = view.members.iter().filter(|other| *other != node);
-    let remaining = others.filter(|other| snapshot.takes_part(&view, *other)).count();
-    if remaining < view.members.takeover_quorum() {
-        return Err(Failure::refused(format!(
-            "without {node} only {remaining} of {} would be left, too few to go on; see `quorate \
-             status`",
-            view.members
-        )));
-    }
-    client.admin(AdminCommand::DrainNode { node }, timeout).await?;
-    print_message(&format!("{node} can be stopped now; stop no other machine until it is back"));
-    Ok(Code::Done)
-}
-
-/// Replaces a lost machine by another.
-pub(crate) async fn replace(typed: Replace) -> Result<Code, Failure> {
-    let (old, new) = (daemon::server_address(&typed.old)?, daemon::server_address(&typed.new)?);
-    let (client, server, timeout) = ask_registry(&typed.operator).await?;
-    let command = AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() };
-    client.admin(command, timeout).await?;
-    print_message(&format!(
-        "{new} takes the place of {old} in the registry as soon as it runs `quorate serve`"
-    ));
-    // The cluster evicts the node by itself. Only its registration is left.
-    let address = crate::up::node_of(&old);
-    let node = server.nodes.iter().find(|(_, known)| Some(&known.address) == address.as_ref());
-    if let Some((node, _)) = node {
-        remove_node(&client, *node, timeout).await?;
-        print_message(&format!("{node}, the node of the old machine, is removed"));
-    }
-    Ok(Code::Done)
-}
-
-/// Removes a node from the registry. Retries, because the registry notices only after a moment that a node has stopped.
-async fn remove_node(client: &Client, node: NodeId, timeout: Duration) -> Result<(), Failure> {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match client.admin(AdminCommand::RemoveNode { node }, timeout).await {
-            Err(OperatorError::Refused(_)) if Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            outcome => return Ok(outcome?),
-        }
-    }
-}
-
-/// Removes a node that will not come back.
-pub(crate) async fn remove(typed: NodeArgs) -> Result<Code, Failure> {
-    let (client, _, timeout) = ask_registry(&typed.operator).await?;
-    remove_node(&client, typed.node, timeout).await?;
-    print_message(&format!(
-        "{} is removed; this cluster can no longer use its data directory",
-        typed.node
-    ));
     Ok(Code::Done)
 }
 
@@ -189,7 +106,7 @@ pub(crate) async fn rebuild(typed: Rebuild) -> Result<Code, Failure> {
     // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
     // empty registry, unless it has the command by then.
     let knows_cluster = |server: &&String| {
-        let node = crate::up::node_of(server);
+        let node = node_beside(server);
         let of_cluster = statuses.iter().filter(|(_, status)| status.cluster.is_some());
         of_cluster.map(|(address, _)| address).any(|address| Some(address) == node.as_ref())
     };
@@ -215,8 +132,8 @@ async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure
             )));
         }
         let all = &server.servers;
-        if all.len() > target.addresses.len() || all.iter().any(|(_, heard)| !heard) {
-            let all: Vec<_> = all.iter().map(|(at, _)| at.as_str()).collect();
+        if all.len() > target.addresses.len() || all.iter().any(|it| !it.heard) {
+            let all: Vec<_> = all.iter().map(|it| it.address.as_str()).collect();
             return Err(Failure::usage(format!(
                 "the server at {address} waits for {}: all must run and be named in --server. If some \
                  are gone for good, {REBUILD_STEPS}",
@@ -240,7 +157,7 @@ async fn node_statuses(
         let (address, status) = match client.status_of(&machine, timeout).await {
             Ok(status) => (machine, Ok(status)),
             Err(_) => {
-                let node = crate::up::node_of(&machine).unwrap_or_default();
+                let node = node_beside(&machine).unwrap_or_default();
                 let status = client.status_of(&node, timeout).await;
                 (node, status)
             }

@@ -17,8 +17,8 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
 pub(crate) use cluster::{
-    Certs, Child, Issue, Node, NodeArgs, NodeOptions, OperatorArgs, ProcessArgs, Rebuild, Renew,
-    Replace, RoleCommand, Serve, Server, TlsArgs, UserCommand, UserRole,
+    Certs, Child, Issue, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs,
+    Rebuild, Renew, RoleCommand, Serve, Server, TlsArgs, UserCommand, UserRole,
 };
 pub(crate) use data::{
     Add, Backup, Data, Delete, Elect, Holding, Keep, KeyArgs, LeaseTime, List, Lock, Read,
@@ -50,8 +50,8 @@ const _: () = assert!((CONNECTIONS_MAX as usize) < CLIENT_CONNECTIONS_MAX);
 const RATE_MAX: i64 = 1_000_000;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \
-4 outcome unknown, 5 unavailable, 6 a condition does not hold, 7 (status) no other machine may be \
-lost, (doctor) something needs attention.";
+4 outcome unknown, 5 unavailable, 6 a condition does not hold, 7 (status) the store is full or no \
+other machine may be lost, (doctor) something needs attention.";
 
 /// A small, durable, linearizable key-value store for a handful of machines.
 #[derive(Debug, Parser)]
@@ -97,17 +97,18 @@ pub(crate) enum Command {
     Shell(Shell),
     /// Run a script: a file, `-` for standard input, or steps such as R,k W,k,v D,k T,500
     Run(Run),
-    /// Show all servers and nodes. Exits with 5 if the cluster does not serve, and with 7 if a machine is missing and
-    /// no other may be lost
+    /// Show all servers and nodes. Exits with 5 if the cluster does not serve, and with 7 if the store is full, or a
+    /// machine is missing and no other may be lost
     Status(Status),
     /// Show or change the settings of the cluster
     Settings(Settings),
-    /// Prepare a machine for a planned stop, if the others can do without it
-    Drain(NodeArgs),
-    /// Replace a machine that is gone for good
-    Replace(Replace),
-    /// Remove a node that will not come back
-    Remove(NodeArgs),
+    /// Add, remove, replace and drain machines
+    Machine {
+        #[command(subcommand)]
+        command: MachineCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
     /// Make a new registry from the nodes, after most servers lost their disks
     Rebuild(Rebuild),
     /// Continue with the data of one node, after the majority is gone for good
@@ -601,7 +602,7 @@ mod tests {
                 // They say what a command acts on: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
-                            certificate read write key";
+                            certificate read write key break resign";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

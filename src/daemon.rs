@@ -58,15 +58,26 @@ pub(crate) fn server(typed: Server) -> Result<Code, Failure> {
         servers: seats,
         // Any id here prevents the server from creating a new cluster.
         node_cluster: typed.rebuild.then(ClusterId::default),
+        has_node: false,
     };
+    server_alone(&config, listener, bound, typed.process.child)
+}
+
+/// Runs a server as the only role of this process.
+pub(crate) fn server_alone(
+    config: &quorate_server::Config,
+    listener: std::net::TcpListener,
+    bound: SocketAddr,
+    child: Child,
+) -> Result<Code, Failure> {
     crate::block_on(async {
-        let server = quorate_server::Server::open(&config).map_err(server_failure)?;
+        let server = quorate_server::Server::open(config).map_err(server_failure)?;
         if let Some(recorder) = trace_context::recorder() {
             let cluster = server.cluster().map(|cluster| cluster.to_string());
             recorder.record_identity(None, &cluster.unwrap_or_default());
         }
-        let stop = stop(typed.process.child)?;
-        announce("server", bound, typed.process.child)?;
+        let stop = stop(child)?;
+        announce("server", bound, child)?;
         run_server(server, listener, stop).await
     })
 }
@@ -95,8 +106,8 @@ pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
     seats.dedup();
     if !seats.is_empty() && (seats.len().is_multiple_of(2) || seats.len() > 5) {
         return Err(Failure::usage(format!(
-            "--cluster names {} machines; name one, three or five, and start further ones with the \
-             same list. An even number survives no more losses than one machine fewer",
+            "--cluster names {} machines; name one, three or five. An even number survives no more \
+             losses than one machine fewer. A further machine needs only some of the others in its list",
             seats.len()
         )));
     }

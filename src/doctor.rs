@@ -21,6 +21,9 @@ const CLOCK_MS_MAX: u64 = 1_000;
 /// How much of the disk should be free when the log has its maximum size.
 const DISK_FREE_MIN: u64 = 1 << 30;
 
+const MAKE_ROOM: &str =
+    "delete what is not needed, or raise state_bytes_max if every machine has the memory";
+
 /// The result of one check. A problem has a remedy.
 struct Finding {
     what: String,
@@ -43,6 +46,7 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
         findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
     }
+    findings.extend(cluster_findings(&snapshot));
     let settings = client.settings(timeout).await.unwrap_or_else(|why| {
         findings.push(bad(
             format!("the settings cannot be read: {why}"),
@@ -68,7 +72,7 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
                 match can_replace {
                     true => {
                         "start it (on one machine with `quorate up restart`), or give its place to \
-                         another machine with `quorate replace`"
+                         another machine with `quorate machine replace`"
                     }
                     false => "start it",
                 },
@@ -118,7 +122,7 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
 fn is_local(target: &Target, snapshot: &Snapshot) -> bool {
     let servers = snapshot.server().into_iter().flat_map(|server| &server.servers);
     let nodes = snapshot.found.nodes.iter().map(|node| &node.address);
-    let all = servers.map(|(address, _)| address).chain(nodes).chain(&target.addresses);
+    let all = servers.map(|seat| &seat.address).chain(nodes).chain(&target.addresses);
     // The address of a node that does not answer may be unknown.
     all.filter(|address| !address.is_empty()).all(|address| is_loopback(address))
 }
@@ -159,17 +163,32 @@ fn servers(status: &ClusterStatus) -> Finding {
             bad(format!("none of the servers leads; they wait for {waiting}"), &start)
         }
         Ok((_, server)) => {
-            let silent = server.servers.iter().filter(|(_, heard)| !heard);
-            let silent: Vec<_> = silent.map(|(at, _)| at.as_str()).collect();
+            let silent = server.servers.iter().filter(|seat| !seat.votes);
+            let silent: Vec<_> = silent.map(|seat| seat.address.as_str()).collect();
             match silent.is_empty() {
                 true => good(format!("all {} servers answer", server.servers.len().max(1))),
                 false => bad(
-                    format!("servers do not answer: {}", silent.join(", ")),
-                    "start them, or replace them with `quorate replace`",
+                    format!("servers do not answer, or have no vote yet: {}", silent.join(", ")),
+                    "start them, or replace them with `quorate machine replace`",
                 ),
             }
         }
     }
+}
+
+/// What the cluster as a whole survives, and whether it takes writes.
+fn cluster_findings(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if snapshot.outage().is_none() && snapshot.server().is_some() {
+        findings.push(match snapshot.degraded() {
+            Some(why) => bad(why, "start what is missing, or wait until it has caught up"),
+            None => good(format!("the cluster has {}", snapshot.tolerance())),
+        });
+    }
+    findings.extend(snapshot.one_copy_risk().map(good));
+    findings.extend(snapshot.seatless().map(|it| bad(it.what, &it.remedy)));
+    findings.extend(snapshot.full().map(|what| bad(what, MAKE_ROOM)));
+    findings
 }
 
 fn node_findings(
@@ -218,16 +237,11 @@ fn node_findings(
              the state",
         ));
     }
-    let state_max = metrics.state_bytes_max;
-    if status.state_bytes.saturating_mul(10) > state_max.saturating_mul(8) {
-        findings.push(bad(
-            format!(
-                "{name}: the state takes {} MiB of the {} MiB that the machine has for it",
-                status.state_bytes >> 20,
-                state_max >> 20
-            ),
-            "delete what is not needed, or use machines with more memory",
-        ));
+    let state_max = metrics.state_bytes_max.min(status.state_bytes_max);
+    if status.live_bytes.saturating_mul(10) > state_max.saturating_mul(8) {
+        let (bytes, max) = (status.live_bytes >> 20, state_max >> 20);
+        let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
+        findings.push(bad(what, MAKE_ROOM));
     }
     if status.marked || status.needs_copy {
         findings.push(bad(

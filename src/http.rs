@@ -19,9 +19,9 @@ use base64::Engine as _;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
-use hyper::server::conn::http1;
 use hyper::{Request, Response, StatusCode, Uri};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
 use quorate_client::command::{Get, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
 use quorate_protocol::access::Peer;
@@ -45,6 +45,9 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Further connections wait.
 const CONNECTIONS_MAX: usize = 64;
+
+/// How many requests one connection may have in flight.
+const STREAMS_MAX: u32 = 16;
 
 /// Connections are closed after this time, so that idle ones do not use up the limit.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,8 +100,10 @@ async fn answer(
             async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
         });
         async move {
-            let mut server = http1::Builder::new();
-            server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+            // TLS offers both versions of HTTP, and most clients then choose the second.
+            let mut server = auto::Builder::new(TokioExecutor::new());
+            server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+            server.http2().max_concurrent_streams(STREAMS_MAX);
             let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
             if timeout(CONNECTION_TIMEOUT, serving.as_mut()).await.is_err() {
                 // Answer the request in flight first.

@@ -7,7 +7,9 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use quorate_client::command::{Get, Operation, Put, Txn};
-use quorate_client::{ChangeOptions, Client, Lease, Lock, ReadOptions, Value, is_in_queue};
+use quorate_client::{
+    Broken, ChangeOptions, Client, Key, Lease, Lock, Loss, ReadOptions, Value, is_in_queue,
+};
 use rustix::process::{
     Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal,
 };
@@ -17,7 +19,7 @@ use serde_json::json;
 use crate::args::{self, Format, LeaseTime, RequestArgs};
 use crate::exit::{Code, Failure};
 use crate::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
-use crate::output::{escaped, print_data, print_message};
+use crate::output::{Reply, escaped, print_data, print_message};
 use crate::signals::Signals;
 
 /// Prefixes of the keys of locks and elections.
@@ -28,28 +30,63 @@ const ELECTIONS: &str = "elections/";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a command may take to stop after its lock is lost, before it is killed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long `register` pauses before it tries again to replace a lost lease.
+/// How long `register` pauses before it writes its key once more.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) async fn lock(client: &Client, typed: args::Lock) -> Result<(), Failure> {
+pub(crate) async fn lock(client: &Client, typed: args::Lock) -> Result<Option<Reply>, Failure> {
+    let args::Lock { name, command, break_lock, lease, common, .. } = typed;
     if typed.list {
-        return list(client, LOCKS, typed.name.as_deref(), typed.common.request).await;
+        return list(client, LOCKS, name.as_deref(), common.request).await.map(|()| None);
     }
-    let args::Lock { name, command, lease, .. } = typed;
     let name = name.expect("clap requires one");
     let (key, what) = (format!("{LOCKS}{name}"), format!("the lock {name}"));
-    hold(client, &key, &what, &process_name(), lease, &command).await
+    if break_lock {
+        return take_away(client, &key, &what, lease.wait).await.map(Some);
+    }
+    hold(client, &key, &what, &process_name(), lease, &command).await.map(|()| None)
 }
 
-pub(crate) async fn elect(client: &Client, typed: args::Elect) -> Result<(), Failure> {
+pub(crate) async fn elect(client: &Client, typed: args::Elect) -> Result<Option<Reply>, Failure> {
+    let args::Elect { name, command, value, resign, lease, common, .. } = typed;
     if typed.list {
-        return list(client, ELECTIONS, typed.name.as_deref(), typed.common.request).await;
+        return list(client, ELECTIONS, name.as_deref(), common.request).await.map(|()| None);
     }
-    let args::Elect { name, command, value, lease, .. } = typed;
     let name = name.expect("clap requires one");
-    let value = value.unwrap_or_else(process_name);
     let (key, what) = (format!("{ELECTIONS}{name}"), format!("the election {name}"));
-    hold(client, &key, &what, &value, lease, &command).await
+    if resign {
+        return take_away(client, &key, &what, lease.wait).await.map(Some);
+    }
+    let value = value.unwrap_or_else(process_name);
+    hold(client, &key, &what, &value, lease, &command).await.map(|()| None)
+}
+
+/// `lock --break` and `elect --resign`.
+async fn take_away(
+    client: &Client,
+    key: &str,
+    what: &str,
+    wait: Option<Duration>,
+) -> Result<Reply, Failure> {
+    let mut breaking = pin!(client.break_lock(key, wait));
+    let broken = match tokio::time::timeout(STOP_TIMEOUT * 2, &mut breaking).await {
+        Ok(broken) => broken,
+        Err(_) => {
+            print_message(&format!(
+                "waiting until {what} is released or expires; --wait 0 takes it by force"
+            ));
+            breaking.await
+        }
+    };
+    let Some(Broken { holder, is_forced }) = broken? else {
+        return Ok(Reply::unmet(format!("nobody has {what}"), json!({ "by": null })));
+    };
+    let (by, token) = (escaped(holder.value.as_bytes()), holder.created.0);
+    if is_forced {
+        print_message(&format!(
+            "warning: {what} was taken by force; the command of {by} may still run"
+        ));
+    }
+    Ok(Reply::done("released", json!({ "by": by, "token": token, "forced": is_forced })))
 }
 
 /// The default name of this process in the queue of a lock.
@@ -93,9 +130,18 @@ async fn hold(
     let ended = loop {
         tokio::select! {
             ended = running.wait() => break ended,
-            () = lock.lost_within(timeout) => {
-                running.stop(timeout).await;
-                return Err(Failure::unavailable(format!("{what} was lost; the command was ended")));
+            loss = lock.lost_within(timeout) => {
+                let lost = Failure::unavailable(format!("{what} was lost; the command was ended"));
+                match loss {
+                    // The next holder may run already.
+                    Loss::Gone => running.kill(),
+                    Loss::Asked | Loss::Expiring => running.stop(timeout).await,
+                }
+                if loss == Loss::Expiring {
+                    // The cluster does not answer, so an unlock would only wait.
+                    return Err(lost);
+                }
+                break Err(lost);
             }
             signal = signals.next() => running.forward(signal),
         }
@@ -163,12 +209,19 @@ async fn write_leased(
     }
 }
 
-/// Whenever the lease is lost, writes the key again with a new one. Never returns.
+/// Writes the key again whenever it is deleted, with a new lease if that was lost. Never returns.
 async fn replace_lost(client: &Client, typed: &args::Register, value: &Value, lease: &mut Lease) {
+    let key = Key::from(typed.key.as_str());
     let mut is_written = true;
     loop {
         if is_written {
-            lease.ended().await;
+            tokio::select! {
+                () = lease.ended() => {}
+                // A user who may only write the key cannot watch it.
+                Ok(()) = client.wait_for_key(&key, |item| item.is_none().then_some(())) => {
+                    is_written = false;
+                }
+            }
         }
         // Ask, because it may have survived: leases do not end without a coordinator.
         if let Ok(None) = client.keep_alive(lease.id(), typed.common.request.timeout).await
@@ -261,7 +314,11 @@ impl RunningCommand {
     async fn stop(&mut self, timeout: Duration) {
         self.send(Signal::TERM);
         let _ = tokio::time::timeout(timeout * 2 / 3, self.wait()).await;
-        // Its children may still run.
+        // Even if it has ended: its children may still run.
+        self.kill();
+    }
+
+    fn kill(&mut self) {
         self.send(Signal::KILL);
         let _ = self.child.wait();
     }

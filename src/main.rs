@@ -5,7 +5,7 @@
 //!   values.
 //! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands on keys.
 //! * `daemon`, `serve`: run a server, a node, or both; `http`: the dashboard, health checks and metrics.
-//! * `admin`, `status`, `doctor`, `users`, `certs`: administration.
+//! * `admin`, `machine`, `status`, `doctor`, `users`, `certs`: administration.
 //! * `bench`: measures a cluster; `trace`: shows recorded traces.
 //! * `up`: runs a whole cluster on this machine, as real processes.
 //! * `output`, `exit`, `logging`, `signals`: output, exit codes, logs and traces, Unix signals.
@@ -28,6 +28,7 @@ mod daemon;
 mod serve;
 mod http;
 mod admin;
+mod machine;
 mod status;
 mod doctor;
 mod users;
@@ -118,9 +119,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Shell(typed) => client(&typed.connect.clone(), shell::shell(typed)),
         Command::Run(typed) => client(&typed.connect.clone(), shell::run(typed)),
         Command::Status(typed) => client(&typed.connect.clone(), status::status(typed)),
-        Command::Drain(typed) => client(&typed.operator.connect.clone(), admin::drain(typed)),
-        Command::Replace(typed) => client(&typed.operator.connect.clone(), admin::replace(typed)),
-        Command::Remove(typed) => client(&typed.operator.connect.clone(), admin::remove(typed)),
+        Command::Machine { command, operator } => {
+            client(&operator.connect, machine::machine(command, &operator))
+        }
         Command::Rebuild(typed) => client(&typed.operator.connect.clone(), admin::rebuild(typed)),
         Command::AbandonData { yes, operator } => {
             client(&operator.connect, admin::abandon_data(yes, &operator))

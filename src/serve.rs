@@ -1,7 +1,8 @@
 //! `quorate serve`: a machine of a cluster, with a server and a node in one process.
 //!
 //! Every machine gets the same `--cluster` list. The server listens at its address in the list, the node at the next
-//! port. A machine that is not in the list also runs a server, which is idle until `quorate replace` gives it a seat.
+//! port. A machine that is not in the list also runs a server, which is idle until `quorate machine add` gives it a
+//! seat. A *witness* runs only the server.
 
 use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
@@ -9,6 +10,7 @@ use std::path::Path;
 use quorate_client::{Credentials, DEFAULT_PORT};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::transport::KnownCluster;
+use quorate_protocol::view::node_beside;
 use tokio::sync::oneshot;
 
 use crate::args::Serve;
@@ -23,7 +25,7 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
     check_ports(&seats)?;
     let address = own_address(typed, &seats)?;
     let next = |address: &str| {
-        crate::up::node_of(address).ok_or_else(|| {
+        node_beside(address).ok_or_else(|| {
             Failure::usage(format!("{address}: the node needs the port after it; take a lower one"))
         })
     };
@@ -34,9 +36,7 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
     let (advertise, node_listen) = (next(&address)?, next(&listen)?);
     let _trace = logging::start("machine", &address, &typed.process)?;
     let tls = daemon::open_tls(&typed.secure, &typed.process, &listen)?;
-    // Open both ports before `Server::open` may create a cluster.
-    let (listener, _) = daemon::listen(&listen, "--listen")?;
-    let (node_listener, bound) = daemon::listen(&node_listen, "--listen")?;
+    let (listener, server_bound) = daemon::listen(&listen, "--listen")?;
     let config = quorate_server::Config {
         data: typed.data.join("server"),
         tls: tls.clone(),
@@ -44,7 +44,17 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
         address: address.clone(),
         servers: seats.clone(),
         node_cluster: cluster_of_node(&typed.data.join("node")),
+        has_node: !typed.witness,
     };
+    if typed.witness {
+        if typed.options.http.is_some() || typed.options.etcd.is_some() {
+            print_message("warning: a witness has no node, so --http and --etcd have no effect");
+        }
+        check_witness(&config, &typed.data)?;
+        return daemon::server_alone(&config, listener, server_bound, typed.process.child);
+    }
+    // Open both ports before `Server::open` may create a cluster.
+    let (node_listener, bound) = daemon::listen(&node_listen, "--listen")?;
     let server = quorate_server::Server::open(&config).map_err(daemon::server_failure)?;
     let (stop_server, stopped) = oneshot::channel::<()>();
     let (alive, ended) = oneshot::channel::<()>();
@@ -86,10 +96,23 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
     served
 }
 
+/// Refuses to leave a node's data unused: the cluster would go on counting on it.
+fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Failure> {
+    if config.node_cluster.is_none() {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "{} has the data of a node, and a witness keeps none; start it without --witness, or run \
+         `quorate machine remove {}` and empty the directory first",
+        data.display(),
+        config.address
+    )))
+}
+
 /// A node takes the port after that of its server. Refuses a list that gives this port to another server.
 fn check_ports(seats: &[String]) -> Result<(), Failure> {
     for seat in seats {
-        if let Some(node) = crate::up::node_of(seat).filter(|node| seats.contains(node)) {
+        if let Some(node) = node_beside(seat).filter(|node| seats.contains(node)) {
             return Err(Failure::usage(format!(
                 "the node of {seat} needs {node}, which is also in the list; leave a gap"
             )));

@@ -168,8 +168,8 @@ async fn run(client: &Client, command: Data, input: Input) -> Result<Option<Repl
         Data::List(typed) => return keys::list(client, typed).await,
         Data::History(typed) => return watch::history(client, typed).await.map(|()| None),
         Data::Watch(typed) => return watch::watch(client, typed).await.map(|()| None),
-        Data::Lock(typed) => return lock::lock(client, typed).await.map(|()| None),
-        Data::Elect(typed) => return lock::elect(client, typed).await.map(|()| None),
+        Data::Lock(typed) => return lock::lock(client, typed).await,
+        Data::Elect(typed) => return lock::elect(client, typed).await,
         Data::Register(typed) => {
             return lock::register(client, &typed, input.value).await.map(|()| None);
         }

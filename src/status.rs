@@ -6,6 +6,8 @@
 //! The list has every node that is known from an answering process, the given addresses, or the members of the view. It
 //! is printed in any case; the exit code says whether the cluster serves.
 
+mod health;
+
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClusterStatus, NodeReport};
@@ -78,11 +80,14 @@ impl Snapshot {
         }
     }
 
-    fn of(mut found: ClusterStatus) -> Self {
+    pub(crate) fn of(mut found: ClusterStatus) -> Self {
         let view = newest_view(&found);
         if let Ok((_, server)) = &found.server {
             // The registry names all servers, so any other silent address is listed with the nodes.
-            found.silent.retain(|at, _| !server.servers.iter().any(|(server, _)| server == at));
+            found.silent.retain(|at, _| !server.servers.iter().any(|seat| seat.address == *at));
+            // A node may still name one that was removed.
+            let is_removed = |node| !server.nodes.contains_key(&node) && server.leads;
+            found.nodes.retain(|report| !report.node.is_some_and(is_removed));
             let silent = std::mem::take(&mut found.silent).into_iter();
             found.nodes.extend(silent.map(|(address, why)| NodeReport {
                 node: None,
@@ -126,11 +131,6 @@ impl Snapshot {
         (present < needed).then(|| format!("it needs {needed} of {members}, and has {present}"))
     }
 
-    /// Whether this node is a member of the view, answers, and counts for writes.
-    pub(crate) fn takes_part(&self, view: &View, node: NodeId) -> bool {
-        view.members.contains(node) && self.status_of(node).is_some() && self.counts(view, node)
-    }
-
     /// Whether this member counts for writes: it is registered and undamaged, and the coordinator hears it. If it does
     /// not answer us, the coordinator knows whether it is there.
     fn counts(&self, view: &View, node: NodeId) -> bool {
@@ -165,36 +165,14 @@ impl Snapshot {
             Format::Text => format!("{}\n{}", self.head_text(), self.nodes_text()),
         })?;
         self.check_serves()?;
-        self.degraded().map_or(Ok(()), |why| Err(Failure::new(Code::Degraded, why)))
+        let trouble = self.degraded().or_else(|| self.full());
+        trouble.map_or(Ok(()), |why| Err(Failure::new(Code::Degraded, why)))
     }
 
-    /// The missing machines, if the cluster serves but would not survive another loss. `None` if none is missing, even
-    /// if the cluster is too small to survive any loss.
-    fn degraded(&self) -> Option<String> {
-        let view = self.view.as_ref().filter(|_| self.outage().is_none())?;
-        let servers = self.server().map_or(&[][..], |server| &server.servers);
-        let silent: Vec<_> = servers.iter().filter(|(_, heard)| !heard).collect();
-        let few_servers =
-            !silent.is_empty() && servers.len() - silent.len() <= servers.len() / 2 + 1;
-        // Nodes that are no members yet are missing, too: right after `rebuild`, there is one member.
-        let known = self.found.nodes.iter().filter_map(|report| report.node);
-        let away: Vec<_> = known.filter(|node| !self.takes_part(view, *node)).collect();
-        let present = view.members.iter().filter(|node| self.takes_part(view, *node)).count();
-        // While a node still copies the data, a planned stop of another one can block writes.
-        let copies =
-            away.iter().any(|it| !view.members.contains(*it) && self.status_of(*it).is_some());
-        let few_nodes = present <= view.members.takeover_quorum()
-            || copies && present <= view.members.write_quorum();
-        if !few_servers && (away.is_empty() || !few_nodes) {
-            return None;
-        }
-        let silent = silent.iter().map(|(address, _)| format!("the server at {address}"));
-        let missing: Vec<_> = silent.chain(away.iter().map(ToString::to_string)).collect();
-        let (missing, verb) =
-            (missing.join(" and "), if missing.len() == 1 { "does" } else { "do" });
-        Some(format!(
-            "{missing} {verb} not take part: until that is fixed, no other machine may be lost"
-        ))
+    /// Everything that an operator should know, although the cluster may serve.
+    fn warnings(&self) -> Vec<String> {
+        let seatless = self.seatless().map(|it| format!("{}; {}", it.what, it.remedy));
+        [self.degraded(), self.full(), seatless].into_iter().flatten().collect()
     }
 
     /// Everything as JSON.
@@ -211,13 +189,19 @@ impl Snapshot {
                 "reporters": numbers(server.reporters.iter().copied()),
                 "waiting_for": server.waiting_for,
                 "leads": server.leads,
-                "all": server.servers.iter().map(|(address, heard)| {
-                    json!({ "address": address, "heard": heard })
+                "all": server.servers.iter().map(|seat| {
+                    json!({ "address": seat.address, "heard": seat.heard, "votes": seat.votes })
                 }).collect::<Vec<_>>(),
             }),
             Err(why) => json!({ "reachable": false, "why": why.to_string() }),
         };
         all["serves"] = json!(self.outage().is_none());
+        all["may_lose"] = json!(self.may_lose());
+        all["machines"] = json!(self.server().map(|server| server.size));
+        all["copies"] = json!(self.server().map(|server| server.copies));
+        all["full"] = json!(self.full().is_some());
+        all["risk"] = json!(self.one_copy_risk());
+        all["warnings"] = json!(self.warnings());
         all["degraded"] = json!(self.degraded());
         all["cluster"] = json!(self.found.cluster.map(|cluster| cluster.to_string()));
         all["server"] = server;
@@ -233,11 +217,16 @@ impl Snapshot {
     fn head_text(&self) -> String {
         let mut lines = Vec::new();
         lines.extend(self.found.cluster.map(|cluster| format!("cluster {cluster}")));
+        lines.push(format!("size    {}", self.tolerance()));
+        lines.extend(self.one_copy_risk().map(|risk| format!("risk    {risk}")));
+        lines.extend(self.warnings().iter().map(|what| format!("warning {what}")));
         lines.push(match &self.found.server {
             Ok((address, server)) => {
-                let others = server.servers.iter().filter(|(at, _)| at != address);
-                let others = others.map(|(at, heard)| {
-                    format!(", {at}{}", if *heard { "" } else { " (does not answer)" })
+                let others = server.servers.iter().filter(|seat| seat.address != server.address);
+                let others = others.map(|seat| match (seat.heard, seat.votes) {
+                    (false, _) => format!(", {} (does not answer)", seat.address),
+                    (true, false) => format!(", {} (has no vote)", seat.address),
+                    (true, true) => format!(", {}", seat.address),
                 });
                 let leads = if server.servers.len() > 1 && server.leads { " (leads)" } else { "" };
                 format!("server  {address}{leads}{}", others.collect::<String>())
@@ -250,7 +239,6 @@ impl Snapshot {
             }
             None => "view    none is active".to_owned(),
         });
-        lines.extend(self.degraded().map(|why| format!("warning {why}")));
         if let Some(server) = self.server() {
             lines.extend(server.proposed.as_ref().map(|view| {
                 format!("next    epoch {} under {}, not active yet", view.epoch.0, view.coordinator)

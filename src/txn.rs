@@ -40,7 +40,16 @@ struct NumberCondition {
 #[derive(Debug, Default)]
 struct Branch {
     operations: Vec<Operation>,
-    adds: Vec<(Key, i64)>,
+    adds: Vec<AddLine>,
+}
+
+/// `add KEY N`.
+#[derive(Debug)]
+struct AddLine {
+    key: Key,
+    more: i64,
+    /// How many of the other operations come before it.
+    after: usize,
 }
 
 /// The keys that should have numbers, as they were read; `None` if there is no such key.
@@ -98,7 +107,7 @@ impl Statements {
         client: &Client,
         request: RequestArgs,
     ) -> Result<Numbers, Failure> {
-        let adds = self.then.adds.iter().chain(&self.otherwise.adds).map(|(key, _)| key);
+        let adds = self.then.adds.iter().chain(&self.otherwise.adds).map(|add| &add.key);
         let compared = self.number_conditions.iter().map(|condition| &condition.key);
         let keys: BTreeSet<_> = compared.chain(adds).collect();
         if keys.is_empty() {
@@ -147,18 +156,23 @@ impl Branch {
 
     /// The new numbers. Fails if a key has no number, or it would be too large.
     fn sums(&self, numbers: &Numbers) -> Result<Vec<i64>, Failure> {
-        self.adds.iter().map(|(key, more)| sum(numbers, key, *more)).collect()
+        self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
     }
 
+    fn add(&mut self, key: Key, more: i64) {
+        self.adds.push(AddLine { key, more, after: self.operations.len() });
+    }
+
+    /// All operations, in the order of their lines.
     fn operations(&self, numbers: &Numbers) -> Result<Vec<Operation>, Failure> {
-        let sums = self.sums(numbers)?;
-        let puts = self.adds.iter().zip(sums).map(|((key, _), sum)| {
-            let put = Put::of(key.clone(), sum.to_string().into());
+        let mut operations = self.operations.clone();
+        for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
+            let put = Put::of(add.key.clone(), sum.to_string().into());
             // `None` keeps the lease of a key, which a new key does not have.
-            let lease = if numbers[key].is_none() { put.lease } else { None };
-            Operation::Put(Put { lease, ..put })
-        });
-        Ok(self.operations.iter().cloned().chain(puts).collect())
+            let lease = if numbers[&add.key].is_none() { put.lease } else { None };
+            operations.insert(add.after, Operation::Put(Put { lease, ..put }));
+        }
+        Ok(operations)
     }
 }
 
@@ -174,7 +188,8 @@ fn outcome(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static
 pub(crate) async fn add(client: &Client, typed: args::Add) -> Result<Reply, Failure> {
     let args::Add { key: name, number, holding, common } = typed;
     let key = Key::from(name.as_str());
-    let then = Branch { adds: vec![(key.clone(), number)], ..Branch::default() };
+    let mut then = Branch::default();
+    then.add(key.clone(), number);
     let statements = Statements { then, ..Statements::default() };
     let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
     if let Err(why) = outcome(&committed) {
@@ -257,10 +272,8 @@ fn parse(text: &str) -> Result<Statements, String> {
             command => {
                 let branch = if is_else { &mut txn.otherwise } else { &mut txn.then };
                 match command {
-                    ["add", key] => branch.adds.push(((*key).into(), 1)),
-                    ["add", key, number] => {
-                        branch.adds.push(((*key).into(), parse_number(number)?));
-                    }
+                    ["add", key] => branch.add((*key).into(), 1),
+                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?),
                     _ => branch.operations.push(parse_operation(command, line)?),
                 }
             }
@@ -299,7 +312,7 @@ fn parse_number(text: &str) -> Result<i64, String> {
 /// `add` uses the number from before the transaction, so no other line may change the same key.
 fn check_adds(branch: &Branch) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    for (key, _) in &branch.adds {
+    for AddLine { key, .. } in &branch.adds {
         let changes = |operation: &Operation| match operation {
             Operation::Put(put) => put.key == *key,
             Operation::Delete(delete) => delete.range.contains(key),

@@ -64,6 +64,7 @@ impl CoordinatorCall<'_> {
             match self.attempt(&target, unanswered).await {
                 None => {
                     *unanswered = true;
+                    self.finder.preferences.silent(target.node);
                     why = Some(format!("no answer from {} at {}", target.node, target.address));
                 }
                 Some(Err(CallError::Unsendable(why))) => {

@@ -22,6 +22,7 @@ use quorate_protocol::transport::{self, CallError, Credentials, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::any_node::Preferences;
 use crate::calls::{Links, call, explain, is_final, is_other_role};
 use crate::client::ConnectError;
 
@@ -32,7 +33,7 @@ pub(crate) const POLL: Duration = Duration::from_millis(25);
 const ASK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The timeout of a probe. Much longer than a stalled disk can delay the answer.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If a request finds the known addresses older than this, a round updates them.
 const ADDRESSES_AGE_MAX: Duration = Duration::from_secs(10);
@@ -75,6 +76,7 @@ pub(crate) struct Finder {
     /// The addresses from the user, of servers and nodes. The first call shows which is which.
     pub(crate) given: Vec<String>,
     pub(crate) links: Links,
+    pub(crate) preferences: Preferences,
     known: watch::Sender<Known>,
     wake: Notify,
     /// A probe is under way.
@@ -87,6 +89,7 @@ impl Finder {
         Self {
             given,
             links: Links::new(credentials),
+            preferences: Preferences::default(),
             known: watch::Sender::new(Known::default()),
             wake: Notify::new(),
             probing: Arc::default(),

@@ -83,6 +83,15 @@ impl Client {
         }
     }
 
+    /// Ends a lease now, and deletes its keys. It is no error if the lease has ended already.
+    pub async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
+        let command = Command::Revoke { lease, granted_at: None };
+        match self.command(command, ChangeOptions::default()).await {
+            Ok(_) | Err(Error::Failed(Failure::NoLease { .. })) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn ask_lease(
         &self,
         lease: LeaseId,
@@ -146,10 +155,6 @@ impl Lease {
 
     /// Ends it now, and deletes its keys.
     pub async fn revoke(self) -> Result<(), Error> {
-        let command = Command::Revoke { lease: self.id, granted_at: None };
-        match self.client.command(command, ChangeOptions::default()).await {
-            Ok(_) | Err(Error::Failed(Failure::NoLease { .. })) => Ok(()),
-            Err(error) => Err(error),
-        }
+        self.client.revoke(self.id).await
     }
 }

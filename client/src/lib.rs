@@ -44,6 +44,7 @@
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
+//! * `any_node`: requests that any node answers, and which node to ask.
 //! * `finder`: finding the coordinator.
 //! * `calls`: the links to nodes and servers.
 //!
@@ -64,6 +65,7 @@ mod error;
 mod address;
 mod tokens;
 mod coordinator_call;
+mod any_node;
 mod backoff;
 mod finder;
 mod calls;
@@ -73,7 +75,7 @@ pub use backup::{Backup, BackupReader, BadBackup, item_json, put_bytes, take_byt
 pub use client::{ADDRESSES_MAX, CONNECT_TIMEOUT, Client, ConnectError, REQUESTS_IN_FLIGHT_MAX};
 pub use error::{Error, OperatorError};
 pub use lease::Lease;
-pub use lock::{Election, Lock, held_condition, is_in_queue};
+pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};
 pub use options::{ChangeOptions, DEFAULT_TIMEOUT, ReadOptions, TIMEOUT_MAX};
 pub use quorate_protocol::command;

@@ -1,7 +1,8 @@
 //! Locks and elections: a queue of keys, each bound to the lease of its client.
 //!
 //! To get a lock, a client writes a key below the name of the lock. The oldest key holds the lock. Every
-//! other client waits until the key before its own is deleted, by its owner or with its lease.
+//! other client waits until the key before its own is deleted, by its owner or with its lease. A client whose own
+//! key is gone has left the queue, whether it waits or holds the lock. A change of the holder's key asks it to let go.
 //!
 //! A holder can lose its lock without noticing, if its process or its network hangs. So a lock alone
 //! protects nothing. Each holder has a *fencing token*, higher than that of all holders before. A write
@@ -14,20 +15,55 @@ use std::time::Duration;
 use quorate_protocol::command::{Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::client::Client;
 use crate::error::Error;
 use crate::lease::Lease;
-use crate::options::ReadOptions;
+use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
+
+/// How long after the end of a lease its keys are normally deleted, at most.
+const EXPIRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A lock that is held. [`Lock::unlock`] releases it at once. If it is dropped instead, it is released
 /// when its lease ends.
 #[derive(Debug)]
 pub struct Lock {
+    client: Client,
     key: Key,
     token: Revision,
     lease: Lease,
+}
+
+/// How the wait for a lock ended: see [`Client::wait_for_turn`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// Our key is the first in the queue.
+    Ours,
+    /// Others are still before it.
+    TimedOut,
+    /// Our key was deleted, or its lease ended.
+    Lost,
+}
+
+/// Why a holder must stop: see [`Lock::lost_within`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// Keepalives fail. The lock is safe for the margin, and no longer.
+    Expiring,
+    /// [`Client::break_lock`] asks for the lock. Stop, and then unlock.
+    Asked,
+    /// The key is gone, so another client may hold the lock already. Stop at once.
+    Gone,
+}
+
+/// The result of [`Client::break_lock`].
+#[derive(Clone, Debug)]
+pub struct Broken {
+    /// The key of the holder.
+    pub holder: Item,
+    /// Whether the lock was taken from it, because it neither let go nor expired in time. It may still be at work.
+    pub is_forced: bool,
 }
 
 /// A leader election: see [`Client::election`].
@@ -41,7 +77,7 @@ impl Client {
     /// Waits for a lock and takes it. If this process dies or is cut off, the lock is released `ttl` later.
     ///
     /// # Errors
-    /// See [`Error`]. `Unavailable` also if the lease ended while waiting.
+    /// See [`Error`]. `Unavailable` also if the lease ended while waiting, or its key was deleted.
     pub async fn lock(&self, name: &str, ttl: Duration) -> Result<Lock, Error> {
         let taken = self.acquire_lock(name, Value::default(), ttl, None, pending()).await?;
         Ok(taken.expect("nobody gives up"))
@@ -79,50 +115,75 @@ impl Client {
         let turn = async {
             let token = self.txn(Txn::of([Operation::Put(put)])).await?.outcome.revision;
             let until = wait.map(|wait| Instant::now() + wait);
-            let is_ours = self.wait_for_turn(name.as_bytes(), token, until).await?;
-            Ok::<_, Error>(is_ours.then_some(token))
+            match self.wait_for_turn(name.as_bytes(), &key, token, until).await? {
+                Turn::Ours => Ok(Some(token)),
+                Turn::TimedOut => Ok(None),
+                Turn::Lost => Err(lost_place()),
+            }
         };
         let token = tokio::select! {
-            () = lease.ended() => {
-                let why = "the lease ended before it was our turn; try again".to_owned();
-                Err(Error::Unavailable { why })
-            }
+            () = lease.ended() => Err(lost_place()),
             () = give_up => Ok(None),
             token = turn => token,
         };
         if let Ok(Some(token)) = token {
-            return Ok(Some(Lock { key, token, lease }));
+            return Ok(Some(Lock { client: self.clone(), key, token, lease }));
         }
         // Otherwise the next in the queue would wait until the lease ends.
         let _ = lease.revoke().await;
         token.map(|_| None)
     }
 
-    /// Waits until no earlier key is left in the queue of a lock. Returns `false` if there still is one at `until`. For
-    /// programs that write the keys of the queue themselves.
+    /// Waits until `key`, which was created at the revision `token`, is the first in the queue of a lock. For programs that
+    /// write the keys of the queue themselves.
     pub async fn wait_for_turn(
         &self,
         name: &[u8],
+        key: &Key,
         token: Revision,
         until: Option<Instant>,
-    ) -> Result<bool, Error> {
+    ) -> Result<Turn, Error> {
         loop {
             let (queue, as_of) = self.lock_queue(name).await?;
-            let before = queue.into_iter().rfind(|item| item.created < token);
-            let Some(before) = before else { return Ok(true) };
-            let mut changes = self.changes(Range::Key(before.key), as_of);
-            let gone = async {
-                // On an error, such as `Compacted`, the loop reads the queue again.
-                while let Ok(changes) = changes.next().await
-                    && changes.iter().all(|change| change.item.is_some())
-                {}
+            let place = queue.iter().position(|item| item.key == *key && item.created == token);
+            let before = match place {
+                None => return Ok(Turn::Lost),
+                Some(0) => return Ok(Turn::Ours),
+                Some(place) => &queue[place - 1].key,
             };
-            match until {
-                None => gone.await,
-                Some(until) if timeout_at(until, gone).await.is_err() => return Ok(false),
-                Some(_) => {}
+            tokio::select! {
+                changed = self.wait_for_change(before, as_of) => changed?,
+                changed = self.wait_for_change(key, as_of) => changed?,
+                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
+                    return Ok(Turn::TimedOut);
+                }
             }
         }
+    }
+
+    /// Takes a lock or the leadership from its holder, so that the next in the queue gets it. `None`: there is no holder.
+    ///
+    /// The holder is asked to let go ([`Loss::Asked`]). If it is cut off or dead, its lease ends. So there are never two
+    /// holders, unless the lock has to be taken by force: after `wait`, or by default after the time of the lease.
+    pub async fn break_lock(
+        &self,
+        name: &str,
+        wait: Option<Duration>,
+    ) -> Result<Option<Broken>, Error> {
+        let (queue, _) = self.lock_queue(name.as_bytes()).await?;
+        let Some(holder) = queue.into_iter().next() else { return Ok(None) };
+        let touch = Put { key: holder.key.clone(), value: None, lease: None, previous: false };
+        let compares = vec![held_condition(holder.key.clone(), holder.created)];
+        self.txn(Txn { compares, ..Txn::of([Operation::Put(touch)]) }).await?;
+        let lease = self.leases(Some(holder.lease), DEFAULT_TIMEOUT).await?.pop();
+        let ttl = lease.map_or(Duration::ZERO, |lease| lease.ttl.into());
+        let is_gone = |item: Option<&Item>| item.is_none_or(|it| it.created != holder.created);
+        let gone = self.wait_for_key(&holder.key, |item| is_gone(item).then_some(()));
+        let is_forced = match timeout(wait.unwrap_or(ttl + EXPIRY_DELAY), gone).await {
+            Ok(gone) => gone.map(|()| false)?,
+            Err(_) => self.revoke(holder.lease).await.map(|()| true)?,
+        };
+        Ok(Some(Broken { holder, is_forced }))
     }
 
     /// The queue of a lock or an election: its holder, then those that wait, in order. Also returns the
@@ -134,6 +195,11 @@ impl Client {
         got.items.sort_by_key(|item| item.created);
         Ok((got.items, found.outcome.revision))
     }
+}
+
+fn lost_place() -> Error {
+    let why = "our place in the queue was lost, because its lease ended or its key was deleted; try again";
+    Error::Unavailable { why: why.to_owned() }
 }
 
 /// Whether a key is in the queue of this lock or election. Other keys may have the same prefix, but only those of the
@@ -179,9 +245,20 @@ impl Lock {
         held_condition(self.key.clone(), self.token)
     }
 
-    /// Waits until the lock may be lost within `margin`, because keepalives fail.
-    pub async fn lost_within(&mut self, margin: Duration) {
-        self.lease.ends_within(margin).await;
+    /// Waits until the holder must stop: the lock is lost, is asked for, or may be lost within `margin`.
+    pub async fn lost_within(&mut self, margin: Duration) -> Loss {
+        let (token, lease) = (self.token, self.lease.id());
+        let taken = self.client.wait_for_key(&self.key, |item| match item {
+            Some(item) if item.created == token && item.lease == lease => {
+                (item.modified > token).then_some(Loss::Asked)
+            }
+            _ => Some(Loss::Gone),
+        });
+        tokio::select! {
+            // A holder that may no longer read its key cannot know that it still has the lock.
+            loss = taken => loss.unwrap_or(Loss::Asked),
+            () = self.lease.ends_within(margin) => Loss::Expiring,
+        }
     }
 
     /// Releases the lock.

@@ -9,7 +9,7 @@ use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
 use quorate_protocol::rpc::leader::ask_leader;
 use quorate_protocol::rpc::registry::{
-    AdminCommand, RegistryRequest, RegistryResponse, ServerStatus, SettingChange,
+    AdminCommand, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus, SettingChange,
 };
 use quorate_protocol::rpc::store::{Level, NodeStatus, Read, StoreRequest, StoreResponse};
 use quorate_protocol::settings::Settings;
@@ -27,7 +27,8 @@ use crate::finder::explain_all;
 pub struct ClusterStatus {
     /// The cluster, if any process that answered belongs to one.
     pub cluster: Option<ClusterId>,
-    /// The address and status of a server, preferably the leader; or why there is none.
+    /// The address and status of a server, preferably the leader; or why there is none. Its `listed` has the lists of
+    /// all servers that answered.
     pub server: Result<(String, ServerStatus), ConnectError>,
     /// Every known node: given by the user, or named by another process.
     pub nodes: Vec<NodeReport>,
@@ -61,7 +62,7 @@ impl Client {
         add_named(&mut named, self.finder().nodes());
         let mut asked: BTreeSet<_> =
             self.finder().given.iter().chain(named.keys()).cloned().collect();
-        let (mut server, mut statuses) = (None, BTreeMap::new());
+        let (mut servers, mut statuses) = (Vec::new(), BTreeMap::new());
         let mut silent = BTreeMap::new();
         // The second round asks the nodes that became known in the first.
         for _ in 0..2 {
@@ -71,14 +72,7 @@ impl Client {
                 match answer {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
-                        // Prefers the leader, then the server that knows most.
-                        let rank = |it: &ServerStatus| {
-                            let epoch = it.active.as_ref().map(|view| view.epoch);
-                            (it.leads, epoch, !it.nodes.is_empty())
-                        };
-                        if server.as_ref().is_none_or(|(_, best)| rank(&status) > rank(best)) {
-                            server = Some((address, status));
-                        }
+                        servers.push((address, status));
                     }
                     Probed::Node(status, nodes) => {
                         statuses.insert(address, status);
@@ -95,7 +89,7 @@ impl Client {
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
         statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
 
-        let server = server.ok_or_else(|| match silent.is_empty() {
+        let server = merge(servers, &silent).ok_or_else(|| match silent.is_empty() {
             true => ConnectError::OnlyNodes,
             false => explain_all(&silent),
         });
@@ -176,7 +170,7 @@ impl Client {
     async fn node_status(&self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
         let link = self.finder().links.store(address);
         let status = call!(link, deadline, StoreRequest::Status, StoreResponse);
-        status.map_err(|error| explain(&error))
+        status.map(|status| *status).map_err(|error| explain(&error))
     }
 
     /// The settings in force.
@@ -246,6 +240,32 @@ impl Client {
 
 fn wrong_answer() -> OperatorError {
     OperatorError::Unknown { why: WRONG_ANSWER.to_owned() }
+}
+
+/// The status of the leader, or else of the server that knows most, with what the others add to it.
+fn merge(
+    mut servers: Vec<(String, ServerStatus)>,
+    silent: &BTreeMap<String, CallError>,
+) -> Option<(String, ServerStatus)> {
+    // Among equals, the first address wins.
+    servers.reverse();
+    servers.sort_by_key(|(_, it)| {
+        (it.leads, it.active.as_ref().map(|view| view.epoch), !it.nodes.is_empty())
+    });
+    let (address, mut best) = servers.pop()?;
+    for seat in &mut best.servers {
+        // The leader notices only after a moment that a server has stopped or lost its disk.
+        let votes = |own: &SeatStatus| own.address == seat.address && own.votes;
+        let denies =
+            |it: &ServerStatus| it.address == seat.address && !it.servers.iter().any(votes);
+        if silent.contains_key(&seat.address) || servers.iter().any(|(_, it)| denies(it)) {
+            seat.votes = false;
+        }
+    }
+    best.listed.extend(servers.into_iter().flat_map(|(_, it)| it.listed));
+    best.listed.sort();
+    best.listed.dedup();
+    Some((address, best))
 }
 
 /// Adds the addresses of these nodes.

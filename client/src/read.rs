@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Get, Got, Item, Operation, OperationResult, Range, Txn};
-use quorate_protocol::rpc::store::{Level, Read, ReadReply, Refused, StoreRequest, StoreResponse};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::store::{Level, Read, ReadReply, StoreRequest, StoreResponse};
 use tokio::time::Instant;
 use tracing::debug_span;
 
-use crate::backoff::Backoff;
-use crate::calls::explain;
-use crate::client::{Client, check_limits, random};
+use crate::any_node::ask_any;
+use crate::client::{Client, check_limits};
 use crate::error::Error;
 use crate::options::ReadOptions;
 use crate::results::Found;
@@ -32,7 +32,9 @@ impl Client {
         let request = StoreRequest::Read { read: Read { txn, level, at_least } };
         let response = match level {
             Level::Majority => self.ask(request, deadline).await?,
-            Level::Nearby | Level::Weak => self.ask_any(request, deadline, NODE_TIMEOUT).await?,
+            Level::Nearby | Level::Weak => {
+                ask_any(self.finder(), request, deadline, NODE_TIMEOUT).await?
+            }
         };
         match response {
             StoreResponse::Read(ReadReply::Found { answer, applied, by, heard_ms_ago }) => {
@@ -44,46 +46,6 @@ impl Client {
                 }
             }
             _ => Err(Error::wrong_answer()),
-        }
-    }
-
-    /// Asks one node after the other, in random order, until one answers or the deadline has passed.
-    pub(crate) async fn ask_any(
-        &self,
-        request: StoreRequest,
-        deadline: Instant,
-        timeout: Duration,
-    ) -> Result<StoreResponse, Error> {
-        let mut backoff = Backoff::new();
-        let mut why = self.finder().why_unavailable();
-        loop {
-            let mut nodes: Vec<_> = self.finder().nodes().into_iter().collect();
-            while !nodes.is_empty() {
-                let (node, address) = nodes.swap_remove(random() as usize % nodes.len());
-                let link = self.finder().links.store(&address);
-                let left = deadline.saturating_duration_since(Instant::now()).min(timeout);
-                let reason = match link.call(request.clone(), left).await {
-                    Err(error) => explain(&error),
-                    Ok(response) => match response.refused() {
-                        None => return Ok(response),
-                        Some(
-                            refused @ (Refused::Invalid { .. }
-                            | Refused::Denied { .. }
-                            | Refused::NoMajority { .. }),
-                        ) => return Err(Error::Refused(refused.clone())),
-                        Some(refused) => refused.to_string(),
-                    },
-                };
-                why = format!("{node} at {address}: {reason}");
-                if Instant::now() >= deadline {
-                    return Err(Error::Unavailable { why });
-                }
-            }
-            self.finder().refresh();
-            tokio::time::sleep_until(deadline.min(Instant::now() + backoff.wait())).await;
-            if Instant::now() >= deadline {
-                return Err(Error::Unavailable { why });
-            }
         }
     }
 
@@ -124,7 +86,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// The next page; `None` after the last one.
+    /// The next page; `None` after the last one. A page may be empty.
     ///
     /// # Errors
     /// See [`Error`]. `Failed` with `Failure::Compacted` if listing took so long that the history no
@@ -132,22 +94,20 @@ impl Listing {
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let Some(get) = self.get.clone() else { return Ok(None) };
         let asked = Get { bytes_max: Some(get.bytes_max.unwrap_or(PAGE_BYTES)), ..get.clone() };
-        let (Got { items, more, count }, found) = self.client.get(asked, self.options).await?;
-        let revision = found.outcome.revision;
+        let (Got { items, more, count, next }, found) =
+            self.client.get(asked, self.options).await?;
+        let at = get.at.unwrap_or(found.outcome.revision);
         self.first.get_or_insert(found);
-        self.count = self.count.or(count);
-        self.more = more;
-        let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
-        self.get = match items.last() {
-            Some(last) if more && limit != Some(0) => {
-                let range = remaining(&get.range, last, get.reverse);
-                let at = get.at.unwrap_or(revision);
-                // The next page may come from a node that lags.
-                self.options.at_least = self.options.at_least.max(at);
-                Some(Get { range, at: Some(at), limit, count: false, ..get })
-            }
-            _ => None,
-        };
+        self.count = count.map(|count| count + self.count.unwrap_or(0));
+        self.more |= more;
+        // The next page may come from a node that lags.
+        self.options.at_least = self.options.at_least.max(at);
+        self.get = next.map(|next| Get {
+            range: remaining(&get.range, next, get.reverse),
+            at: Some(at),
+            limit: get.limit.map(|limit| limit.saturating_sub(items.len() as u32)),
+            ..get
+        });
         Ok(Some(items))
     }
 
@@ -160,7 +120,7 @@ impl Listing {
         Ok(all)
     }
 
-    /// The number of all keys, if the [`Get`] asks for it, once the first page is here.
+    /// The number of all keys, if the [`Get`] asks for it, once the last page is here.
     #[must_use]
     pub fn count(&self) -> Option<u64> {
         self.count
@@ -172,19 +132,24 @@ impl Listing {
         self.first.as_ref()
     }
 
-    /// Whether there are more keys after the last page.
+    /// Whether the last page is here.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.get.is_none()
+    }
+
+    /// Whether the range has more keys than the limit, once the last page is here.
     #[must_use]
     pub fn more(&self) -> bool {
         self.more
     }
 }
 
-/// The part of a range after the last item so far.
-fn remaining(range: &Range, last: &Item, reverse: bool) -> Range {
+/// The part of a range from the key `next` on.
+fn remaining(range: &Range, next: Key, reverse: bool) -> Range {
     match range {
-        // Nothing is left: this range is empty.
-        Range::Key(key) => Range::Span(key.clone(), Some(key.clone())),
-        Range::Span(from, _) if reverse => Range::Span(from.clone(), Some(last.key.clone())),
-        Range::Span(_, to) => Range::Span(last.key.successor(), to.clone()),
+        Range::Key(_) => range.clone(),
+        Range::Span(from, _) if reverse => Range::Span(from.clone(), Some(next.successor())),
+        Range::Span(_, to) => Range::Span(next, to.clone()),
     }
 }

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{KeyChange, Range, WatchPosition};
+use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::store::{StoreRequest, StoreResponse, Watch, WatchReply};
 use tokio::time::Instant;
 
+use crate::any_node::ask_any;
 use crate::client::Client;
 use crate::error::Error;
+use crate::options::ReadOptions;
 
 /// The timeout of a long poll. The node answers by then, even if nothing has changed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -32,6 +35,36 @@ impl Client {
     pub fn changes(&self, range: Range, after: Revision) -> Changes {
         let after = WatchPosition { revision: after, changes: 0 };
         Changes { client: self.clone(), watch: Watch { range, after, previous: false } }
+    }
+
+    /// Waits until `test` returns something for a key, which may be missing. Goes on through outages.
+    ///
+    /// # Errors
+    /// `Refused` if the key cannot be read.
+    pub async fn wait_for_key<T>(
+        &self,
+        key: &Key,
+        test: impl Fn(Option<&Item>) -> Option<T>,
+    ) -> Result<T, Error> {
+        loop {
+            let get = Get::of(Range::Key(key.clone()));
+            let (got, found) = match self.get(get, ReadOptions::default()).await {
+                Err(Error::Unavailable { .. }) => continue,
+                read => read?,
+            };
+            if let Some(result) = test(got.items.first()) {
+                return Ok(result);
+            }
+            self.wait_for_change(key, found.outcome.revision).await?;
+        }
+    }
+
+    /// Waits until a key may have changed after a revision.
+    pub(crate) async fn wait_for_change(&self, key: &Key, after: Revision) -> Result<(), Error> {
+        match self.changes(Range::Key(key.clone()), after).next().await {
+            Ok(_) | Err(Error::Compacted { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 }
 
@@ -85,7 +118,7 @@ impl Changes {
         loop {
             let request = StoreRequest::Watch { watch: self.watch.clone() };
             let deadline = Instant::now() + timeout * 2;
-            match self.client.ask_any(request, deadline, timeout).await {
+            match ask_any(self.client.finder(), request, deadline, timeout).await {
                 Ok(StoreResponse::Watch(WatchReply::Changes { changes, up_to })) => {
                     self.watch.after = up_to;
                     return Ok(changes);

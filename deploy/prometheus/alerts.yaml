@@ -8,7 +8,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The machine {{ $labels.instance }} does not answer."
-          action: "Start it again. If it is gone for good, start a new one and run `quorate replace OLD NEW`."
+          action: "Start it again. If it is gone for good, start a new one and run `quorate machine replace OLD NEW`."
       - alert: QuorateNotServing
         expr: sum(quorate_coordinates) == 0 or absent(quorate_coordinates)
         for: 10s
@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: "A machine is missing."
           action: "`quorate status` names it. Start it again, or replace it."
+      - alert: QuorateNoMachineSpare
+        expr: max(quorate_may_lose) == 0 and max(quorate_machines) > 2
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster would not survive the loss of another machine."
+          action: "`quorate status` says what is missing. Machines without a seat get one with `quorate machine add`."
       - alert: QuorateNodeLags
         expr: max(quorate_position) - on() group_right quorate_applied > 10000
         for: 5m
@@ -44,12 +51,12 @@ groups:
           summary: "The coordinator has changed {{ $value | humanize }} times in 15 minutes."
           action: "Run `quorate doctor`. If disks or the network stall, raise the setting suspect_after."
       - alert: QuorateMemoryFills
-        expr: quorate_state_bytes / quorate_state_bytes_max > 0.8
+        expr: quorate_live_bytes / quorate_state_bytes_max > 0.8
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "The state takes {{ $value | humanizePercentage }} of its limit on {{ $labels.instance }}."
-          action: "Delete data, lower the setting history_bytes, or raise the limit: state_bytes_max, or the memory of the smallest machine. At 100% writes are refused."
+          action: "Delete data, or raise the limit: state_bytes_max, or the memory of the smallest machine. At 100% writes are refused."
       - alert: QuorateDiskFills
         expr: quorate_disk_free_bytes < quorate_state_bytes + 2 ^ 30
         for: 10m

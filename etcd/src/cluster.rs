@@ -75,10 +75,12 @@ pub(crate) async fn remove(
 ) -> Result<pb::MemberRemoveResponse, Status> {
     caller.may_administer()?;
     let node = u32::try_from(id).map(NodeId).map_err(|_| errors::member_not_found())?;
-    if !backend.members().await.iter().any(|member| member.id == id) {
-        return Err(errors::member_not_found());
-    }
-    let removed = backend.client.admin(AdminCommand::RemoveNode { node }, TIMEOUT).await;
+    let status = backend.client.status(TIMEOUT).await.server;
+    let (_, status) = status.map_err(|_| errors::timed_out())?;
+    let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
+    let (server, nodes) = (status.seat_beside(address), status.nodes.at(address));
+    let removed =
+        backend.client.admin(AdminCommand::RemoveMachine { server, nodes }, TIMEOUT).await;
     removed.map_err(errors::of_admin)?;
     let (header, members) = (backend.newest_header().await?, backend.members().await);
     Ok(pb::MemberRemoveResponse { header, members })

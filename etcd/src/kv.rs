@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_client::command::{
-    Answer, Command, Failure, Get, Got, Operation, OperationResult, Outcome, Range, Txn,
+    Answer, Command, Get, Got, Operation, OperationResult, Outcome, Range, Txn,
 };
 use quorate_client::{ChangeOptions, Error, Level, ReadOptions, Revision, Version};
 use quorate_protocol::ids::NodeId;
@@ -79,15 +79,9 @@ pub(crate) async fn range(
     let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
     let options = read_options(request.serializable);
     // In pages, because etcd's clients expect longer lists than one transaction can return.
-    let mut listing = backend.client.list(get.clone(), options);
-    let mut page = listing.next().await;
-    if limit > 0 && matches!(page, Err(Error::Failed(Failure::TooLarge))) {
-        // The range has too many keys to count them.
-        listing = backend.client.list(Get { count: false, ..get }, options);
-        page = listing.next().await;
-    }
-    let mut items = page.map_err(errors::of)?.unwrap_or_default();
-    let _permit = match listing.more() && items.len() < limit {
+    let mut listing = backend.client.list(get, options);
+    let mut items = listing.next().await.map_err(errors::of)?.unwrap_or_default();
+    let _permit = match !listing.is_complete() && items.len() < limit {
         true => backend.long_lists.acquire().await.ok(),
         false => None,
     };
@@ -101,7 +95,7 @@ pub(crate) async fn range(
     }
     let first = listing.first().ok_or_else(errors::timed_out)?;
     let header = Some(backend.header(first.outcome.revision, first.applied, first.by));
-    let got = Got { items, more: listing.more(), count: listing.count() };
+    let got = Got { items, more: listing.more(), count: listing.count(), next: None };
     Ok(pb::RangeResponse { header, ..convert::got(&request, got) })
 }
 

@@ -80,8 +80,8 @@ async fn acquire(
     let created = created.unwrap_or(outcome.revision);
     let mut waiter =
         Waiter { backend: backend.clone(), key: key.clone(), created, acquired: false };
-    backend.client.wait_for_turn(name, created, None).await.map_err(errors::of)?;
-    // The lease may have ended meanwhile.
+    backend.client.wait_for_turn(name, &key, created, None).await.map_err(errors::of)?;
+    // The wait also ends if the key is gone.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
     let (outcome, header) = backend.run(still, false).await?;
     if !outcome.held {

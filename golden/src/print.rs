@@ -39,7 +39,8 @@ fn result(done: &OperationResult) -> String {
 fn got(got: &Got) -> String {
     let more = if got.more { " and more" } else { "" };
     let count = got.count.map(|count| format!(" of {count}")).unwrap_or_default();
-    format!("got [{}]{more}{count}", items(&got.items))
+    let next = got.next.as_ref().map(|key| format!(", go on from {key}")).unwrap_or_default();
+    format!("got [{}]{more}{count}{next}", items(&got.items))
 }
 
 fn items(list: &[Item]) -> String {

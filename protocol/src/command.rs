@@ -237,7 +237,7 @@ pub struct Get {
     pub at: Option<Revision>,
     /// The most keys to return.
     pub limit: Option<u32>,
-    /// About how many bytes to return at most. Without it, an answer that is too long is an error.
+    /// Asks for a page of about this many bytes: see [`Got::next`]. Without it, a read that is too long is an error.
     pub bytes_max: Option<u32>,
     /// Start with the last key.
     pub reverse: bool,
@@ -485,10 +485,12 @@ pub struct Got {
     /// The keys, in the order asked for.
     #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
     pub items: Vec<Item>,
-    /// Whether the range has more keys than these.
+    /// Whether a key was found beyond the limit.
     pub more: bool,
-    /// The number of keys in the range, if asked for.
+    /// The number of keys in the range, if asked for. A page counts only those before `next`.
     pub count: Option<u64>,
+    /// The key to go on from, if this is a page and it ended before the range did. The page may be empty.
+    pub next: Option<Key>,
 }
 
 /// A change of one key, as watchers get it.

@@ -24,6 +24,7 @@ pub mod ids;
 pub mod version;
 pub mod quorum;
 pub mod view;
+pub mod copies;
 pub mod shape;
 pub mod record;
 pub mod command;

@@ -5,7 +5,6 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use crate::list;
-use crate::since::Since;
 
 /// The upper bounds of the buckets of a [`Histogram`], in microseconds. One more bucket takes the rest.
 pub const BUCKETS_US: [u64; 16] = [
@@ -83,9 +82,7 @@ pub struct Metrics {
     #[serde(deserialize_with = "list::at_most::<_, _, SLOW_MAX>")]
     pub slow: Vec<SlowRequest>,
     /// Changes, from arrival until they are ordered.
-    #[serde(with = "Since::<7>")]
     pub queue: Histogram,
-    #[serde(with = "Since::<7>")]
     pub counts: Counts,
 }
 

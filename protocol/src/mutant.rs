@@ -80,6 +80,10 @@ mutants! {
     LeadDeposed,
     /// A rebuilt registry trusts nodes that lack the newest data.
     RebuildFromTooFew,
+    /// Views shrink without a limit, so a write may be on one machine only (INV-12).
+    NoMembersMin,
+    /// An election asks only the members, although other nodes could complete a majority.
+    ElectOnlyMembers,
 }
 
 thread_local! {
@@ -100,4 +104,20 @@ pub fn switch(mutant: Option<Mutant>) {
 #[must_use]
 pub fn is_on(mutant: Mutant) -> bool {
     cfg!(feature = "mutants") && ON.get() == Some(mutant)
+}
+
+/// Whether any bug is on.
+#[inline]
+#[must_use]
+pub fn is_any_on() -> bool {
+    cfg!(feature = "mutants") && ON.get().is_some()
+}
+
+/// Asserts an invariant of the protocol, in release builds too. It is off while a deliberate bug is on, because the
+/// simulator's checkers must find that bug by its effects.
+#[macro_export]
+macro_rules! invariant {
+    ($holds:expr, $($why:tt)+) => {
+        assert!($holds || $crate::mutant::is_any_on(), $($why)+)
+    };
 }

@@ -122,7 +122,8 @@ settings! {
     /// `history_keep` is over.
     history_bytes: u64 = 256 * MIB, Size(MIB, 1 << 40);
 
-    /// How much memory the state may take. At the limit writes are refused, but deletes are not.
+    /// How much memory the state may take. At the limit old values are dropped. If that is not enough, writes are
+    /// refused, but deletes are not.
     /// `0B` is the memory of the smallest machine.
     state_bytes_max: u64 = 0, Size(0, 1 << 44);
 
@@ -136,6 +137,10 @@ settings! {
 
     /// The most requests per second of one client connection; further ones wait. `0` is no limit.
     client_rate: u32 = 0, Count(0, 10_000_000);
+
+    /// Lets failed nodes be voted out down to one. The cluster then serves for longer, but a write may be on one
+    /// disk only, and is lost with it.
+    one_copy: bool = false, Switch();
 }
 
 const SECOND: u64 = 1_000;

@@ -69,6 +69,12 @@ impl Members {
         self.iter().filter(|member| *member != node).collect()
     }
 
+    /// The members for which `keep` holds.
+    #[must_use]
+    pub fn filter(&self, keep: impl Fn(NodeId) -> bool) -> Self {
+        self.iter().filter(|node| keep(*node)).collect()
+    }
+
     /// The nodes that are members of either.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
@@ -133,12 +139,24 @@ pub struct Registration {
     pub address: String,
     /// The address for clients outside the cluster's network, if they need another one.
     pub public_address: Option<String>,
-    /// The store the node id is bound to.
+    /// The store the node id is bound to; zero while the node [is expected](Self::is_expected).
     pub store: StoreId,
     /// The lowest position that the node may return with. If its log ends earlier, it lost acknowledged data.
     pub floor: Version,
     /// The node lost data that it had acknowledged. It counts in no quorum.
     pub marked: bool,
+    /// The node counts towards the [size](crate::copies) of the cluster: it has been a member, or its machine founded the
+    /// cluster, or it took the place of such a node.
+    pub counted: bool,
+    /// The operator removed the node. It is deleted as soon as no view has it.
+    pub removed: bool,
+}
+
+/// The address of the node on the machine of this server: the next port.
+#[must_use]
+pub fn node_beside(server: &str) -> Option<String> {
+    let (host, port) = server.rsplit_once(':')?;
+    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(1)?))
 }
 
 /// The registered nodes. Decoding accepts at most [`NODES_MAX`].
@@ -147,6 +165,12 @@ pub struct Registration {
 pub struct Directory(BTreeMap<NodeId, Registration>);
 
 impl Registration {
+    /// Whether the node has not registered yet. The first one at its address gets this id.
+    #[must_use]
+    pub fn is_expected(&self) -> bool {
+        self.store == StoreId::default()
+    }
+
     /// The address for clients outside the cluster's network.
     #[must_use]
     pub fn for_clients(&self) -> &str {
@@ -159,6 +183,36 @@ impl Directory {
     pub fn use_public_addresses(&self, node: NodeId, address: &mut String) {
         if let Some(Registration { public_address: Some(public), .. }) = self.get(&node) {
             address.clone_from(public);
+        }
+    }
+
+    /// The nodes at this address, oldest first. All but the last were replaced.
+    #[must_use]
+    pub fn at(&self, address: &str) -> Members {
+        self.iter().filter(|(_, known)| known.address == address).map(|(node, _)| *node).collect()
+    }
+
+    /// The nodes on the machine of this server.
+    #[must_use]
+    pub fn beside(&self, server: &str) -> Members {
+        node_beside(server).map(|address| self.at(&address)).unwrap_or_default()
+    }
+
+    /// Whether the operator removed this node.
+    #[must_use]
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        self.get(&node).is_some_and(|known| known.removed)
+    }
+
+    /// Notes that a view with these members is active: from now on they count towards the size of the cluster. Those
+    /// of `cleared` lose their marks.
+    pub fn activate(&mut self, members: &Members, cleared: &Members) {
+        for node in members.iter() {
+            let is_replaced = self.is_replaced(node);
+            if let Some(known) = self.get_mut(&node) {
+                known.counted |= !is_replaced;
+                known.marked &= !cleared.contains(node);
+            }
         }
     }
 

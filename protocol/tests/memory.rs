@@ -17,7 +17,7 @@ use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest};
 use quorate_protocol::rpc::registry::{
-    CoordinatorInfo, Live, RegistryRequest, RegistryResponse, ServerStatus,
+    CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
 };
 use quorate_protocol::rpc::replica::{ReplicaRequest, ViewAlert};
 use quorate_protocol::rpc::store::{
@@ -46,11 +46,13 @@ fn stretched(one: &[u8], two: &[u8], numbered: bool, bytes_max: usize) -> Vec<u8
     let room = bytes_max - one.len() - 8;
     let count = room / (element_bytes + if numbered { 3 } else { 0 });
     let mut message = [&one[..count_at], &varint(count)].concat();
-    for number in 0..count {
-        if numbered {
-            message.extend(varint(number));
+    if numbered {
+        for number in 0..count {
+            message.extend_from_slice(postcard::to_slice(&number, &mut [0; 10]).unwrap());
+            message.extend_from_slice(&element[1..]);
         }
-        message.extend_from_slice(&element[usize::from(numbered)..]);
+    } else {
+        message.extend(element.repeat(count));
     }
     message.extend_from_slice(behind);
     message
@@ -143,7 +145,11 @@ fn registries() {
     check("reporters", |n| status(ServerStatus { reporters: vec![NodeId(1); n], ..default() }));
     check("heard", |n| status(ServerStatus { heard_ms_ago: vec![(NodeId(1), 0); n], ..default() }));
     check("servers", |n| {
-        status(ServerStatus { servers: vec![(String::new(), true); n], ..default() })
+        status(ServerStatus { servers: vec![SeatStatus::default(); n], ..default() })
+    });
+    check("listed", |n| status(ServerStatus { listed: vec![String::new(); n], ..default() }));
+    check("applicants", |n| {
+        status(ServerStatus { applicants: vec![String::new(); n], ..default() })
     });
 }
 
@@ -162,7 +168,7 @@ fn nodes() {
     });
     check("suspects", |n| {
         let suspects = vec![NodeId(1); n];
-        answer(StoreResponse::Status(NodeStatus { suspects, ..NodeStatus::default() }))
+        answer(StoreResponse::Status(Box::new(NodeStatus { suspects, ..NodeStatus::default() })))
     });
 }
 

@@ -38,8 +38,10 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
         let floor = if counts { holds(status) } else { Version::ZERO };
         let (address, store, marked) = (address.clone(), status.store, status.marked);
         // The node gives its public address when it registers.
-        let public_address = None;
-        Some((status.node?, Registration { address, public_address, store, floor, marked }))
+        Some((
+            status.node?,
+            Registration { address, store, floor, marked, ..Registration::default() },
+        ))
     };
     let nodes = answers().filter_map(register).collect();
     AdminCommand::Rebuild { cluster, history, epoch, nodes }

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{AUDIT, Access, Peer, ROOT};
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId, StoreId};
 use quorate_protocol::rpc::registry::{
-    Authority, RegistryError, RegistryRequest, RegistryResponse,
+    AdminCommand, Authority, RegistryError, RegistryRequest, RegistryResponse,
 };
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
@@ -67,6 +67,8 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The cluster of the node on the same machine. If set, no new cluster is founded, unless `servers` is empty.
     pub node_cluster: Option<ClusterId>,
+    /// Whether a node runs beside it, at the next port.
+    pub has_node: bool,
 }
 
 /// Why a server did not start, or stopped.
@@ -126,7 +128,8 @@ impl Server {
         }
         let mut servers = config.servers.clone();
         servers.sort();
-        let start = Start { record, address, servers, new, node_cluster: config.node_cluster };
+        let Config { node_cluster, has_node, .. } = *config;
+        let start = Start { record, address, servers, new, node_cluster, has_node };
         Ok(Self { store, start, known })
     }
 
@@ -280,7 +283,11 @@ impl Shell {
         };
         if let Some(refusal) = request.refusal().filter(|_| !may) {
             // A command that has no answer yet may have changed these rules already, here or at the leader.
-            let follows = self.seat.follows().filter(|_| self.known.access().is_some());
+            // A server without a registry knows no users, and decides only who may rebuild one.
+            let rebuilds =
+                matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
+            let follows =
+                self.seat.follows().filter(|_| self.known.access().is_some() || !rebuilds);
             let is_busy = self.calls.values().any(|it| it.may_be_done);
             let ask_again = is_busy.then_some(RegistryError::NotLeading { leader: None });
             if let Some(not_yet) = follows.or(ask_again) {

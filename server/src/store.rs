@@ -128,11 +128,10 @@ pub fn encode(state: &Record) -> Vec<u8> {
     bytes
 }
 
-/// The checksum of a state. It depends on the version, because the two that can be read may differ in one bit. For
-/// version 6 it is the plain checksum of the body.
+/// The checksum of a state. It depends on the version, because the two that can be read may differ in one bit.
 #[must_use]
 pub fn checksum(version: u32, body: &[u8]) -> u32 {
-    crc32c::crc32c_append(version ^ 6, body)
+    crc32c::crc32c_append(version, body)
 }
 
 /// Decodes the contents of a state file. Errors name `path`.

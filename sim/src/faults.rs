@@ -16,6 +16,8 @@ use crate::world::{Due, World};
 pub(crate) enum Fault {
     /// A node is killed and restarts later.
     Kill,
+    /// A follower is killed, the next one each time, and is away for long enough to be evicted.
+    KillInTurn,
     /// The machine of a node loses power.
     Power,
     /// All machines lose power, including the servers.
@@ -66,6 +68,10 @@ pub(crate) enum Fault {
     ServerCut,
     /// A new node joins.
     Join,
+    /// The operator removes a running node. It ends, and comes back empty.
+    RemoveNode,
+    /// The operator removes a seat, and adds it again later.
+    RemoveSeat,
     /// A bit flips in the log of a stopped node, or the whole log is lost.
     FlipLog,
     /// A bit flips in a value in memory.
@@ -87,6 +93,7 @@ impl Fault {
     /// Every kind.
     pub(crate) const ALL: &'static [Self] = &[
         Self::Kill,
+        Self::KillInTurn,
         Self::Power,
         Self::PowerAll,
         Self::KillAll,
@@ -112,6 +119,8 @@ impl Fault {
         Self::RegistryLoss,
         Self::ServerCut,
         Self::Join,
+        Self::RemoveNode,
+        Self::RemoveSeat,
         Self::FlipLog,
         Self::DamageRecord,
         Self::CorruptCheckpoint,
@@ -123,6 +132,7 @@ impl Fault {
 
     /// The faults that lose data of a node.
     pub(crate) const DAMAGE: &'static [Self] = &[
+        Self::RemoveNode,
         Self::FlipLog,
         Self::DamageRecord,
         Self::CorruptCheckpoint,
@@ -134,6 +144,9 @@ impl Fault {
     fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
+            Self::KillInTurn => "kill-in-turn",
+            Self::RemoveNode => "remove-node",
+            Self::RemoveSeat => "remove-seat",
             Self::Power => "power",
             Self::PowerAll => "power-all",
             Self::KillAll => "kill-all",
@@ -229,7 +242,7 @@ impl World {
         let Some(view) = &state.active else { return false };
         let settled = self.registry_is_durable()
             && state.proposed.is_none()
-            && state.directory.values().all(|it| !it.marked);
+            && state.directory.values().all(|it| !it.marked && !it.removed);
         let since = self.damaged.unwrap_or_default();
         let whole = self.hosts.values().all(|it| {
             it.process.as_ref().is_some_and(|process| {
@@ -251,6 +264,8 @@ impl World {
         let end = Endpoint::Host(host);
         match fault {
             Fault::Kill => self.kill(host, false),
+            Fault::KillInTurn => self.kill_next_follower(),
+            Fault::RemoveNode => self.remove_node(host),
             Fault::Power => self.kill(host, true),
             Fault::PowerAll => {
                 for seat in 1..=self.plan.seats {
@@ -282,7 +297,7 @@ impl World {
                 end != other
             }
             Fault::Isolate => {
-                self.isolate(host);
+                self.isolate(end);
                 true
             }
             Fault::Ring => self.ring(),
@@ -314,6 +329,7 @@ impl World {
             | Fault::ServerPause
             | Fault::ServerWipe
             | Fault::RegistryLoss
+            | Fault::RemoveSeat
             | Fault::ServerCut => self.inject_server_fault(fault),
             Fault::Join => self.join(),
             Fault::Heal => {
@@ -322,7 +338,7 @@ impl World {
             }
             Fault::DamageRecord => self.damage_record(host),
             Fault::Amnesia => {
-                self.isolate(host);
+                self.isolate(end);
                 let after = self.rng.between(30, 400);
                 // `fault` counts this damage right after.
                 let damages = self.damages + 1;
@@ -354,6 +370,10 @@ impl World {
                 let until = self.now + Millis(ms);
                 self.server(seat).paused_until = Some(until);
                 true
+            }
+            Fault::RemoveSeat => {
+                let seat = self.random_seat();
+                self.remove_seat(seat)
             }
             Fault::ServerWipe => self.wipe_server(),
             Fault::RegistryLoss => self.lose_registry(),
@@ -391,8 +411,17 @@ impl World {
         }
     }
 
-    fn isolate(&mut self, host: u32) {
-        let end = Endpoint::Host(host);
+    /// Kills the follower whose process has been started least often.
+    fn kill_next_follower(&mut self) -> bool {
+        let coordinator =
+            self.registry().and_then(|state| state.active.as_ref()).map(|it| it.coordinator);
+        let followers =
+            self.hosts.values().filter(|it| it.process.is_some() && it.node() != coordinator);
+        let next = followers.min_by_key(|it| it.life).map(|it| it.name);
+        next.is_some_and(|host| self.kill_for(host, false, 500))
+    }
+
+    pub(crate) fn isolate(&mut self, end: Endpoint) {
         for other in self.ends() {
             self.net.cut(end, other);
             self.net.cut(other, end);

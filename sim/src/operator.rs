@@ -1,16 +1,17 @@
-//! An operator who rebuilds the registry from the nodes after the disks of all servers are lost. Takes the same
-//! steps as `quorate rebuild`.
+//! An operator who removes and adds machines, and rebuilds the registry from the nodes after the disks of all servers
+//! are lost. Takes the same steps as `quorate machine` and `quorate rebuild`.
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::rpc::registry::RegistryRequest;
+use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest};
 use quorate_protocol::rpc::store::NodeStatus;
+use quorate_protocol::view::Members;
 use quorate_server::core::event::CallId;
 use quorate_server::rebuild;
 use quorate_server::seat::Event;
 
 use crate::rng::RngExt;
-use crate::server::{CLUSTER, Server, Written};
+use crate::server::{self, CLUSTER, Server, Written};
 use crate::world::{Due, World};
 
 /// The time between two questions to nodes.
@@ -31,6 +32,57 @@ pub(crate) struct Rebuilding {
 }
 
 impl World {
+    /// Removes the node of a running machine.
+    pub(crate) fn remove_node(&mut self, host: u32) -> bool {
+        let nodes = self.hosts[&host].node().into_iter().collect();
+        self.removed.insert(host);
+        self.command(&AdminCommand::RemoveMachine { server: None, nodes });
+        true
+    }
+
+    /// Removes a seat, if all that have one are up to date: a registry does not survive the loss of a disk while it has
+    /// only two seats. The server is added again later.
+    pub(crate) fn remove_seat(&mut self, seat: u32) -> bool {
+        let Some(state) = self.registry() else { return false };
+        let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
+        let is_current = |store| {
+            self.servers.values().any(|it| it.disk().store == store && Some(it.on_disk()) == newest)
+        };
+        if state.seats.len() < state.servers.len() || !state.seats.keys().copied().all(is_current) {
+            return false;
+        }
+        let server = Some(server::address(seat));
+        self.command(&AdminCommand::RemoveMachine { server, nodes: Members::default() });
+        self.removed_seats += 1;
+        let after_ms = self.rng.between(1, 3_000);
+        self.after_ms(after_ms, Due::AddSeats);
+        true
+    }
+
+    /// Adds every server, until all have a seat and the faults have ended.
+    pub(crate) fn add_seats(&mut self) {
+        for seat in 1..=self.plan.seats {
+            let address = server::address(seat);
+            if self.registry().is_some_and(|state| !state.servers.contains(&address)) {
+                self.command(&AdminCommand::AddServer { address });
+            }
+        }
+        if !self.healed || !self.may_wipe_server() {
+            self.after_ms(RETRY_MS, Due::AddSeats);
+        }
+    }
+
+    /// Gives a command to every server that believes that it leads, and ignores the answers.
+    fn command(&mut self, command: &AdminCommand) {
+        for seat in 1..=self.plan.seats {
+            let server = &self.servers[&seat];
+            if server.state().is_some() && server.paused_until.is_none_or(|at| at <= self.now) {
+                let request = RegistryRequest::Admin { command: command.clone() };
+                self.server_step(seat, Event::Call(CallId(0), request));
+            }
+        }
+    }
+
     /// Every server gets an empty disk. The coordinator does not notice.
     pub(crate) fn lose_registry(&mut self) -> bool {
         if self.rebuilding.is_some() || self.registry().is_none_or(|it| it.active.is_none()) {

@@ -18,6 +18,8 @@ pub(crate) struct Plan {
     pub(crate) nodes_max: u32,
     /// Servers of the registry.
     pub(crate) seats: u32,
+    /// How many of the first nodes are beside a server, so that they count from the first start.
+    pub(crate) founders: u32,
     /// Clients, with the one that only keeps a lease alive.
     pub(crate) clients: usize,
     pub(crate) keys: u64,
@@ -66,7 +68,7 @@ pub(crate) struct Disk {
 impl Plan {
     pub(crate) fn new(rng: &mut SeededRng) -> Self {
         let loses_data = rng.percent(20);
-        let nodes = rng.one_of(&[1, 2, 3, 3, 3, 3, 3, 4, 4, 5, 5]);
+        let nodes = rng.one_of(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 5]);
         let nodes = if loses_data { nodes.max(3) } else { nodes };
         let network = Network {
             loss_permille: rng.one_of(&[0, 0, 5, 20, 60]),
@@ -80,10 +82,12 @@ impl Plan {
             segment_bytes: rng.one_of(&[8 << 10, 12 << 10, 32 << 10]),
             save_ms: rng.one_of(&[1, 5, 60, 400]),
         };
+        let seats = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
         Self {
             nodes,
             nodes_max: nodes + 2,
-            seats: rng.one_of(&[1, 1, 3, 3, 3, 5]),
+            seats,
+            founders: if rng.percent(70) { nodes.min(seats) } else { 0 },
             clients: rng.one_of(&[3, 4, 5, 6]),
             keys: rng.one_of(&[1, 2, 4]),
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
@@ -121,6 +125,7 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
         log_bytes_max: (log_tail_bytes * 4).max(rng.one_of(&[96 << 10, 256 << 10])),
         stop_grace_ms: Millis(4_000),
         stop_timeout_ms: Millis(2_000),
+        one_copy: rng.percent(10),
         ..Settings::default()
     }
 }
@@ -137,6 +142,9 @@ fn damage_faults(rng: &mut SeededRng) -> Vec<Fault> {
 }
 
 fn faults(rng: &mut SeededRng) -> Vec<Fault> {
+    if rng.percent(5) {
+        return vec![Fault::KillInTurn];
+    }
     let chosen_percent = rng.one_of(&[25, 50, 80]);
     let mut faults = Vec::new();
     for fault in Fault::ALL {

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::ids::{ClusterId, StoreId};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_server::core::Core;
 use quorate_server::core::effect::Effect as CoreEffect;
@@ -17,17 +16,19 @@ use quorate_server::seat::{AskId, Effect, Event, Seat, Start};
 
 use crate::check::Checks;
 use crate::message::CallId;
+use crate::plan::Plan;
 use crate::rng::RngExt;
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(7);
 
+/// The port before that of the node with the same number. The two fail independently all the same.
 pub(crate) fn address(seat: u32) -> String {
-    format!("seat{seat}")
+    format!("h{seat}:1")
 }
 
 /// The inverse of [`address`].
 pub(crate) fn seat_of(address: &str) -> Option<u32> {
-    address.strip_prefix("seat")?.parse().ok()
+    address.strip_prefix('h')?.strip_suffix(":1")?.parse().ok()
 }
 
 pub(crate) struct Server {
@@ -84,23 +85,32 @@ impl Written {
             self.decided = accepted.step;
             self.holders.retain(|step, _| *step > accepted.step);
             checks.epochs.persisted(&accepted.state);
+            checks.copies.persisted(&accepted.state);
             checks.floors.persisted(&accepted.state, &checks.durable);
         }
     }
 }
 
 impl Server {
-    pub(crate) fn new(seat: u32, seats: u32, settings: Settings) -> Self {
+    pub(crate) fn new(seat: u32, plan: &Plan) -> Self {
         let record = Record::empty(StoreId(u128::from(seat)));
-        let mut servers: Vec<_> = (1..=seats).map(address).collect();
+        let mut servers: Vec<_> = (1..=plan.seats).map(address).collect();
         servers.sort();
-        let new = State::new(CLUSTER, settings);
+        let new = State::new(CLUSTER, plan.settings.clone());
+        let has_node = seat <= plan.founders;
         Self {
             life: 0,
             paused_until: None,
             seat: None,
             old_disk: None,
-            start: Start { record, address: address(seat), servers, new, node_cluster: None },
+            start: Start {
+                record,
+                address: address(seat),
+                servers,
+                new,
+                node_cluster: None,
+                has_node,
+            },
             writing: None,
             waiting: None,
             calls: BTreeMap::new(),
@@ -237,6 +247,11 @@ impl Server {
             }
         }
         out
+    }
+
+    /// The record on disk.
+    pub(crate) fn disk(&self) -> &Record {
+        &self.start.record
     }
 
     /// The newest step on disk.

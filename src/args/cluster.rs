@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand, value_parser};
+use quorate_client::parse_address;
 use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use quorate_protocol::ids::NodeId;
@@ -79,26 +80,53 @@ pub(crate) struct OperatorArgs {
     pub(crate) connect: ConnectArgs,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Replace {
-    /// The address of the lost machine, as in the --cluster list of `serve`
-    #[arg(value_name = "OLD")]
-    pub(crate) old: String,
-    /// The address of its replacement
-    #[arg(value_name = "NEW")]
-    pub(crate) new: String,
-    #[command(flatten)]
-    pub(crate) operator: OperatorArgs,
+#[derive(Debug, Subcommand)]
+pub(crate) enum MachineCommand {
+    /// Give running machines a seat in the registry, so that the cluster survives more losses
+    ///
+    /// First start `quorate serve` on each, with an empty directory and with the cluster's machines in --cluster.
+    Add {
+        /// Their addresses, as in --cluster
+        #[arg(value_name = "ADDR", required = true)]
+        addresses: Vec<String>,
+    },
+    /// Take machines out of the cluster for good, whether they run or not
+    ///
+    /// A running one hands over its roles and then ends. To add it again later, empty its data directory.
+    Remove {
+        /// Their addresses, or the numbers of their nodes as `quorate status` shows them
+        #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
+        machines: Vec<Machine>,
+    },
+    /// Give the place of a machine that is gone for good to a new one
+    Replace {
+        /// The address of the lost machine, as in --cluster
+        old: String,
+        /// The address of its replacement
+        new: String,
+    },
+    /// Prepare a machine for a planned stop, if the others can do without it
+    Drain {
+        /// Its address, or the number of its node as `quorate status` shows it
+        #[arg(value_parser = parse_machine)]
+        machine: Machine,
+    },
 }
 
-/// Arguments of a command on one machine.
-#[derive(Debug, Args)]
-pub(crate) struct NodeArgs {
-    /// The node's number, as `quorate status` shows it
-    #[arg(value_parser = parse_node)]
-    pub(crate) node: NodeId,
-    #[command(flatten)]
-    pub(crate) operator: OperatorArgs,
+/// A machine, as an operator names it.
+#[derive(Clone, Debug)]
+pub(crate) enum Machine {
+    Node(NodeId),
+    /// The address of its server, or of its node.
+    Address(String),
+}
+
+fn parse_machine(text: &str) -> Result<Machine, String> {
+    let digits = text.strip_prefix('n').unwrap_or(text);
+    match digits.bytes().all(|byte| byte.is_ascii_digit()) {
+        true => parse_node(text).map(Machine::Node),
+        false => parse_address(text.trim()).map(Machine::Address).map_err(|why| why.to_string()),
+    }
 }
 
 #[derive(Debug, Args)]
@@ -117,10 +145,14 @@ pub(crate) struct Rebuild {
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
     /// The machines that keep the registry of a new cluster: one, three or five. The cluster keeps
-    /// running while a majority of them does. Give further machines the same list
+    /// running while a majority of them does. Later the list only helps to find the others: see `quorate machine add`
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     #[arg(required = true)]
     pub(crate) cluster: Vec<String>,
+    /// Hold a seat of the registry and no data, as the third machine beside two with data. If one of those is away,
+    /// writes are on one disk only
+    #[arg(long, env = "QUORATE_WITNESS", value_parser = FalseyValueParser::new())]
+    pub(crate) witness: bool,
     /// Where to listen, if not at the address in the list; the node listens at the port after that
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<String>,

@@ -305,8 +305,12 @@ pub(crate) struct Lock {
     /// The command with its arguments. If this process is killed, so is the command, but not what it has started.
     /// The command gets QUORATE_TOKEN, a fencing token that rises with every holder. It also gets QUORATE_HOLDING:
     /// `quorate` then refuses its changes once the lock is lost
-    #[arg(last = true, required_unless_present = "list")]
+    #[arg(last = true, required_unless_present_any = ["list", "break_lock"])]
     pub(crate) command: Vec<String>,
+    /// Take the lock from its holder: ask it to end its command, and wait until it has, or until its --ttl is over.
+    /// With --wait, take it by force after that time
+    #[arg(long = "break", conflicts_with_all = ["command", "list"])]
+    pub(crate) break_lock: bool,
     /// Show the holder of each lock, or only of NAME, and the queue behind it
     #[arg(long, conflicts_with = "command")]
     pub(crate) list: bool,
@@ -334,8 +338,12 @@ pub(crate) struct Elect {
     /// The command with its arguments. If this process is killed, so is the command, but not what it has started.
     /// The command gets QUORATE_TOKEN, a fencing token that rises with every leader. It also gets QUORATE_HOLDING:
     /// `quorate` then refuses its changes once the leadership is lost
-    #[arg(last = true, required_unless_present = "list")]
+    #[arg(last = true, required_unless_present_any = ["list", "resign"])]
     pub(crate) command: Vec<String>,
+    /// Make the leader resign: ask it to end its command, and wait until it has, or until its --ttl is over. With
+    /// --wait, depose it by force after that time
+    #[arg(long, conflicts_with_all = ["command", "list"])]
+    pub(crate) resign: bool,
     /// Show the leader of each election, or only of NAME, and the queue behind it
     #[arg(long, conflicts_with = "command")]
     pub(crate) list: bool,

@@ -7,6 +7,8 @@ use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
 use quorate_protocol::rpc::store::{NodeStatus, Role};
 use serde_json::{Value as Json, json};
 
+use crate::status::Snapshot;
+
 pub(super) fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
@@ -25,8 +27,11 @@ pub(super) fn render(
         gauge("members", "How many members the active view has.", view.members.len() as u64);
     }
     if let Some(server) = server {
-        let silent = server.servers.iter().filter(|(_, heard)| !heard).count();
+        let silent = server.servers.iter().filter(|seat| !seat.heard).count();
         gauge("servers_silent", "How many servers of the registry do not answer.", silent as u64);
+        let may_lose = Snapshot::of(cluster.clone()).may_lose();
+        gauge("may_lose", "How many machines may be lost right now.", may_lose as u64);
+        gauge("machines", "How many machines with data the cluster has.", server.size.into());
         gauge("nodes", "How many nodes are registered.", server.nodes.len() as u64);
     }
     if let Some(node) = node {
@@ -44,6 +49,11 @@ pub(super) fn render(
         gauge("revision", "The revision of its state.", node.revision.0);
         gauge("keys", "How many keys there are.", node.keys);
         gauge("state_bytes", "About how much memory the state takes.", node.state_bytes);
+        gauge(
+            "live_bytes",
+            "The same without the history. It may reach state_bytes_max.",
+            node.live_bytes,
+        );
         gauge("log_bytes", "How much of the disk the log takes.", node.log_bytes);
         if let Some(seconds) = node.certificate_valid_s {
             gauge("certificate_valid_seconds", "Until its certificate expires.", seconds);

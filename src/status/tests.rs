@@ -1,5 +1,6 @@
 use quorate_client::{ConnectError, NodeReport, Version};
 use quorate_protocol::ids::{ClusterId, Epoch, History};
+use quorate_protocol::rpc::registry::SeatStatus;
 
 use super::*;
 
@@ -149,7 +150,8 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
         });
         let mut snapshot = snapshot(Some(view(3, 1)), None, nodes.collect());
         let (_, server) = snapshot.found.server.as_mut().unwrap();
-        server.servers = (1..).zip(servers).map(|(id, is)| (format!("s{id}"), is)).collect();
+        let seat = |(id, votes)| SeatStatus { address: format!("s{id}"), heard: true, votes };
+        server.servers = (1..).zip(servers).map(seat).collect();
         snapshot.degraded()
     };
     let all = [true; 3];

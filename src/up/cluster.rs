@@ -64,8 +64,12 @@ impl Cluster {
         let before = before.filter(|_| self.runtime.scratch.is_none()).map(|before| before.nodes);
         let before = before.into_iter().flatten().map(|node| (node.slot, node.server)).collect();
         let addresses = ports::choose(nodes, &before)?;
-        // With fewer than three machines, no loss is survivable, so one server is enough.
-        let seats = if nodes < 3 { 1 } else { 3 };
+        // An even number of seats survives no more losses than one fewer.
+        let seats = match nodes {
+            ..3 => 1,
+            3 | 4 => 3,
+            _ => 5,
+        };
         self.runtime.servers = addresses.values().take(seats).cloned().collect();
         self.runtime.write(&self.dir)?;
         let mut failed = Vec::new();

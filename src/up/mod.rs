@@ -35,7 +35,6 @@ use crate::signals::{self, Signals};
 use crate::{daemon, logging, shell};
 use cluster::Cluster;
 pub(crate) use control::{down, kill, restart};
-pub(crate) use ports::node_of;
 use process::Process;
 use runtime::{FORMAT, Lock, RuntimeFile};
 

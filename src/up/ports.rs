@@ -5,6 +5,8 @@ use std::fs::File;
 use std::net::TcpListener;
 
 use super::process::lock_file;
+use quorate_protocol::view::node_beside;
+
 use crate::exit::Failure;
 
 /// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
@@ -63,13 +65,7 @@ fn random() -> u16 {
 /// Whether the port of a server and the next one, of its node, are free.
 pub(crate) fn is_free(server: &str) -> bool {
     let is_free = |address: &str| TcpListener::bind(address).is_ok();
-    is_free(server) && node_of(server).is_some_and(|node| is_free(&node))
-}
-
-/// The address of the node of a machine, from that of its server: the next port.
-pub(crate) fn node_of(server: &str) -> Option<String> {
-    let (host, port) = server.rsplit_once(':')?;
-    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(1)?))
+    is_free(server) && node_beside(server).is_some_and(|node| is_free(&node))
 }
 
 #[cfg(test)]
@@ -84,7 +80,7 @@ mod tests {
         let held = TcpListener::bind(&taken);
         let chosen = choose(10, &before).unwrap();
         let all: std::collections::BTreeSet<_> =
-            chosen.values().flat_map(|at| [at.clone(), node_of(at).unwrap()]).collect();
+            chosen.values().flat_map(|at| [at.clone(), node_beside(at).unwrap()]).collect();
         assert_eq!(all.len(), 20, "{chosen:?}");
         assert!(held.is_err() || !all.contains(&taken));
     }

@@ -16,7 +16,7 @@ use crate::record::Record;
 use crate::{Store, effort};
 
 /// About how much memory a change takes, without its key and the old value.
-const CHANGE_BYTES: usize = 120;
+const CHANGE_BYTES: usize = 128;
 
 /// How many changes are scanned for one answer to a watcher, in its range or not.
 const SCANNED_MAX: usize = 1 << 16;
@@ -77,23 +77,27 @@ pub(crate) struct Changes {
     /// The oldest revision that can be read.
     oldest: Revision,
     deleted: BTreeMap<Key, ChangeSeq>,
-    bytes: usize,
-    /// What `bytes` would be if nothing had ever been dropped.
-    bytes_ever: u64,
+    /// For each change in `kept`, the bytes of all changes before it, dropped ones included.
+    offsets: VecDeque<u64>,
+    /// The offset of the next change.
+    end: u64,
 }
 
 impl Changes {
     /// Restores the history of a snapshot.
     pub(crate) fn load(kept: VecDeque<Change>, first: ChangeSeq, oldest: Revision) -> Self {
-        let bytes = kept.iter().map(Change::bytes).sum();
         let mut deleted = BTreeMap::new();
+        let mut offsets = VecDeque::with_capacity(kept.len());
+        let mut end = 0;
         for (change, seq) in kept.iter().zip(first.0..) {
+            offsets.push_back(end);
+            end += change.bytes() as u64;
             match change.after {
                 Some(_) => deleted.remove(&change.key),
                 None => deleted.insert(change.key.clone(), ChangeSeq(seq)),
             };
         }
-        Self { kept, first, oldest, deleted, bytes, bytes_ever: bytes as u64 }
+        Self { kept, first, oldest, deleted, offsets, end }
     }
 
     /// The sequence number of the next change.
@@ -135,8 +139,8 @@ impl Changes {
             self.deleted.remove(&key);
         }
         let change = Change { revision, key, before, after, earlier };
-        self.bytes += change.bytes();
-        self.bytes_ever += change.bytes() as u64;
+        self.offsets.push_back(self.end);
+        self.end += change.bytes() as u64;
         self.kept.push_back(change);
     }
 
@@ -146,8 +150,7 @@ impl Changes {
             return None;
         }
         let change = self.kept.pop_back()?;
-        self.bytes -= change.bytes();
-        self.bytes_ever -= change.bytes() as u64;
+        self.end = self.offsets.pop_back().expect("each change has an offset");
         let was_deleted = change.before.is_none() && self.get(change.earlier).is_some();
         match was_deleted {
             true => self.deleted.insert(change.key.clone(), change.earlier),
@@ -175,20 +178,12 @@ impl Changes {
         record
     }
 
-    /// The keys of a range that were deleted after a revision.
-    pub(crate) fn deleted(
-        &self,
-        range: &Range,
-        after: Revision,
-        spend: impl Fn(u64),
-    ) -> impl DoubleEndedIterator<Item = &Key> {
-        let [readable, wanted] =
-            [self.oldest, after].map(|it| ChangeSeq(self.first.0 + self.count_through(it) as u64));
-        // Compacted ones cost nothing: some nodes have freed them already, and all must count the same.
+    /// The keys of a range whose last change is a deletion. Leaves out compacted ones: some nodes have freed them
+    /// already, and a read must cost the same on all.
+    pub(crate) fn deleted(&self, range: &Range) -> impl DoubleEndedIterator<Item = &Key> {
+        let readable = ChangeSeq(self.first.0 + self.count_through(self.oldest) as u64);
         let all = self.deleted.range::<Key, _>(range.bounds());
-        let kept = all.filter(move |(_, seq)| **seq >= readable);
-        let kept = kept.inspect(move |_| spend(effort::NEXT_KEY));
-        kept.filter_map(move |(key, seq)| (*seq >= wanted).then_some(key))
+        all.filter_map(move |(key, seq)| (*seq >= readable).then_some(key))
     }
 
     /// How many changes are kept of this revision and earlier ones.
@@ -213,7 +208,7 @@ impl Changes {
             if change.after.is_none() && self.deleted.get(&change.key) == Some(&self.first) {
                 self.deleted.remove(&change.key);
             }
-            self.bytes -= change.bytes();
+            self.offsets.pop_front();
             self.first = ChangeSeq(self.first.0 + 1);
         }
     }
@@ -228,11 +223,14 @@ impl Changes {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.offsets.front().map_or(0, |first| self.end - first) as usize
     }
 
-    pub(crate) fn bytes_ever(&self) -> u64 {
-        self.bytes_ever
+    /// The oldest revision after which the changes take at most `bytes_max`.
+    pub(crate) fn oldest_within(&self, bytes_max: u64) -> Revision {
+        let surplus = self.offsets.partition_point(|offset| self.end - offset > bytes_max);
+        let last_dropped = surplus.checked_sub(1).map(|at| self.kept[at].revision);
+        last_dropped.unwrap_or_default().max(self.oldest)
     }
 
     pub(crate) fn first_seq(&self) -> ChangeSeq {

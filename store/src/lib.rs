@@ -356,14 +356,19 @@ impl Store {
     /// About how much memory everything takes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.records.bytes() + self.changes.bytes() + self.sessions.bytes()
+        self.live_bytes() + self.changes.bytes()
     }
 
-    /// About how many bytes were ever added to the history, dropped ones included. The difference of
-    /// two readings is what was added in between.
+    /// The same without the history.
     #[must_use]
-    pub fn history_bytes(&self) -> u64 {
-        self.changes.bytes_ever()
+    pub fn live_bytes(&self) -> usize {
+        self.records.bytes() + self.sessions.bytes()
+    }
+
+    /// The revision to compact to, so that the history takes at most `bytes_max`.
+    #[must_use]
+    pub fn oldest_within(&self, bytes_max: u64) -> Revision {
+        self.changes.oldest_within(bytes_max)
     }
 
     /// The oldest revision that can be read.

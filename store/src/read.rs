@@ -87,10 +87,15 @@ impl Store {
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, Failure> {
         let (mut holds, end) = (satisfies(None, compare), budget.end(self));
-        for (key, record) in self.select(&compare.range, self.revision, false, end) {
-            self.check(key, record);
-            holds = satisfies(Some(record), compare);
-            if !holds || self.effort() > end {
+        for (key, record) in self.select(&compare.range, self.revision, false) {
+            if let Some(record) = record {
+                self.check(key, record);
+                holds = satisfies(Some(record), compare);
+                if !holds {
+                    break;
+                }
+            }
+            if self.effort() > end {
                 break;
             }
         }
@@ -113,61 +118,76 @@ impl Store {
         if at < self.changes.oldest() {
             return Err(Failure::Compacted { oldest: self.changes.oldest() });
         }
-        let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
-        let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
-        let mut got = Got { items: Vec::new(), more: false, count: get.count.then_some(0) };
+        if budget.effort == 0 {
+            return Err(Failure::TooLarge);
+        }
         let end = budget.end(self);
-        let page_end = get.bytes_max.map_or(u64::MAX, |_| self.effort() + effort::SLICE);
-        for (nth, (key, record)) in self.select(&get.range, at, get.reverse, end).enumerate() {
-            let is_page_full = bytes_left == 0 || self.effort() > page_end;
-            got.more |= got.items.len() == limit || is_page_full && nth > 0;
-            if got.more && !get.count || self.effort() > end {
+        let got = self.scan(get, at, budget)?;
+        budget.effort = match get.bytes_max {
+            // A page ends early instead of failing. So even a key with a very long history can be listed.
+            Some(_) => end.saturating_sub(self.effort()),
+            None => end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?,
+        };
+        Ok(got)
+    }
+
+    /// Collects the keys of a range, until the limit, the page or the budget is used up.
+    fn scan(&self, get: &Get, at: Revision, budget: &mut Budget) -> Result<Got, Failure> {
+        let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
+        let is_page = get.bytes_max.is_some();
+        let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
+        let effort_max = if is_page { budget.effort.min(effort::SLICE) } else { budget.effort };
+        let end = self.effort() + effort_max;
+        let mut got = Got { count: get.count.then_some(0), ..Got::default() };
+        for (nth, (key, record)) in self.select(&get.range, at, get.reverse).enumerate() {
+            let wants_item = got.items.len() < limit;
+            let is_full = wants_item && bytes_left == 0;
+            // The first key is always looked at, so that every page makes progress.
+            if nth > 0 && (is_full || self.effort() > end) {
+                got.next = Some(key.clone());
+                break;
+            }
+            let Some(record) = record else { continue };
+            got.more = !wants_item;
+            if got.more && !get.count {
                 break;
             }
             self.spend(effort::NEXT_KEY);
             got.count = got.count.map(|count| count + 1);
-            if got.more {
-                continue;
+            if wants_item {
+                self.check(key, record);
+                let item = record.item(key, get.keys_only);
+                budget.take_item(&item)?;
+                bytes_left = bytes_left.saturating_sub(item.bytes());
+                got.items.push(item);
             }
-            self.check(key, record);
-            let item = record.item(key, get.keys_only);
-            budget.take_item(&item)?;
-            bytes_left = bytes_left.saturating_sub(item.bytes());
-            got.items.push(item);
         }
-        budget.effort = end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?;
         Ok(got)
     }
 
-    /// The records of a range as of a revision, in key order or reversed. The search for the next one gives
-    /// up once the effort exceeds `end`, so the result is complete only if it does not.
+    /// The keys of a range, in order or reversed, each with its record as of a revision. Keys that did not exist then are
+    /// included without one, so that the caller can stop at any of them.
     fn select<'a>(
         &'a self,
         range: &'a Range,
         at: Revision,
         reverse: bool,
-        end: u64,
-    ) -> Box<dyn Iterator<Item = (&'a Key, &'a Arc<Record>)> + 'a> {
+    ) -> Box<dyn Iterator<Item = (&'a Key, Option<&'a Arc<Record>>)> + 'a> {
         self.spend(effort::RECORD);
-        let spend = |effort| self.spend(effort);
-        let then = move |key, live| self.changes.at(at, key, live, spend);
+        let then = move |(key, live)| (key, self.changes.at(at, key, live, |it| self.spend(it)));
         if let Range::Key(key) = range {
-            let record = self.records.get(key);
-            let record = if self.is_now(at) { record } else { then(key, record) };
-            return Box::new(record.map(|record| (key, record)).into_iter());
+            let live = (key, self.records.get(key));
+            return Box::new(iter::once(if self.is_now(at) { live } else { then(live) }));
         }
-        let live = self.records.range(range);
+        let live = self.records.range(range).map(|(key, record)| (key, Some(record)));
         if self.is_now(at) {
             return if reverse { Box::new(live.rev()) } else { Box::new(live) };
         }
-        let live = live.map(|(key, record)| (key, Some(record)));
-        let deleted = self.changes.deleted(range, at, spend).map(|key| (key, None));
-        let all: Box<dyn Iterator<Item = _>> = match reverse {
-            true => Box::new(merge(live.rev(), deleted.rev(), Ordering::Greater)),
-            false => Box::new(merge(live, deleted, Ordering::Less)),
-        };
-        let all = all.take_while(move |_| self.effort() <= end);
-        Box::new(all.filter_map(move |(key, live)| Some((key, then(key, live)?))))
+        let deleted = self.changes.deleted(range).map(|key| (key, None));
+        match reverse {
+            true => Box::new(merge(live.rev(), deleted.rev(), Ordering::Greater).map(then)),
+            false => Box::new(merge(live, deleted, Ordering::Less).map(then)),
+        }
     }
 
     /// Whether the live records are the state at this revision. A transaction under way may already

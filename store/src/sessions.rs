@@ -240,7 +240,9 @@ fn answer_bytes(answer: &Answer) -> usize {
     fn results_bytes(results: &[OperationResult]) -> usize {
         let items = |items: &[Item]| items.iter().map(|item| ANSWER_BYTES + item.bytes()).sum();
         let bytes = |done: &OperationResult| match done {
-            OperationResult::Got(got) => items(&got.items),
+            OperationResult::Got(got) => {
+                items(&got.items) + got.next.as_ref().map_or(0, quorate_protocol::record::Key::len)
+            }
             OperationResult::Deleted { previous, .. } => items(previous),
             OperationResult::Put { previous } => {
                 items(previous.as_deref().map_or(&[], std::slice::from_ref))

@@ -27,7 +27,7 @@ pub(crate) async fn server(address: &str) -> Result<ServerStatus, String> {
 /// The status of a node.
 pub(crate) async fn status(address: &str) -> Result<NodeStatus, String> {
     match store(address, StoreRequest::Status {}, CALL_TIMEOUT).await? {
-        StoreResponse::Status(status) => Ok(status),
+        StoreResponse::Status(status) => Ok(*status),
         other => Err(format!("{other:?}")),
     }
 }

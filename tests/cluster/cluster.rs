@@ -276,8 +276,8 @@ impl Cluster {
         self.up().into_iter().find(|node| *node != coordinator).unwrap()
     }
 
-    /// Waits until exactly these nodes are members, no other view is proposed, and all running nodes agree on the view
-    /// and suspect no other running node.
+    /// Waits until these nodes are members, with no more others than the size of the cluster requires. No other view may
+    /// be proposed, and all running nodes must agree on the view and suspect no other running node.
     pub(crate) async fn settled(&self, members: &[NodeId]) -> View {
         let what = format!("{members:?} are the members, and all nodes agree");
         until(&what, async || self.check_settled(members).await).await
@@ -286,7 +286,9 @@ impl Cluster {
     async fn check_settled(&self, members: &[NodeId]) -> Result<View, String> {
         let server = ask::server(&self.server_address).await?;
         let view = server.active.ok_or("there is no view")?;
-        if view.members != members.iter().copied().collect() || server.proposed.is_some() {
+        let smallest = members.len().max(2 * server.copies as usize - 2);
+        let has_all = members.iter().all(|node| view.members.contains(*node));
+        if !has_all || view.members.len() != smallest || server.proposed.is_some() {
             return Err(format!("view {view}, proposed {:?}", server.proposed));
         }
         for id in self.up() {

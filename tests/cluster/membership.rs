@@ -51,9 +51,10 @@ fn nodes_join_under_load_and_an_emptied_one_gets_a_new_id() {
 }
 
 #[test]
-fn the_last_node_standing_has_everything() {
+fn with_one_copy_the_last_node_standing_has_everything() {
     alone(async {
         let mut cluster = Cluster::start(3).await;
+        cluster.client().await.set_setting("one_copy", "on", DEFAULT_TIMEOUT).await.unwrap();
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
         let mut gone = Vec::new();

@@ -230,6 +230,11 @@ impl Cluster {
         if self.has_own_server { dir.clone() } else { dir.join("node") }
     }
 
+    /// Cuts off the node of a machine, but not its server.
+    pub(crate) fn block_node(&self, host: Host) {
+        self.network.block_port(host, PORT + 1);
+    }
+
     /// The address of a node.
     fn address(&self, host: Host) -> String {
         match self.has_own_server {
@@ -268,14 +273,14 @@ impl Cluster {
         if Some(leader) != except { leader } else { hosts.last().expect("there are three") }
     }
 
-    /// Replaces a lost machine by a new one with `quorate replace`.
+    /// Replaces a lost machine by a new one with `quorate machine replace`.
     pub(crate) async fn replace(&mut self, old: Host) -> Host {
         self.nodes.remove(&old);
         self.seats.retain(|host| *host != old);
         self.seats.push(self.next);
         let new = self.join().await;
         let servers = self.servers().join(",");
-        let args = ["replace", &old.address(), &new.address(), "--server", &servers];
+        let args = ["machine", "replace", &old.address(), &new.address(), "--server", &servers];
         within(HEAL_TIMEOUT, "the new machine takes the place of the old one", async || {
             let mut command = quorate(args.map(OsString::from));
             let output = command.output().unwrap();
@@ -358,7 +363,7 @@ impl Cluster {
     async fn check_healed(&self) -> Result<View, String> {
         let (_, server) = self.server_status().await?;
         let seats = if self.has_own_server { 1 } else { usize::from(SEATS) };
-        if server.servers.len() != seats || server.servers.iter().any(|(_, heard)| !heard) {
+        if server.servers.len() != seats || server.servers.iter().any(|seat| !seat.votes) {
             return Err(format!("the servers are {:?}", server.servers));
         }
         let view = server.active.ok_or("there is no view")?;

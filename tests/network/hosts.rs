@@ -146,6 +146,21 @@ impl Network {
         self.cut(other, one);
     }
 
+    /// Drops what a host sends from this port, and to this port of other hosts.
+    pub(crate) fn block_port(&self, host: Host, port: u16) {
+        for end in ["sport", "dport"] {
+            host.run_ip(&format!("rule add ipproto tcp {end} {port} priority 1 blackhole"))
+                .unwrap();
+        }
+    }
+
+    /// Undoes [`block_port`](Self::block_port).
+    pub(crate) fn unblock(&self, host: Host) {
+        for _ in ["sport", "dport"] {
+            host.run_ip("rule del priority 1").unwrap();
+        }
+    }
+
     /// Limits the rate at which a host sends, in the syntax of `tc`. Fails if the machine does not support that.
     pub(crate) fn limit(&self, host: Host, rate: &str) -> Result<(), String> {
         let shape = ["root", "tbf", "rate", rate, "burst", "32kbit", "latency", "400ms"];

@@ -6,8 +6,8 @@
 //! recorded operations must be linearizable.
 //!
 //! ```text
-//! QUORATE_NETWORK=1 cargo test --test network                   # each scenario once; a step of .ci/run
-//! QUORATE_NETWORK=1 cargo test --test network -- disk           # those with "disk" in their name
+//! QUORATE_NETWORK=1 cargo test --test network                   # each scenario once; a part of .ci/long
+//! QUORATE_NETWORK=1 cargo test --test network -- promise        # those with this word in their name; the gate
 //! QUORATE_NETWORK=long cargo test --release --test network      # seed after seed, for 20 minutes
 //! ```
 //!
@@ -21,6 +21,7 @@
 //! * [`load`]: clients that record every operation; [`linear`]: checks that these are linearizable.
 //! * [`sync_error`]: failing disks; `small_disk`, shared with `tests/cluster`: full disks.
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
+//! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs are for people")]
@@ -37,6 +38,7 @@ mod load;
 #[allow(dead_code, reason = "shared with tests/cluster, which uses all of it")]
 #[path = "../cluster/process.rs"]
 mod process;
+mod promises;
 mod proxy;
 mod scenarios;
 #[path = "../../traces/tests/view/skip.rs"]
@@ -45,6 +47,7 @@ mod skip;
 #[path = "../cluster/small_disk.rs"]
 mod small_disk;
 mod sync_error;
+mod users;
 
 use std::pin::Pin;
 use std::process::ExitCode;
@@ -106,7 +109,9 @@ macro_rules! small_segments {
     };
 }
 
-const SHORT: [Scenario; 20] = [
+const SHORT: [Scenario; 22] = [
+    scenario!(promises::the_promise_of_two_copies_holds_while_nodes_fail_in_turn),
+    scenario!(promises::the_promise_of_short_pauses_holds_for_every_kind_of_request),
     scenario!(scenarios::any_one_process_may_be_killed),
     scenario!(scenarios::all_processes_may_be_killed_at_once),
     small_segments!(processes_may_be_killed_again_and_again),

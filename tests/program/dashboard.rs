@@ -76,7 +76,9 @@ impl Machines {
             if let Some(at @ 1..) = at {
                 return at;
             }
-            self.command(&["drain", &status["coordinator"].to_string()]).output().unwrap();
+            self.command(&["machine", "drain", &status["coordinator"].to_string()])
+                .output()
+                .unwrap();
         }
     }
 }

@@ -38,6 +38,10 @@ fn conditions_lists_history_transactions_and_the_shell() {
     assert_eq!(run_ok(dir, &["list", "a/", "--limit", "2"]), "a/1\tx y\na/2\tx y\n");
     assert_eq!(run_ok(dir, &["list", "--from", "a/3", "--keys", "--reverse"]), "lamp\nb\na/3\n");
     assert_eq!(run_ok(dir, &["list", "--count"]), "5\n");
+    // The lines of a transaction run in their order, also those that add.
+    assert_eq!(run_ok(dir, &["txn", "add n 1", "read n"]), "n\t1\n");
+    assert_eq!(run_ok(dir, &["txn", "read n", "add n 1", "read n"]), "n\t1\nn\t2\n");
+    run_ok(dir, &["delete", "n"]);
     assert_eq!(json(&cluster, &["list", "b"])[0]["value"], "x y");
     let (code, _, said) = run(&cluster, &["delete", "a/"]);
     assert!(code == 1 && said.contains("--prefix a/"), "{said}");

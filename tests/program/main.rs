@@ -1,6 +1,7 @@
 //! Tests of the program `quorate`, as a user runs it. They are one test program, because linking takes long.
 //!
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
+//! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`tidy`]: rules about the source text.
 
@@ -10,6 +11,7 @@
 #[path = "../../traces/tests/view/browser.rs"]
 mod browser;
 mod common;
+mod fleet;
 #[path = "../../traces/tests/view/skip.rs"]
 mod skip;
 
@@ -18,6 +20,8 @@ mod cli;
 mod dashboard;
 mod data;
 mod etcd;
+mod locks;
+mod machines;
 mod recipes;
 mod secure;
 mod terminal;

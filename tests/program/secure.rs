@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
+use crate::fleet::Fleet;
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Login, ReadOptions, Refused, Revision, Tls};
 use quorate_protocol::access::Peer;
@@ -412,4 +413,51 @@ fn nothing_listens_to_other_machines_unprotected() {
     let why = stderr(&output);
     assert!(why.contains("--tls") && why.contains("--insecure"), "{why}");
     assert!(!dir.path().join("quorate-data").exists(), "nothing was written");
+}
+
+/// Three machines with certificates, of which only the first is in the cluster and runs.
+fn fleet_with_tls(more: &[&str]) -> Fleet {
+    let mut fleet = Fleet::new(3);
+    run_ok(fleet.dir(), &["certs", "init"]);
+    run_ok(fleet.dir(), &["certs", "issue", "machine"]);
+    fleet.start(0, 1, &[&MACHINE_TLS, more].concat());
+    wait_until("it serves", || {
+        fleet.run(&[&["status"][..], &MACHINE_TLS].concat()).status.success()
+    });
+    fleet
+}
+
+const MACHINE_TLS: [&str; 2] = ["--tls", "quorate-certs/machine"];
+
+#[test]
+fn the_http_port_speaks_every_version_that_its_tls_offers() {
+    if std::process::Command::new("curl").arg("--version").output().is_err() {
+        return crate::skip::skip("there is no curl in the path (apt-get install curl)");
+    }
+    // On a loopback address it would use no TLS.
+    let port = free_pair();
+    let fleet = fleet_with_tls(&["--http", &format!("0.0.0.0:{port}")]);
+    let host = format!("machine.quorate.internal:{port}");
+    for (flag, version) in [("--http2", "2"), ("--http1.1", "1.1")] {
+        let mut curl = std::process::Command::new("curl");
+        curl.current_dir(fleet.dir()).args(["-sS", "--noproxy", "*", "--max-time", "30", flag]);
+        curl.args(["--cacert", "quorate-certs/ca.pem", "--resolve", &format!("{host}:127.0.0.1")]);
+        curl.args(["-w", "version %{http_version}", &format!("https://{host}/metrics")]);
+        let output = curl.output().unwrap();
+        let text = stdout(&output);
+        assert!(text.contains("\nquorate_may_lose 0\n"), "{flag}: {}", stderr(&output));
+        assert!(text.ends_with(&format!("version {version}")), "{flag}");
+    }
+}
+
+#[test]
+fn a_server_without_a_seat_sends_an_operator_to_the_leader() {
+    let mut fleet = fleet_with_tls(&[]);
+    run_ok(fleet.dir(), &["certs", "issue", "--client", "ops"]);
+    fleet.start(1, 1, &MACHINE_TLS);
+    wait_until("it runs", || fleet.log(1).contains("registered"));
+    // The new server knows no access rules, so it cannot tell that this certificate may do everything.
+    let as_ops = ["--tls", "quorate-certs/ops", "--server", &fleet.addresses[1]];
+    fleet.run_ok(&[&["settings", "set", "client_rate", "9"][..], &as_ops].concat());
+    fleet.run_ok(&[&["machine", "add", &fleet.addresses[1]][..], &as_ops].concat());
 }

@@ -126,11 +126,12 @@ fn tests(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in sources(dir) {
         let text = fs::read_to_string(&file).unwrap();
+        let is_scenario = ["scenarios.rs", "promises.rs"].iter().any(|name| file.ends_with(name));
         let mut is_test = false;
         for line in text.lines().map(str::trim) {
             let function = line.trim_start_matches("pub(crate) ").trim_start_matches("async ");
             match function.strip_prefix("fn ").and_then(|head| head.split('(').next()) {
-                Some(name) if is_test || file.ends_with("tests/network/scenarios.rs") => {
+                Some(name) if is_test || is_scenario => {
                     found.insert(name.to_owned());
                 }
                 _ => {}

@@ -176,7 +176,7 @@ fn any_machine_may_go_and_status_says_what_is_left() {
 
     // A node may be drained while all others run, but not while one is down.
     let coordinator = status(dir).1["coordinator"].clone();
-    run_ok(dir, &["drain", &coordinator.to_string()]);
+    run_ok(dir, &["machine", "drain", &coordinator.to_string()]);
     wait_until("another coordinates", || {
         let (code, status) = status(dir);
         code == Some(0) && status["coordinator"] != coordinator
@@ -184,7 +184,7 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     wait_for_members(dir, [1, 2, 3]);
     run_ok(dir, &["up", "kill", "3"]);
     wait_until("status says degraded", || status(dir).0 == Some(7));
-    let refused = quorate(dir, &["drain", "1"]).output().unwrap();
+    let refused = quorate(dir, &["machine", "drain", "1"]).output().unwrap();
     assert_eq!(refused.status.code(), Some(3), "{}", stderr(&refused));
     run_ok(dir, &["up", "restart", "3"]);
     wait_for_members(dir, [1, 2, 3]);

@@ -160,7 +160,8 @@ pub(crate) fn refused(refused: Refused) -> Do<StoreResponse> {
 
 /// The answer that a key does not exist.
 pub(crate) fn found(by: u32) -> Do<StoreResponse> {
-    let results = vec![OperationResult::Got(Got { items: Vec::new(), more: false, count: None })];
+    let results =
+        vec![OperationResult::Got(Got { items: Vec::new(), more: false, count: None, next: None })];
     Do::Answer(StoreResponse::Read(ReadReply::Found {
         answer: Answer::Txn(Outcome { revision: Revision(3), held: true, results }),
         applied: Version::new(1, 3),

@@ -42,6 +42,8 @@ pub enum Event {
     Pulled { from: NodeId, epoch: Epoch, answer: Option<Pulled> },
     /// Our own replica's state copy is complete, or was given up.
     Copied { done: bool },
+    /// A node has fetched another page of our state.
+    CopiesFromUs { node: NodeId },
     /// Our own state has applied more.
     Applied {
         through: Version,
@@ -106,9 +108,9 @@ impl OwnReplica<'_> {
         store.fingerprint_at(store.applied().index)
     }
 
-    /// The size of the state and its limit, if it is full.
+    /// The size of the state and its limit, if it is full. The history does not count: it is dropped to make room.
     pub(super) fn is_full(&self) -> Option<(u64, u64)> {
-        let bytes = self.store.map_or(0, Store::bytes) as u64;
+        let bytes = self.store.map_or(0, Store::live_bytes) as u64;
         (bytes > self.state_bytes_max).then_some((bytes, self.state_bytes_max))
     }
 }

@@ -6,38 +6,39 @@ use quorate_protocol::command::Command;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_store::Store;
+
+use super::event::OwnReplica;
 
 /// The time between two samples.
 const SAMPLE_INTERVAL: Millis = Millis(1_000);
 
-/// The revision at some moments, and how many bytes of history were written by then. The oldest
-/// sample comes first.
+/// The revision at some moments. The oldest sample comes first.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    samples: VecDeque<(Moment, Revision, u64)>,
+    samples: VecDeque<(Moment, Revision)>,
 }
 
 impl History {
-    /// The command that drops what is too old or too long, if there is any.
+    /// The command that drops what is too old or takes too much room, if there is any.
     pub(super) fn compact(
         &mut self,
         now: Moment,
-        store: &Store,
+        replica: &OwnReplica<'_>,
         settings: &Settings,
     ) -> Option<Command> {
-        if self.samples.back().is_some_and(|(at, ..)| now < *at + SAMPLE_INTERVAL) {
+        let store = replica.store?;
+        let last = self.samples.back().copied();
+        if last.is_some_and(|(at, _)| now < at + SAMPLE_INTERVAL) {
             return None;
         }
-        let bytes = store.history_bytes();
-        self.samples.push_back((now, store.revision(), bytes));
-        let mut revision = Revision(0);
-        let is_surplus = |(at, _, bytes_then): &mut (Moment, Revision, u64)| {
-            now >= *at + settings.history_keep_ms
-                || bytes.saturating_sub(*bytes_then) > settings.history_bytes
-        };
-        while let Some((_, sampled, _)) = self.samples.pop_front_if(is_surplus) {
-            revision = sampled;
+        self.samples.push_back((now, store.revision()));
+        let room = replica.state_bytes_max.saturating_sub(store.live_bytes() as u64);
+        let fitting = store.oldest_within(settings.history_bytes.min(room));
+        // Changes since the last sample stay, however large they are, so that watchers have time to fetch them.
+        let mut revision = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
+        let is_old = |(at, _): &mut (Moment, Revision)| now >= *at + settings.history_keep_ms;
+        while let Some((_, sampled)) = self.samples.pop_front_if(is_old) {
+            revision = revision.max(sampled);
         }
         (revision > store.oldest()).then_some(Command::Compact { revision })
     }

@@ -1,7 +1,7 @@
 //! Ends leases. Every node knows the leases, but only the coordinator measures their time.
 //!
 //! A new coordinator gives every lease its full time again, because it does not know which
-//! keepalives the last one confirmed. A holder counts from when it *sent* its last keepalive, so it
+//! keepalives the last one confirmed. A change of members does not. A holder counts from when it *sent* its last keepalive, so it
 //! never believes in a lease for longer than the coordinator does.
 
 use std::collections::{BTreeMap, BTreeSet};

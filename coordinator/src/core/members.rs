@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::copies::Copies;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::Declined;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, RegistryRequest};
@@ -65,7 +66,9 @@ impl Membership {
         let proposed = self.proposed.take();
         let evicted = proposed.map(|(proposal, _)| proposal.evicted).unwrap_or_default();
         self.reports.clear();
-        for node in view.members.iter().filter(|node| !before.contains(*node)) {
+        let joined = view.members.filter(|node| !before.contains(node));
+        self.nodes.activate(&view.members, &joined);
+        for node in joined.iter() {
             let standing = self.standing.entry(node).or_default();
             standing.member_since = now;
             standing.leaving_until = None;
@@ -127,30 +130,71 @@ impl Core {
         {
             return;
         }
-        let View { epoch, members, .. } = &self.view;
-        let others = members.iter().filter(|node| *node != self.me);
-        let silent: Members = others.filter(|node| self.is_evictable(*node, step.now)).collect();
-        let marked = members.iter().filter(|node| {
-            let declined = self.streams.peers.get(node).and_then(|stream| stream.declined);
-            declined == Some(Declined::Marked)
-        });
-        let mut dropped: Members = marked.chain(silent.iter()).collect();
-        // The remaining members must be able to take over. Otherwise the change cannot succeed, and
-        // trying it would only interrupt them.
-        if members.len() - dropped.len() < members.takeover_quorum() {
-            dropped = Members::default();
+        if self.membership.nodes.is_removed(self.me) && self.has_successor(step.now) {
+            return self.resign_once(step, true);
         }
-        let others = self.membership.nodes.keys().copied().filter(|it| !members.contains(*it));
-        let ready = others.filter(|node| self.is_ready(*node, step.now)).collect();
-        let next = next_members(members, &dropped, ready);
+        let View { epoch, members, .. } = &self.view;
+        let silent = members.without(self.me).filter(|node| self.is_evictable(node, step.now));
+        let next = self.next_members(&silent, step.now);
         if next == *members {
             return;
         }
-        let evicted = silent.iter().filter(|node| dropped.contains(*node)).collect();
+        let evicted = silent.filter(|node| !next.contains(node));
         let (epoch, coordinator) = (*epoch, self.me);
         let proposal = Proposal { epoch, coordinator, members: next, evicted };
         self.membership.proposed = Some((proposal.clone(), step.now));
         step.effects.push(Effect::AskServer(RegistryRequest::ProposeMembers { proposal }));
+    }
+
+    /// The members without the `silent`, marked and removed ones, and with the nodes that are ready. As many of the
+    /// former stay as the view needs to be large enough (INV-12).
+    fn next_members(&self, silent: &Members, now: Moment) -> Members {
+        let (members, nodes) = (&self.view.members, &self.membership.nodes);
+        let copies = Copies::new(nodes, &self.settings);
+        let sound = members.filter(|node| !silent.contains(node) && !self.is_marked(node));
+        let staying = sound.filter(|node| node == self.me || !nodes.is_removed(node));
+        // The wait after an eviction spares the cluster a node that comes and goes. That is not worth running without a
+        // spare machine.
+        let live = staying.filter(|node| self.is_alive(node, now));
+        let has_spare = live.len() > copies.size(members) / 2 + 1;
+        let has_waited =
+            |node| self.membership.standing.get(&node).is_none_or(|it| now >= it.not_before);
+        let others = nodes.keys().copied().filter(|node| !members.contains(*node));
+        let ready: Members = others
+            .filter(|node| self.is_ready(*node, now) && (has_waited(*node) || !has_spare))
+            .collect();
+        let view_of = |kept: &Members| {
+            copies.fill(&with_room_for(kept, &ready), members, |node| self.is_marked(node))
+        };
+        // The sound members must be able to take over. Otherwise the change cannot succeed, and trying it would only
+        // interrupt them.
+        let can_take_over = sound.len() >= members.takeover_quorum();
+        let smaller = if can_take_over { view_of(&staying) } else { None };
+        smaller.or_else(|| view_of(members)).unwrap_or_else(|| members.clone())
+    }
+
+    /// Whether another member could coordinate in place of this one, which was removed.
+    fn has_successor(&self, now: Moment) -> bool {
+        let others = self.view.members.without(self.me);
+        others.iter().any(|node| self.is_ready(node, now))
+    }
+
+    /// Whether a node lost data, by its own word or the server's.
+    fn is_marked(&self, node: NodeId) -> bool {
+        let declined = self.streams.peers.get(&node).and_then(|stream| stream.declined);
+        let known = self.membership.nodes.get(&node);
+        let is_on_record = node != self.me && known.is_some_and(|known| known.marked);
+        declined == Some(Declined::Marked) || is_on_record
+    }
+
+    /// Whether a node has acknowledged an append lately, and since it was last evicted.
+    fn is_alive(&self, node: NodeId, now: Moment) -> bool {
+        let evicted_at = self.membership.standing.get(&node).and_then(|it| it.evicted_at);
+        let last_ack = self.streams.peers.get(&node).and_then(|stream| stream.last_ack);
+        last_ack.is_some_and(|at| {
+            now <= at + self.settings.suspect_after_ms.times(2)
+                && evicted_at.is_none_or(|evicted| at > evicted)
+        })
     }
 
     /// Whether `r(n)` members reported it within the window, or it has acknowledged nothing for too long.
@@ -169,18 +213,13 @@ impl Core {
         reported || waiting_since.is_some_and(|since| now >= since + patience)
     }
 
-    /// Whether a learner is alive, within one batch of the end, and not just evicted.
+    /// Whether a node is alive, is going to stay, and is within one batch of the end.
     fn is_ready(&self, node: NodeId, now: Moment) -> bool {
-        let standing = self.membership.standing.get(&node).cloned().unwrap_or_default();
-        let is_leaving = standing.leaving_until.is_some_and(|until| now < until);
+        let leaving_until = self.membership.standing.get(&node).and_then(|it| it.leaving_until);
         let Some(stream) = self.streams.peers.get(&node) else { return false };
-        let is_alive = stream.last_ack.is_some_and(|at| {
-            now <= at + self.settings.suspect_after_ms.times(2)
-                && standing.evicted_at.is_none_or(|evicted| at > evicted)
-        });
-        is_alive
-            && !is_leaving
-            && now >= standing.not_before
+        self.is_alive(node, now)
+            && leaving_until.is_none_or(|until| now >= until)
+            && !self.membership.nodes.is_removed(node)
             && stream.declined.is_none()
             && stream.flows()
             && stream.acked > Version::ZERO
@@ -215,10 +254,9 @@ impl Core {
     }
 }
 
-/// The members without the dropped ones, and as many of the ready nodes as there is room for.
-fn next_members(members: &Members, dropped: &Members, ready: Vec<NodeId>) -> Members {
-    let kept = members.iter().filter(|node| !dropped.contains(*node));
-    kept.chain(ready).take(MEMBERS_MAX).collect()
+/// The `kept` members, and as many of the `ready` nodes as there is room for.
+fn with_room_for(kept: &Members, ready: &Members) -> Members {
+    kept.iter().chain(ready.iter()).take(MEMBERS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -228,10 +266,9 @@ mod tests {
     #[test]
     fn no_more_members_are_proposed_than_the_server_allows() {
         let members: Members = (2..).map(NodeId).take(MEMBERS_MAX).collect();
-        let ready = || vec![NodeId(1), NodeId(99)];
-        assert_eq!(next_members(&members, &Members::default(), ready()), members);
-        let dropped = Members::default().with(NodeId(7));
-        let next = next_members(&members, &dropped, ready());
+        let ready = [NodeId(1), NodeId(99)].into_iter().collect();
+        assert_eq!(with_room_for(&members, &ready), members);
+        let next = with_room_for(&members.without(NodeId(7)), &ready);
         assert_eq!(next, members.without(NodeId(7)).with(NodeId(1)));
     }
 }

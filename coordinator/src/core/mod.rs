@@ -32,6 +32,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::Declined;
 use quorate_protocol::rpc::registry::{
@@ -94,7 +95,7 @@ pub struct Core {
     leases: Leases,
     history: History,
     membership: Membership,
-    /// When something was last committed, or there was last nothing to commit.
+    /// When something was last committed, a member came closer, or there was last nothing to wait for.
     progress_at: Moment,
     reported_at: Moment,
     resigned_at: Option<Moment>,
@@ -164,6 +165,7 @@ impl Core {
             }
             Event::Pulled { from, answer, .. } => self.pulled(step, from, answer),
             Event::Copied { done } => self.copied(step, done),
+            Event::CopiesFromUs { node } => self.catches_up(step, node),
             Event::Applied { through, replies } => self.applied(step, through, replies),
             Event::ServerAnswered(request, answer) => {
                 self.server_answered(step, request, answer.map(|answer| *answer));
@@ -206,6 +208,10 @@ impl Core {
         through: Version,
         replies: Vec<(Version, ChangeReply)>,
     ) {
+        if matches!(self.phase, Phase::Finishing) {
+            // After a restart there may be a long log to apply. Another node would need as long.
+            self.progress_at = step.now;
+        }
         for lease in self.orderer.applied(through, replies, step.effects) {
             self.leases.learn(step.now, lease, step.replica.store);
         }
@@ -254,7 +260,7 @@ impl Core {
         epoch: Epoch,
         answer: Option<&Appended>,
     ) {
-        if let Some(Appended::Held { round, .. }) = answer {
+        if let Some(Appended::Held { last, round, .. }) = answer {
             if let Some(round) = *round
                 && self.view.members.contains(from)
             {
@@ -265,6 +271,9 @@ impl Core {
                 return self.continue_pull(step);
             }
             if self.streams.answered(step, from, sequence, answer) {
+                if from != self.me && *last < self.barrier.max(self.committed) {
+                    self.catches_up(step, from);
+                }
                 self.try_activate(step);
                 self.advance(step);
             }
@@ -276,6 +285,19 @@ impl Core {
         }
         if let Some(Appended::Declined(declined)) = answer {
             self.declined(step, *declined);
+        }
+    }
+
+    /// A node that lags has come closer. If it is a member, a commit may depend on it, so this is progress: any other
+    /// coordinator would have to wait for it as well.
+    fn catches_up(&mut self, step: &mut Step<'_>, node: NodeId) {
+        if !self.view.members.contains(node) {
+            return;
+        }
+        if self.is_activated() {
+            self.progress_at = step.now;
+        } else {
+            self.barrier_progresses(step);
         }
     }
 
@@ -314,6 +336,13 @@ impl Core {
         // Entries of older epochs are committed by the barrier behind them, never by counting copies.
         let by_count = mutant::is_on(Mutant::CommitByCount);
         if (held >= self.barrier || by_count) && held > self.committed {
+            let holds = |node| self.streams.peers.get(&node).is_some_and(|it| it.acked >= held);
+            let (holders, members) = (self.view.members.filter(holds), &self.view.members);
+            invariant!(
+                holders.len() >= members.write_quorum(),
+                "INV-4: only {holders} hold {held}"
+            );
+            invariant!(self.active == *members, "INV-5: only an active view commits");
             self.committed = held;
             self.progress_at = step.now;
             let header = self.header();
@@ -340,6 +369,7 @@ impl Core {
             }
             if self.may_order(step) {
                 let tail = Version { epoch: self.view.epoch, ..self.streams.tail };
+                invariant!(self.streams.tail == tail, "INV-1: an epoch continues from its barrier");
                 let full = step.replica.is_full();
                 let batch = self.orderer.order(step, tail, &self.patterns, full);
                 self.ordered_at = step.now;
@@ -394,8 +424,7 @@ impl Core {
             return;
         }
         self.repeat_rounds(step, &header);
-        let compact = |store| self.history.compact(step.now, store, &self.settings);
-        let history = step.replica.store.and_then(compact);
+        let history = self.history.compact(step.now, step.replica, &self.settings);
         self.orderer.own.extend(self.leases.expired(step.now).into_iter().chain(history));
         if step.now >= self.reported_at + self.settings.update_interval_ms {
             self.report_live(step);
@@ -468,26 +497,29 @@ impl Core {
         self.view.members.iter().filter(has_room).count() < self.view.members.write_quorum()
     }
 
-    /// Resigns if nothing was committed for `resign_after`, or if our own log does not answer. But
-    /// it stays if no other member acknowledges anything either.
+    /// Resigns if for `resign_after` nothing was committed or no round was finished, or if our own log does not answer.
+    /// It does so even if no member answers: an election also asks the other nodes, and may find a majority.
     fn resign_if_stuck(&mut self, step: &mut Step<'_>) {
         let own_log = self.streams.peers.get(&self.me).and_then(|stream| stream.waiting_since);
         // Until it serves, it always waits for something, at least for its own state.
-        let idle = self.is_serving() && self.orderer.is_all_committed(self.committed);
-        if idle || self.waits_for_room(step.now) {
+        let all_committed = self.is_serving() && self.orderer.is_all_committed(self.committed);
+        if all_committed {
+            self.progress_at =
+                self.progress_at.max(self.rounds.unfinished_since.unwrap_or(step.now));
+        }
+        if self.waits_for_room(step.now) {
             self.progress_at = step.now;
         }
-        let patience = self.settings.resign_after_ms;
-        let stuck = step.now >= self.progress_at + patience
-            || own_log.is_some_and(|at| step.now >= at + patience);
-        let fresh = self.settings.suspect_after_ms;
-        let others_live = self.view.members.iter().filter(|node| *node != self.me).any(|node| {
-            let stream = self.streams.peers.get(&node);
-            stream.and_then(|stream| stream.last_ack).is_some_and(|at| step.now <= at + fresh)
-        });
-        let just_resigned = self.resigned_at.is_some_and(|at| step.now < at + patience);
-        if stuck && others_live && !just_resigned {
-            self.resign(step, false);
+        let is_long_ago = |at: Moment| step.now >= at + self.settings.resign_after_ms;
+        if is_long_ago(self.progress_at) || own_log.is_some_and(is_long_ago) {
+            self.resign_once(step, false);
+        }
+    }
+
+    /// Resigns, unless it has just done so.
+    fn resign_once(&mut self, step: &mut Step<'_>, leaving: bool) {
+        if self.resigned_at.is_none_or(|at| step.now >= at + self.settings.resign_after_ms) {
+            self.resign(step, leaving);
         }
     }
 

@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_protocol::ids::{Fingerprint, NodeId};
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundAnswer};
 use quorate_protocol::rpc::store::{KeepAliveReply, ReadReply, Refused, StoreResponse};
@@ -65,6 +66,8 @@ pub(super) struct Rounds {
     confirmed: VecDeque<(u64, Fingerprint)>,
     next_number: u64,
     begun_at: Moment,
+    /// When the first round began since one was last decided.
+    pub(super) unfinished_since: Option<Moment>,
     /// Members that were told to replace their state, and when.
     damaged: BTreeMap<NodeId, Moment>,
 }
@@ -105,22 +108,22 @@ impl Rounds {
         }
         if holds == Holds::Nothing {
             // It has no usable state. Without a copy of ours there may never be a majority.
-            self.replace(step, from, header);
+            self.replace(step, from, holds, header);
         }
         if let Some(round) = self.running.iter_mut().find(|round| round.number == number) {
             round.answers.insert(from, holds);
         } else if let Some((_, majority)) = self.confirmed.iter().find(|(it, _)| *it == number)
             && holds.differs(*majority)
         {
-            self.replace(step, from, header);
+            self.replace(step, from, holds, header);
         }
     }
 
-    /// Orders a member to replace its state by a copy of ours.
-    fn replace(&mut self, step: &mut Step<'_>, node: NodeId, header: &Append) {
+    /// Orders a member to replace its state by a copy of ours, because of what it `holds`.
+    fn replace(&mut self, step: &mut Step<'_>, node: NodeId, holds: Holds, header: &Append) {
         if self.damaged.get(&node).is_none_or(|at| step.now >= *at + COPY_ORDER_INTERVAL) {
             self.damaged.insert(node, step.now);
-            let order = CopyOrder { differs: true, ..copy_order(header) };
+            let order = CopyOrder { differs: holds != Holds::Nothing, ..copy_order(header) };
             step.effects.push(Effect::CopyFrom { to: node, order });
         }
     }
@@ -146,6 +149,7 @@ impl Rounds {
     pub(super) fn requeue(&mut self) {
         self.confirmed.clear();
         self.damaged.clear();
+        self.unfinished_since = None;
         for round in std::mem::take(&mut self.running) {
             self.waiting.extend(round.waiting);
         }
@@ -281,6 +285,7 @@ impl Core {
             let Some(ours) = step.replica.fingerprint() else { return false };
             rounds.next_number += 1;
             rounds.begun_at = step.now;
+            rounds.unfinished_since.get_or_insert(step.now);
             let count = rounds.waiting.len().min(ROUND_QUERIES_MAX);
             let round = Round {
                 number: rounds.next_number,
@@ -307,10 +312,19 @@ impl Core {
             match round.verdict(&view.members, is_late) {
                 Verdict::Open => return true,
                 Verdict::Confirmed => {
+                    let from_members =
+                        round.answers.keys().all(|node| view.members.contains(*node));
+                    invariant!(from_members, "INV-4: only members confirm a round");
+                    invariant!(
+                        round.at.epoch >= view.epoch,
+                        "a round confirms the barrier or more"
+                    );
                     is_sound &= round.answer_all(step, *me, &mut self.leases);
                     rounds.confirmed.push_back((round.number, round.ours));
-                    for (node, _) in round.answers.iter().filter(|(_, it)| it.differs(round.ours)) {
-                        rounds.replace(step, *node, header);
+                    for (node, holds) in
+                        round.answers.iter().filter(|(_, it)| it.differs(round.ours))
+                    {
+                        rounds.replace(step, *node, *holds, header);
                     }
                 }
                 Verdict::Contradicted => {
@@ -322,6 +336,7 @@ impl Core {
                     round.refuse(&refused, step.effects);
                 }
             }
+            rounds.unfinished_since = None;
             false
         });
         rounds.running = running;

@@ -11,9 +11,10 @@
 //! Changing the members goes the same way under a new epoch. The incumbent finds that its own
 //! position is the best and pulls nothing; requests that come meanwhile wait.
 
-use quorate_protocol::command::{Barrier, Command, RULES};
+use quorate_protocol::command::{Barrier, RULES};
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::Declined;
 use quorate_protocol::rpc::appoint::Appointment;
@@ -249,7 +250,16 @@ impl Core {
             // Our own log was fenced meanwhile, and lacks what we ordered in an earlier epoch. This
             // barrier does not commit those entries.
             self.orderer.abandon_ordered(step.effects);
+            // Another coordinator may have renewed leases meanwhile, so each gets its full time. If our log ends with
+            // what we ordered last, there was none, and the leases run on.
+            self.leases = Leases::default();
         }
+        let promised = self.active.filter(|node| self.prepared.contains_key(&node));
+        invariant!(
+            promised.len() >= self.active.takeover_quorum(),
+            "INV-8: only {promised} promised"
+        );
+        invariant!(last.epoch < self.view.epoch, "INV-1: {last} is not of an earlier epoch");
         self.streams.begin_epoch(last);
         for node in self.view.members.union(&self.active).iter() {
             let guess = match self.prepared.get(&node) {
@@ -304,10 +314,6 @@ impl Core {
         if matches!(self.phase, Phase::Finishing) && step.replica.applied >= self.barrier {
             self.phase = Phase::Serving;
             self.progress_at = step.now;
-            // Another coordinator may have renewed leases meanwhile. So each gets its full time,
-            // even if a revoke was already queued here.
-            self.leases = Leases::default();
-            self.orderer.own.retain(|command| !matches!(command, Command::Revoke { .. }));
             let store = step.replica.store;
             for (lease, ..) in store.into_iter().flat_map(Store::leases) {
                 self.leases.learn(step.now, lease, store);
@@ -322,13 +328,7 @@ impl Core {
         let is_due = self.retry_at.is_some_and(|at| step.now >= at);
         match self.phase {
             // Members take the barrier once they have room. Another coordinator would have to wait as well.
-            Phase::Opening
-                if self.waits_for_room(step.now)
-                    && step.now >= self.progress_at + RETRY_INTERVAL =>
-            {
-                self.progress_at = step.now;
-                self.report_progress(step);
-            }
+            Phase::Opening if self.waits_for_room(step.now) => self.barrier_progresses(step),
             Phase::Preparing if is_due => self.prepare_all(step),
             // A copy may take long. It always ends with `Copied`.
             Phase::Pulling { copying: true, stuck, .. } if is_due => {
@@ -340,6 +340,14 @@ impl Core {
             Phase::Pulling { after, .. } if is_due => self.pull(step, after),
             Phase::Activating if is_due => self.activate(step),
             _ => {}
+        }
+    }
+
+    /// The barrier waits for members that are not to blame. Tells the server from time to time.
+    pub(super) fn barrier_progresses(&mut self, step: &mut Step<'_>) {
+        if matches!(self.phase, Phase::Opening) && step.now >= self.progress_at + RETRY_INTERVAL {
+            self.progress_at = step.now;
+            self.report_progress(step);
         }
     }
 

@@ -16,6 +16,7 @@
 //!                                 fingerprint of our own state
 //! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=]
 //! copied [VERSION]                our own state copy ended; without a version it failed
+//! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
 //! lags                            from now on, it no longer does so by itself
 //! promised e2/n2                  our own replica promises to follow another coordinator
@@ -24,14 +25,14 @@
 //! delete CALL KEY, grant CALL LEASE MS [token=] [for=]
 //! read CALL KEY, keep CALL LEASE, confirm CALL [for=]
 //! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
-//! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [lost=]
+//! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
 //!                                 `instead`: these nodes have the same address
 //! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
 //! set NAME VALUE                  changes a setting; the next `live` tells the coordinator
 //! wait MS                         ticks every 10 ms
 //! own-log-lost VERSION            our own log lacks everything after this entry
 //! full, room                      whether our own log has room for another batch
-//! state-full, state-room          whether our own state has room
+//! state-full, state-room [BYTES]  whether our own state has room
 //! state                           prints the coordinator's role, view and last committed entry
 //! ```
 
@@ -58,7 +59,7 @@ use quorate_protocol::rpc::store;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::version::Version;
-use quorate_protocol::view::{Members, View};
+use quorate_protocol::view::{Directory, Members, View};
 
 use super::Core;
 use super::event::{CallId, Event, Query};
@@ -74,6 +75,8 @@ struct Runner {
     requests: u64,
     /// Whether our own state applies at once what is committed.
     keeps_up: bool,
+    /// The nodes that have been members, as the server counts them.
+    counted: Members,
 }
 
 impl Runner {
@@ -86,6 +89,7 @@ impl Runner {
             settings,
             requests: 0,
             keeps_up: false,
+            counted: Members::default(),
         }
     }
 
@@ -108,6 +112,12 @@ impl Runner {
         View { history: History(0), epoch, coordinator: self.world.me, members: members.clone() }
     }
 
+    fn directory(&self, nodes: &Members) -> Directory {
+        let mut nodes = directory(nodes);
+        nodes.activate(&self.counted, &Members::default());
+        nodes
+    }
+
     fn appoint(
         &mut self,
         epoch: Epoch,
@@ -116,11 +126,12 @@ impl Runner {
         nodes: &Members,
     ) -> String {
         let view = self.view(epoch, members);
+        self.counted = self.counted.union(active);
         self.step(Event::Appointed(Box::new(Appointment {
             cluster: quorate_protocol::ids::ClusterId(7),
             view,
             active: active.clone(),
-            nodes: directory(nodes),
+            nodes: self.directory(nodes),
             settings: self.settings.clone(),
         })))
     }
@@ -267,6 +278,7 @@ impl Runner {
         let refusal = RegistryError::Stale { epoch, newest };
         let (request, answer) = match name {
             "activated" => {
+                self.counted = self.counted.union(&view.members);
                 let answer = if refused { Err(refusal) } else { Ok(view) };
                 (Asked::Activate { view: claim }, Answer::Activate(answer))
             }
@@ -281,7 +293,13 @@ impl Runner {
             }
             _ => {
                 let nodes = args.key_as("nodes", members)?;
-                let mut nodes = directory(&nodes.unwrap_or(view.members));
+                let mut nodes = self.directory(&nodes.unwrap_or(view.members));
+                let removed = args.key_as("removed", members)?.unwrap_or_default();
+                let marked = args.key_as("marked", members)?.unwrap_or_default();
+                for (node, known) in nodes.iter_mut() {
+                    known.removed = removed.contains(*node);
+                    known.marked = marked.contains(*node);
+                }
                 let instead = args.key_as("instead", members)?.unwrap_or_default();
                 if let Some(first) = instead.iter().next() {
                     let address = nodes[&first].address.clone();
@@ -348,7 +366,10 @@ impl Runner {
                 let key = args.word().ok_or("no key")?;
                 self.world.store.damage(&Key::from(key));
             }
-            "state-full" | "state-room" => self.world.full = name == "state-full",
+            "state-full" => self.world.state_bytes_max = 0,
+            "state-room" => {
+                self.world.state_bytes_max = args.word().map_or(Ok(u64::MAX), parse)?;
+            }
             "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
             "report" => {
                 let (reporter, silent) = (args.take()?, args.take()?);
@@ -361,6 +382,7 @@ impl Runner {
                 let leaving = !args.flag("back");
                 output = self.step(Event::Leaving { node, leaving });
             }
+            "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
             "stop" => output = self.step(Event::Stop),
             "set" => {
                 let (name, value) = (args.word().ok_or("name")?, args.word().ok_or("value")?);

@@ -75,6 +75,8 @@ fn nodes() -> Directory {
         store: StoreId(u128::from(node)),
         floor: version(7),
         marked: node == 3,
+        counted: true,
+        removed: node == 2,
     };
     [1, 2, 3].map(|node| (NodeId(node), registration(node))).into_iter().collect()
 }
@@ -228,8 +230,6 @@ fn snapshots(seeds: &Seeds) {
 
 fn server_states(seeds: &Seeds) {
     let young = State::new(ClusterId(1), Settings::default());
-    let kind =
-        Kind::Change { evicted: [NodeId(3)].into_iter().collect(), clears: Members::default() };
     let grown = State {
         history: History(1),
         next_node: NodeId(4),
@@ -238,7 +238,7 @@ fn server_states(seeds: &Seeds) {
         processes: [(NodeId(1), ProcessId(5))].into_iter().collect(),
         active: Some(view()),
         ended: Some(Ended::Leaving),
-        proposed: Some(Proposed { view: view(), kind }),
+        proposed: Some(Proposed { view: view(), kind: Kind::Change, clears: Members::default() }),
         ..young.clone()
     };
     for (name, state) in [("young", young), ("grown", grown)] {

@@ -19,7 +19,7 @@ use quorate_protocol::rpc::bulk::{
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Identity as Known, Live, Proposal, RegisterRequest, Registered, RegistryError,
-    RegistryRequest, RegistryResponse, Report, ServerStatus, SettingChange,
+    RegistryRequest, RegistryResponse, Report, SeatStatus, ServerStatus, SettingChange,
 };
 use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
@@ -84,7 +84,6 @@ fn registry_requests(seeds: &Seeds) {
         promised: promise(),
         position: version(7),
         marked: false,
-        restarted: true,
     };
     let registering = RegisterRequest {
         public_address: None,
@@ -121,7 +120,6 @@ fn registry_requests(seeds: &Seeds) {
 
 pub(crate) fn requests(seeds: &Seeds) {
     registry_requests(seeds);
-    let evicted: Members = [NodeId(3)].into_iter().collect();
     request(
         seeds,
         2,
@@ -141,7 +139,6 @@ pub(crate) fn requests(seeds: &Seeds) {
                     active: Some(view()),
                     newest: promise(),
                     nodes: nodes(),
-                    evicted,
                 },
             },
         ],
@@ -268,7 +265,9 @@ fn registry_answers(seeds: &Seeds) {
         heard_ms_ago: vec![(NodeId(1), 20)],
         waiting_for: Some("n3".to_owned()),
         leads: true,
-        servers: vec![("h:1".to_owned(), false)],
+        servers: vec![SeatStatus { address: "h:1".to_owned(), heard: true, votes: false }],
+        listed: vec!["h:1".to_owned()],
+        ..ServerStatus::default()
     };
     answer(
         seeds,
@@ -345,7 +344,12 @@ fn store_answers(seeds: &Seeds) {
         lease: LeaseId(5),
     };
     let results = vec![
-        OperationResult::Got(Got { items: vec![item.clone()], more: true, count: Some(2) }),
+        OperationResult::Got(Got {
+            items: vec![item.clone()],
+            more: true,
+            count: Some(2),
+            next: None,
+        }),
         OperationResult::Put { previous: Some(Box::new(item.clone())) },
         OperationResult::Deleted { count: 1, previous: vec![item.clone()] },
         OperationResult::Txn { held: false, results: vec![OperationResult::Got(Got::default())] },

@@ -101,16 +101,17 @@ impl FailureDetector {
         self.peers.get(&node).map(|peer| now.since(peer.heard_at))
     }
 
-    /// How old this node's state may be: the time since it heard from the coordinator. The coordinator itself takes the
-    /// time since it heard from a majority, because it may be cut off.
-    pub(crate) fn staleness(&self, now: Moment, me: NodeId, view: &View) -> Option<Millis> {
-        if view.coordinator != me {
-            return self.heard_ago(now, view.coordinator);
-        }
-        let others = view.members.iter().filter(|node| *node != me);
+    /// How long ago this node heard from a majority of these members, counting itself.
+    pub(super) fn since_majority(
+        &self,
+        now: Moment,
+        me: NodeId,
+        members: &Members,
+    ) -> Option<Millis> {
+        let others = members.iter().filter(|node| *node != me);
         let mut ago: Vec<_> = others.filter_map(|node| self.heard_ago(now, node)).collect();
         ago.sort_unstable();
-        match view.members.write_quorum().saturating_sub(1) {
+        match members.write_quorum() - usize::from(members.contains(me)) {
             0 => Some(Millis(0)),
             needed => ago.get(needed - 1).copied(),
         }
@@ -187,7 +188,7 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::{Epoch, History, StoreId};
+    use quorate_protocol::ids::StoreId;
     use quorate_protocol::view::Registration;
 
     use super::*;
@@ -204,12 +205,6 @@ mod tests {
     #[test]
     fn staleness_is_measured_against_a_majority() {
         let me = NodeId(1);
-        let view = |coordinator, of: &[u32]| View {
-            history: History(0),
-            epoch: Epoch(1),
-            coordinator: NodeId(coordinator),
-            members: of.iter().copied().map(NodeId).collect(),
-        };
         let mut detector = FailureDetector::default();
         // Each was heard 100 ms after the one before.
         for node in 2..=5 {
@@ -217,16 +212,17 @@ mod tests {
             detector.learn_nodes(at, Some(me), &directory(&(2..=node).collect::<Vec<_>>()));
         }
         let now = Moment(0) + Millis(1_000);
-        let ago = |coordinator, of: &[u32]| {
-            detector.staleness(now, me, &view(coordinator, of)).map(|ago| ago.0)
+        let ago = |of: &[u32]| {
+            let members = of.iter().copied().map(NodeId).collect();
+            detector.since_majority(now, me, &members).map(|ago| ago.0)
         };
-        assert_eq!(ago(3, &[1, 2, 3]), Some(700), "a follower has it from its coordinator");
-        assert_eq!(ago(1, &[1]), Some(0), "alone it is the majority");
-        assert_eq!(ago(1, &[1, 2]), Some(800));
-        assert_eq!(ago(1, &[1, 2, 3]), Some(700), "the nearer of two is enough");
-        assert_eq!(ago(1, &[1, 2, 3, 4]), Some(700), "of three, two are needed");
-        assert_eq!(ago(1, &[1, 2, 3, 4, 5]), Some(600));
-        assert_eq!(ago(1, &[1, 2, 8, 9, 10]), None, "never heard of enough");
-        assert_eq!(ago(8, &[1, 8]), None);
+        assert_eq!(ago(&[2, 3]), Some(800), "a learner does not count itself");
+        assert_eq!(ago(&[1]), Some(0), "alone it is the majority");
+        assert_eq!(ago(&[1, 2]), Some(800));
+        assert_eq!(ago(&[1, 2, 3]), Some(700), "the nearer of two is enough");
+        assert_eq!(ago(&[1, 2, 3, 4]), Some(700), "of three, two are needed");
+        assert_eq!(ago(&[1, 2, 3, 4, 5]), Some(600));
+        assert_eq!(ago(&[1, 2, 8, 9, 10]), None, "never heard of enough");
+        assert_eq!(ago(&[1, 8]), None);
     }
 }

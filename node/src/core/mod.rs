@@ -4,6 +4,7 @@
 //! * [`replica`]: promises, appends, applying, and which replies wait for which log write.
 //! * [`recover`]: reconciles the log and the checkpoint at startup.
 //! * [`failure_detector`]: failure detection and votes.
+//! * `freshness`: how old the state may be.
 //!
 //! This file joins them, and handles registration, views, appointments and stopping. The process's coordinator is a
 //! core of its own ([`quorate_coordinator::core`]). The driver passes calls between the two as if they ran on
@@ -14,6 +15,7 @@ pub mod event;
 pub mod replica;
 pub mod recover;
 pub mod failure_detector;
+mod freshness;
 #[cfg(test)]
 mod tests;
 
@@ -23,15 +25,19 @@ use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{Identity, RegisterRequest, Registered, RegistryRequest};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::{Directory, Registration, View};
+use quorate_protocol::view::{Directory, Members, Registration, View};
 
 use effect::Effect;
 use event::Event;
 use failure_detector::FailureDetector;
+use freshness::Freshness;
 use replica::{Recovered, Replica};
 
 /// The shortest time between two requests for the server's settings.
 pub const SETTINGS_INTERVAL_MIN: Millis = Millis(1_000);
+
+/// After this long without an append, a node asks the server what it has missed.
+pub const CHECK_IN_AFTER: Millis = Millis(2_000);
 
 /// The identity of a node, before and after its first registration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -53,12 +59,17 @@ pub struct Core {
     settings: Settings,
     replica: Replica,
     detector: FailureDetector,
+    freshness: Freshness,
     nodes: Directory,
+    /// Those of the nodes that are known only from their heartbeats.
+    unannounced: Members,
     /// The newest active view known; epoch 0 means that none is.
     view: View,
     registered: bool,
     stopping: bool,
     settings_asked_at: Moment,
+    /// When a coordinator last sent an append, or the server was last asked why none does.
+    wanted_at: Moment,
 }
 
 impl Core {
@@ -75,6 +86,10 @@ impl Core {
             Event::Prepare(call, prepare) => self.replica.prepare(call, prepare, effects),
             Event::Append { call, append, frames, room } => {
                 self.replica.append(call, &append, frames, room, effects);
+                self.wanted_at = now;
+                if self.replica.promised() == append.promise {
+                    self.freshness.heard(now, &append);
+                }
             }
             Event::Pull(call, pull) => self.replica.pull(call, pull, effects),
             Event::CopyFrom(call, order) => self.replica.copy_from(call, order, effects),
@@ -109,7 +124,46 @@ impl Core {
             }
             Event::Settings(settings) => self.learn_settings(*settings),
             Event::Stop => self.stopping = true,
-            Event::Tick => self.report(now, effects),
+            Event::Tick => {
+                self.report(now, effects);
+                self.forget_unannounced(now, effects);
+            }
+        }
+        if self.replica.has_state() {
+            self.freshness.applied(self.replica.applied());
+        }
+    }
+
+    /// How old the state may be; `None` if it has not been complete since this process started. The time since the node
+    /// heard a majority counts too, because its coordinator may be cut off with it.
+    pub(crate) fn staleness(&self, now: Moment) -> Option<Millis> {
+        let since_complete = now.since(self.freshness.complete_at?);
+        let since_majority = self.detector.since_majority(now, self.node()?, &self.view.members)?;
+        Some(since_complete.max(since_majority))
+    }
+
+    /// The question to the server, if it is due. This node may have been removed. Or its coordinator may have died right
+    /// after an activation that nobody else has heard of: then no member would report it.
+    pub(crate) fn check_in(&mut self, now: Moment) -> Option<RegistryRequest> {
+        let node = self.node().filter(|_| self.registered)?;
+        if now < self.wanted_at + CHECK_IN_AFTER {
+            return None;
+        }
+        self.wanted_at = now;
+        Some(RegistryRequest::CheckIn { node })
+    }
+
+    /// Forgets silent nodes that the server never announced. They may be removed ones, whose last heartbeats came late.
+    fn forget_unannounced(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        let is_gone = |node| {
+            !self.view.members.contains(node) && self.detector.suspects(now, node, &self.settings)
+        };
+        let gone = self.unannounced.filter(is_gone);
+        if !gone.is_empty() {
+            let mut nodes = self.nodes.clone();
+            nodes.retain(|node, _| !gone.contains(*node));
+            self.unannounced = self.unannounced.filter(|node| !gone.contains(node));
+            self.set_nodes(now, nodes, effects);
         }
     }
 
@@ -121,6 +175,7 @@ impl Core {
             effects.push(Effect::Identify(cluster, node));
         }
         self.registered = true;
+        self.wanted_at = now;
         self.learn_settings(settings);
         self.replica.registered(newest, marked, history, effects);
         self.learn_nodes(now, nodes, effects);
@@ -144,7 +199,6 @@ impl Core {
                 promised: self.replica.promised(),
                 position: self.replica.position(),
                 marked: self.replica.marked(),
-                restarted: true,
             }),
             proof: 0,
         }
@@ -219,7 +273,13 @@ impl Core {
         }
     }
 
+    /// Takes the server's directory.
     fn learn_nodes(&mut self, now: Moment, nodes: Directory, effects: &mut Vec<Effect>) {
+        self.unannounced = Members::default();
+        self.set_nodes(now, nodes, effects);
+    }
+
+    fn set_nodes(&mut self, now: Moment, nodes: Directory, effects: &mut Vec<Effect>) {
         self.detector.learn_nodes(now, self.node(), &nodes);
         if nodes != self.nodes {
             self.nodes = nodes;
@@ -249,11 +309,12 @@ impl Core {
             return;
         }
         if let Some(known) = self.nodes.get_mut(&beat.node) {
-            if known.store != beat.store {
+            if known.store != beat.store && !known.is_expected() {
                 // Another store under this node id is not that node (INV-9).
                 return;
             }
-            if known.address != beat.address {
+            if known.address != beat.address || known.store != beat.store {
+                known.store = beat.store;
                 known.address.clone_from(&beat.address);
                 effects.push(Effect::Peers(self.nodes.clone()));
             }
@@ -262,7 +323,8 @@ impl Core {
             let mut nodes = self.nodes.clone();
             let (address, store) = (beat.address.clone(), beat.store);
             nodes.insert(beat.node, Registration { address, store, ..Registration::default() });
-            self.learn_nodes(now, nodes, effects);
+            self.unannounced = self.unannounced.with(beat.node);
+            self.set_nodes(now, nodes, effects);
         }
         if self.detector.heard(now, &beat) {
             effects.push(Effect::Leaving { node: beat.node, leaving: beat.leaving });

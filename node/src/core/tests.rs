@@ -45,7 +45,7 @@ use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::version::{Promise, Version};
-use quorate_protocol::view::{Members, View};
+use quorate_protocol::view::View;
 
 use super::effect::Effect;
 use super::event::{CallId, CopyDone, Event, Ticket};
@@ -242,7 +242,6 @@ impl Runner {
                     newest: view.promise(),
                     nodes: self.core.nodes().clone(),
                     active: Some(view),
-                    evicted: Members::default(),
                 }))
             }
             "activated" => Event::Activated(self.view(args)?),

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::ids::{History, StoreId};
+use quorate_protocol::ids::{History, NodeId, StoreId};
 use quorate_protocol::rpc::Declined;
 use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
@@ -25,6 +25,7 @@ const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 /// A node that copies from here.
 #[derive(Debug)]
 struct OutgoingCopy {
+    node: NodeId,
     snapshot: SnapshotId,
     applied: Version,
     used_at: Moment,
@@ -116,9 +117,10 @@ impl Driver {
         let (applied, snapshot) = (store.applied(), store.snapshot().ok_or(CopyError::Busy)?);
         self.copies.next_session += 1;
         let session = self.copies.next_session;
-        self.copies
-            .sessions
-            .insert(session, OutgoingCopy { snapshot, applied, used_at: self.now, last: None });
+        self.copies.sessions.insert(
+            session,
+            OutgoingCopy { node: open.node, snapshot, applied, used_at: self.now, last: None },
+        );
         Ok(CopyOpened { session, snapshot: applied })
     }
 
@@ -145,6 +147,8 @@ impl Driver {
         }
         let made = Page { parts: parts.into(), is_last };
         session.last = Some((page, made.clone()));
+        let event = CoordinatorEvent::CopiesFromUs { node: session.node };
+        self.work.push_back(Work::Coordinator(event));
         Ok(made)
     }
 

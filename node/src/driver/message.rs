@@ -156,7 +156,7 @@ pub enum CallPurpose {
     /// Entries that we lack.
     Pulled(NodeId, Epoch),
     /// The coordinator's confirmation of nearby reads.
-    Confirmed,
+    Confirmed(u64),
     /// The state copy with this number.
     Copy(u64),
 }

@@ -34,7 +34,7 @@ use quorate_protocol::entry::Entry;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::heartbeat::Beat;
-use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
+use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::ReplicaResponse;
 use quorate_protocol::time::Moment;
 use quorate_protocol::version::Version;
@@ -248,7 +248,7 @@ impl Driver {
                 };
                 CoordinatorEvent::Pulled { from, epoch, answer }
             }
-            CallPurpose::Confirmed => return self.confirmed(answer),
+            CallPurpose::Confirmed(ask) => return self.confirmed(ask, answer),
             CallPurpose::Copy(number) => return self.copy_answered(number, answer),
         };
         self.work.push_back(Work::Coordinator(event));
@@ -256,6 +256,15 @@ impl Driver {
 
     /// The server answered, or did not. Its answer may contain the settings, which both cores need.
     fn server_answered(&mut self, request: RegistryRequest, answer: Option<Box<RegistryResponse>>) {
+        match answer.as_deref() {
+            Some(RegistryResponse::CheckIn(Ok(announcement))) => {
+                self.work.push_back(Work::Node(Event::Announce(Box::new(announcement.clone()))));
+            }
+            Some(RegistryResponse::CheckIn(Err(why @ RegistryError::UnknownNode { .. }))) => {
+                return self.out.push(Output::Fail(why.to_string()));
+            }
+            _ => {}
+        }
         let settings = match answer.as_deref() {
             Some(RegistryResponse::ReportLive(Ok(live))) => Some(&live.settings),
             Some(RegistryResponse::Settings(Ok(settings))) => Some(settings),
@@ -270,6 +279,7 @@ impl Driver {
     fn tick(&mut self) {
         self.work.push_back(Work::Node(Event::Tick));
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Tick));
+        self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
         self.expire_reads();
         self.expire_copies();
         self.maintain_log();

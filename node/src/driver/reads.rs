@@ -4,13 +4,14 @@
 //! as strong as one at the coordinator: the coordinator confirms an entry and its fingerprint, and we answer once our
 //! own state has applied that entry with the same fingerprint. Reads that arrive meanwhile share the next confirmation.
 //!
-//! A *watch* waits for changes after a position. It only sees applied entries, and those are committed.
+//! A *watch* waits for changes after a position. It only sees applied entries, and those are committed. If our
+//! state is [behind](Driver::is_behind), no watch waits here: the changes may never come.
 
 use std::mem;
 
 use quorate_coordinator::core::event::Query;
 use quorate_protocol::command::Txn;
-use quorate_protocol::ids::Revision;
+use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::store::{
     Level, Read, ReadReply, Refused, StoreResponse, Watch, WatchReply,
@@ -21,6 +22,9 @@ use super::{CallId, CallPurpose, Driver, Response};
 
 /// How many reads, and how many watches, may wait here. Others are refused with `Busy`.
 const WAITING_MAX: usize = 1 << 16;
+
+/// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
+const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
 /// Reads that wait together, each with its deadline.
 type Waiting = Vec<(CallId, Txn, Moment)>;
@@ -33,7 +37,9 @@ pub(super) struct Reads {
     /// Nearby reads, until the next call to the coordinator.
     nearby: Waiting,
     /// Nearby reads whose call to the coordinator is in flight.
-    asked: Option<Waiting>,
+    asked: Option<(NodeId, Waiting)>,
+    /// The number of the last call. Answers to earlier ones were confirmed before its reads arrived.
+    last_ask: u64,
     /// Nearby reads, until our own state has applied the confirmed entry.
     pub(super) confirmed: Vec<(Confirmed, Waiting)>,
     watches: Vec<(CallId, Watch, Moment)>,
@@ -42,7 +48,7 @@ pub(super) struct Reads {
 impl Reads {
     /// How many reads wait.
     fn waiting(&self) -> usize {
-        let asked = self.asked.as_ref().map_or(0, Vec::len);
+        let asked = self.asked.as_ref().map_or(0, |(_, waiting)| waiting.len());
         let confirmed: usize = self.confirmed.iter().map(|(_, waiting)| waiting.len()).sum();
         self.weak.len() + self.nearby.len() + asked + confirmed
     }
@@ -53,6 +59,13 @@ impl Driver {
     #[must_use]
     pub fn watchers(&self) -> usize {
         self.reads.watches.len()
+    }
+
+    /// Whether our state may be too old to wait for its next change.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        let age_max = self.node.settings().suspect_after_ms.times(BEHIND_AFTER_SUSPECTS);
+        self.node.staleness(self.now).is_none_or(|age| age > age_max)
     }
 
     pub(super) fn read(&mut self, call: CallId, read: Read, deadline: Moment) {
@@ -87,7 +100,10 @@ impl Driver {
     fn read_weakly(&mut self, call: CallId, read: Read, deadline: Moment) {
         match &self.store {
             None => self.refuse_read(call, Refused::Damaged),
-            Some(_) if !self.node.is_registered() => self.refuse_read(call, Refused::NotServing),
+            // After a start the state is that of the last checkpoint, and may be empty.
+            Some(_) if self.node.staleness(self.now).is_none() => {
+                self.refuse_read(call, Refused::Behind);
+            }
             Some(store) if store.revision() < read.at_least => {
                 self.reads.weak.push((call, read, deadline));
             }
@@ -106,23 +122,28 @@ impl Driver {
             return self.refuse_read(call, Refused::Damaged);
         }
         let (applied, by) = (store.applied(), self.me());
-        let staleness = |view| self.node.detector().staleness(self.now, by, view);
-        let view = self.node.view().filter(|_| is_weak);
-        let heard_ms_ago = view.and_then(staleness).map(|ago| ago.0);
+        let heard_ms_ago =
+            if is_weak { self.node.staleness(self.now).map(|ago| ago.0) } else { None };
         let found = ReadReply::Found { answer, applied, by, heard_ms_ago };
         self.answer(call, Response::Store(StoreResponse::Read(found)));
     }
 
     /// Asks the coordinator for a confirmation, if reads wait for one and no call is in flight.
     fn ask_coordinator(&mut self) {
+        let coordinator = self.node.view().map(|view| view.coordinator);
+        // A coordinator that was replaced may hang, and its call would hold up all reads until it times out.
+        let superseded = self.reads.asked.take_if(|(asked, _)| Some(*asked) != coordinator);
+        self.reads.nearby.extend(superseded.into_iter().flat_map(|(_, waiting)| waiting));
         if self.reads.asked.is_some() || self.reads.nearby.is_empty() {
             return;
         }
         let waiting = mem::take(&mut self.reads.nearby);
-        match self.node.view().map(|view| view.coordinator) {
+        match coordinator {
             Some(coordinator) if coordinator != self.me() => {
-                self.reads.asked = Some(waiting);
-                self.call(coordinator, ReplicaRequest::Confirm {}, CallPurpose::Confirmed);
+                self.reads.asked = Some((coordinator, waiting));
+                self.reads.last_ask += 1;
+                let then = CallPurpose::Confirmed(self.reads.last_ask);
+                self.call(coordinator, ReplicaRequest::Confirm {}, then);
             }
             _ => self.refuse_reads(waiting, &Refused::NotServing),
         }
@@ -135,8 +156,9 @@ impl Driver {
     }
 
     /// The coordinator has confirmed reads, or has not.
-    pub(super) fn confirmed(&mut self, answer: Option<Response>) {
-        let Some(waiting) = self.reads.asked.take() else { return };
+    pub(super) fn confirmed(&mut self, ask: u64, answer: Option<Response>) {
+        let is_current = ask == self.reads.last_ask;
+        let Some((_, waiting)) = self.reads.asked.take_if(|_| is_current) else { return };
         match answer {
             Some(Response::Replica(ReplicaResponse::Confirm(Ok(confirmed)))) => {
                 self.reads.confirmed.push((confirmed, waiting));
@@ -257,6 +279,11 @@ impl Driver {
         reads.confirmed.retain(|(_, waiting)| !waiting.is_empty());
         for call in late {
             self.refuse_read(call, Refused::NotServing);
+        }
+        if !self.reads.watches.is_empty() && self.is_behind() {
+            for (call, ..) in mem::take(&mut self.reads.watches) {
+                self.answer_watch(call, WatchReply::Refused(Refused::Behind));
+            }
         }
         let is_late = |(_, _, deadline): &mut (CallId, Watch, Moment)| now >= *deadline;
         for (call, watch, _) in self.reads.watches.extract_if(.., is_late).collect::<Vec<_>>() {

@@ -95,7 +95,7 @@ impl Driver {
             StoreRequest::Leases { lease } => StoreResponse::Leases(self.leases(lease)),
             StoreRequest::Committed {} => StoreResponse::Committed(self.committed()),
             StoreRequest::Coordinator {} => StoreResponse::Coordinator(self.coordinator_info()),
-            StoreRequest::Status {} => StoreResponse::Status(self.status()),
+            StoreRequest::Status {} => StoreResponse::Status(Box::new(self.status())),
             // The shell fills them in.
             StoreRequest::Metrics {} => StoreResponse::Metrics(Box::default()),
         };
@@ -197,6 +197,8 @@ impl Driver {
             suspects: self.node.detector().suspected(self.now, self.node.settings()),
             keys: store.map_or(0, Store::keys) as u64,
             state_bytes: store.map_or(0, Store::bytes) as u64,
+            live_bytes: store.map_or(0, Store::live_bytes) as u64,
+            state_bytes_max: self.state_room(),
             log_bytes: self.log_bytes,
             pid: std::process::id(),
             certificate_valid_s: None,

@@ -1,10 +1,13 @@
 //! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
 
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
-use quorate_protocol::ids::{Fingerprint, Revision, StoreId};
-use quorate_protocol::rpc::replica::Confirmed;
-use quorate_protocol::rpc::store::Watch;
+use quorate_protocol::ids::{ClusterId, Fingerprint, Revision, StoreId};
+use quorate_protocol::rpc::registry::Registered;
+use quorate_protocol::rpc::replica::{Append, Confirmed, ReplicaRequest};
+use quorate_protocol::rpc::store::{Read, Watch};
 use quorate_protocol::settings::Settings;
+use quorate_protocol::time::Millis;
+use quorate_protocol::view::View;
 
 use super::*;
 use crate::core::NodeIdentity;
@@ -99,4 +102,47 @@ fn one_turn_answers_only_so_many_watches() {
         let answers = format!("{:?}", driver.settle(&mut Times::default()));
         assert_eq!(answers.matches("Refused(Busy)").count(), 7);
     }
+}
+
+#[test]
+fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
+    let (mut driver, mut times) = (driver(), Times::default());
+    let members = [NodeId(1), NodeId(2)].into_iter().collect();
+    let view = View { epoch: Epoch(1), coordinator: NodeId(2), members, ..View::default() };
+    let registered = Registered {
+        cluster: ClusterId(7),
+        node: NodeId(1),
+        settings: Settings::default(),
+        nodes: quorate_golden::directory(&view.members),
+        history: view.history,
+        active: Some(view.clone()),
+        newest: view.promise(),
+        marked: false,
+    };
+    driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut times);
+    let mut refusals_at = |driver: &mut Driver, now: Moment| {
+        let after = WatchPosition { revision: Revision(1), changes: 0 };
+        let watch = Watch { range: Range::all(), after, previous: false };
+        driver.take(now, Input::ApplyMore, &mut times);
+        driver.read(CallId(1), Read::weak(Txn::get("a")), now + Millis(20_000));
+        driver.watch(CallId(2), watch, now + Millis(20_000));
+        driver.take(now, Input::Tick, &mut times);
+        format!("{:?}", driver.settle(&mut times)).matches("Refused(Behind)").count()
+    };
+    assert_eq!(refusals_at(&mut driver, Moment(0)), 2, "its state is that of the last checkpoint");
+
+    let (barrier, mut batch) = (Version::new(1, 1), bytes::BytesMut::new());
+    Entry::barrier(barrier).encode(&mut batch);
+    let append = Append {
+        history: view.history,
+        promise: view.promise(),
+        prev: Version::ZERO,
+        batch: batch.freeze(),
+        committed: barrier,
+        round: None,
+    };
+    driver.take_replica(CallId(3), ReplicaRequest::Append { append }, Moment(0));
+    assert_eq!(refusals_at(&mut driver, Moment(0)), 0);
+    let later = Moment(0) + Millis(1_010);
+    assert_eq!(refusals_at(&mut driver, later), 2, "both watches, but not the weak read");
 }

@@ -40,7 +40,10 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Receiver<LogJob>, inbox: 
                 if let Err(error @ ReadError::Damaged { .. }) = &read {
                     inbox.put(Input::Failed(Error::Damaged(error.to_string())));
                 }
-                if let Err(error) = &read {
+                // A node that lags may ask for entries that were just dropped. It then copies the state.
+                if let Err(error) = &read
+                    && !matches!(error, ReadError::Dropped(_))
+                {
                     tracing::error!(%error, "the log cannot be read");
                 }
                 inbox.drive(driver::Input::LogRead { then, batch: read.ok() });

@@ -66,7 +66,12 @@ pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opene
     }
     let found = checkpoint::reconcile_log(&mut log, &state).map_err(failed)?;
     let Recovered { applied, needs_copy, .. } = found;
-    tracing::info!(%applied, keys = state.keys(), needs_copy, "opened");
+    tracing::info!(
+        checkpoint = %applied,
+        log_end = %log.shape().last(),
+        needs_copy,
+        "opened; entries after the checkpoint are applied once the coordinator confirms them"
+    );
     Ok(Opened { directory, log, state, found })
 }
 

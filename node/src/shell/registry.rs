@@ -41,10 +41,12 @@ impl RegistryClient {
     async fn ask(&self, request: RegistryRequest) -> Result<RegistryResponse, CallError> {
         let leader = self.leader().clone();
         if let Some(leader) = leader {
-            let patience = if self.given.len() == 1 { TIMEOUT } else { ATTEMPT_TIMEOUT };
+            // A cluster may have grown beyond the list, so a single given server need not be the leader.
+            let is_only = self.given.iter().all(|given| given.address() == leader.address());
+            let patience = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
             match leader.call(request.clone(), patience).await {
                 Ok(answer) if answer.not_leading().is_none() => return Ok(answer),
-                Err(error) if self.given.len() == 1 => return Err(error),
+                Err(error) if is_only => return Err(error),
                 _ => *self.leader() = None,
             }
         }

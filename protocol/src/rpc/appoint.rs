@@ -10,8 +10,7 @@ use crate::view::{Directory, Members, View};
 /// The calls that nodes answer for the server.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Appointee {
-    /// Asks for the node's state. Sent to all active members before an election, and to nodes that may be
-    /// gone.
+    /// Asks for the node's state. Sent to all registered nodes in an election.
     async fn survey() -> Survey;
     /// Asks the node to coordinate. Sent to the winner of an election before anyone else learns of it.
     async fn appoint(appointment: Appointment) -> Result<(), AppointRefused>;
@@ -78,6 +77,4 @@ pub struct Announcement {
     /// The newest epoch and its coordinator. This raises no promise: only prepare, append and copy do.
     pub newest: Promise,
     pub nodes: Directory,
-    /// Always empty: no node reads it.
-    pub evicted: Members,
 }

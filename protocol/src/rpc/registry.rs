@@ -5,9 +5,10 @@ use serde::{Deserialize, Serialize};
 use crate::access::AccessChange;
 use crate::ids::{ClusterId, Epoch, History, NodeId, ProcessId, StoreId};
 use crate::list;
+use crate::rpc::appoint::Announcement;
 use crate::settings::Settings;
 use crate::version::{Promise, Version};
-use crate::view::{Directory, Members, NODES_MAX, Registration, View};
+use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
 
 /// The calls that the server answers.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -38,6 +39,9 @@ pub trait Registry {
     async fn admin(command: AdminCommand) -> Result<(), RegistryError>;
     /// From anyone: the server's view of the cluster.
     async fn status() -> ServerStatus;
+    /// From a node that no coordinator talks to. It may have missed an announcement. If it was removed, the answer is
+    /// `UnknownNode`, and it must stop.
+    async fn check_in(node: NodeId) -> Result<Announcement, RegistryError>;
 }
 
 /// The most servers of a registry.
@@ -71,8 +75,6 @@ pub struct Identity {
     pub position: Version,
     /// Whether the node itself knows that it lost data: its log is damaged, or it was marked before.
     pub marked: bool,
-    /// Always true, because a process registers once. Only servers of the previous version read it.
-    pub restarted: bool,
 }
 
 /// What a node must know before it answers any call.
@@ -175,7 +177,7 @@ pub struct SettingChange {
 pub enum AdminCommand {
     /// Continue with the data of one node and give up the rest. Ignored if the history is no longer this one.
     AbandonData { history: History },
-    /// Replace a server that is gone for good. The servers are given by their addresses.
+    /// Replace a machine that is gone for good. Both are given by the addresses of their servers.
     ReplaceServer { old: String, new: String },
     /// Build a new registry from the existing nodes, after the servers' disks were lost.
     Rebuild {
@@ -190,8 +192,10 @@ pub enum AdminCommand {
     DrainNode { node: NodeId },
     /// Change the access rules.
     ChangeAccess { change: AccessChange },
-    /// Remove a node for good.
-    RemoveNode { node: NodeId },
+    /// Give a seat to the server at this address, which runs and asks for one.
+    AddServer { address: String },
+    /// Remove a machine for good: the seat of its server, if it has one, and its nodes.
+    RemoveMachine { server: Option<String>, nodes: Members },
 }
 
 fn how_to_get_access(for_machines: bool) -> &'static str {
@@ -266,12 +270,41 @@ pub struct ServerStatus {
     pub waiting_for: Option<String>,
     /// Whether this server leads. The status of other servers may be out of date.
     pub leads: bool,
-    /// All servers of the registry, and whether this one hears them.
+    /// The address of this server.
+    pub address: String,
+    /// All servers that should have a seat.
     #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
-    pub servers: Vec<(String, bool)>,
+    pub servers: Vec<SeatStatus>,
+    /// The `--cluster` list of this server.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub listed: Vec<String>,
+    /// The servers that run and ask the leader for a seat, but were not added.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
+    pub applicants: Vec<String>,
+    /// The number of machines with data.
+    pub size: u32,
+    /// On how many of them every write is.
+    pub copies: u32,
+}
+
+/// One server of the registry, as another one sees it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeatStatus {
+    pub address: String,
+    /// A server answers there.
+    pub heard: bool,
+    /// That server has its seat, and the registry on its disk. One with an emptied disk answers before it votes.
+    pub votes: bool,
 }
 
 impl ServerStatus {
+    /// The address of the server with a seat on the machine of this node.
+    #[must_use]
+    pub fn seat_beside(&self, node_address: &str) -> Option<String> {
+        let mut servers = self.servers.iter().map(|seat| &seat.address);
+        servers.find(|server| node_beside(server).is_some_and(|it| it == node_address)).cloned()
+    }
+
     /// Whether no server leads, as far as this one knows. A follower whose leader is there waits for nothing.
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
@@ -322,6 +355,7 @@ impl RegistryRequest {
             Self::Settings {} => |why| Answer::Settings(Err(why)),
             Self::Set { .. } => |why| Answer::Set(Err(why)),
             Self::Admin { .. } => |why| Answer::Admin(Err(why)),
+            Self::CheckIn { .. } => |why| Answer::CheckIn(Err(why)),
         })
     }
 }
@@ -337,7 +371,7 @@ impl RegistryResponse {
             | Self::Progress(Err(why))
             | Self::Admin(Err(why)) => Some(why),
             Self::ProposeMembers(Err(why)) | Self::Activate(Err(why)) => Some(why),
-            Self::ReportLive(Err(why)) => Some(why),
+            Self::ReportLive(Err(why)) | Self::CheckIn(Err(why)) => Some(why),
             Self::Settings(Err(why)) | Self::Set(Err(why)) => Some(why),
             _ => None,
         }

@@ -31,7 +31,7 @@ pub trait Store {
     /// Returns the coordinator as far as this node knows, for clients that cannot reach the server.
     async fn coordinator() -> CoordinatorInfo;
     /// Returns the node's status.
-    async fn status() -> NodeStatus;
+    async fn status() -> Box<NodeStatus>;
     /// Returns the node's measurements. Administrator only, because they contain keys.
     async fn metrics() -> Box<Metrics>;
 }
@@ -83,8 +83,7 @@ pub enum ReadReply {
         applied: Version,
         /// The answering node.
         by: NodeId,
-        /// For a weak read, how long ago the node was in touch with its coordinator, or, if it coordinates,
-        /// with a majority; `None` if it never was.
+        /// For a weak read, how long ago the node last knew that it had everything committed.
         heard_ms_ago: Option<u64>,
     },
     Refused(Refused),
@@ -244,6 +243,9 @@ pub enum Refused {
     /// This node's state is damaged and is being replaced.
     #[error("the state is damaged here and is being replaced")]
     Damaged,
+    /// This node's state may be old, so it lets no watch wait. Ask another node.
+    #[error("this node hears no coordinator, or is still catching up")]
+    Behind,
 }
 
 fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {
@@ -301,6 +303,10 @@ pub struct NodeStatus {
     pub keys: u64,
     /// About how many bytes of memory its state takes.
     pub state_bytes: u64,
+    /// The same without the history, which is dropped to make room.
+    pub live_bytes: u64,
+    /// The limit of the state. While `live_bytes` exceeds it, writes are refused.
+    pub state_bytes_max: u64,
     /// How many bytes its log takes.
     pub log_bytes: u64,
     pub pid: u32,
@@ -308,4 +314,12 @@ pub struct NodeStatus {
     pub certificate_valid_s: Option<u64>,
     /// The port of its etcd API, if it serves one.
     pub etcd_port: Option<u16>,
+}
+
+impl NodeStatus {
+    /// Whether the state is full, so that this node would refuse writes as coordinator.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.live_bytes > self.state_bytes_max
+    }
 }

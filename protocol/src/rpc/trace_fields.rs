@@ -285,6 +285,7 @@ impl Traced for RegistryRequest {
             Self::Set { .. } => "registry.set",
             Self::Admin { .. } => "registry.admin",
             Self::Status {} => "registry.status",
+            Self::CheckIn { .. } => "registry.check_in",
         }
     }
 
@@ -312,6 +313,7 @@ impl Traced for RegistryRequest {
             Self::Set { change } => {
                 out.field("setting", &change.name).field("to_value", &change.value)
             }
+            Self::CheckIn { node } => out.field("node", node),
             Self::Admin { command } => out.field("command", format!("{command:?}")),
             Self::Nodes {} | Self::Coordinator {} | Self::Settings {} | Self::Status {} => out,
         }

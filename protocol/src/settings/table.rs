@@ -20,6 +20,7 @@ pub(super) enum Kind {
     Size(u64, u64, fn(&mut Settings) -> &mut u64),
     Count(u32, u32, fn(&mut Settings) -> &mut u32),
     Pattern(fn(&mut Settings) -> &mut String),
+    Switch(fn(&mut Settings) -> &mut bool),
 }
 
 impl Row {
@@ -45,6 +46,7 @@ impl Row {
             Kind::Size(_, _, at) => format_with_unit(*at(&mut copy), SIZES),
             Kind::Count(_, _, at) => at(&mut copy).to_string(),
             Kind::Pattern(at) => at(&mut copy).clone(),
+            Kind::Switch(at) => if *at(&mut copy) { "on" } else { "off" }.to_owned(),
         }
     }
 
@@ -63,6 +65,9 @@ impl Row {
             Kind::Pattern(at) => {
                 (value.len() <= PATTERN_BYTES_MAX).then(|| value.clone_into(at(settings)))
             }
+            Kind::Switch(at) => {
+                matches!(value, "on" | "off").then(|| *at(settings) = value == "on")
+            }
         };
         written.ok_or_else(|| {
             let bounds = self.bounds();
@@ -73,6 +78,7 @@ impl Row {
                 }
                 Kind::Count(..) => format!("write a whole number from {bounds}"),
                 Kind::Pattern(_) => format!("write a regular expression of at most {bounds}"),
+                Kind::Switch(_) => format!("write {bounds}"),
             };
             format!("{} cannot be '{value}': {fix}", self.name())
         })
@@ -88,6 +94,7 @@ impl Row {
             Kind::Size(least, most, _) => range(least, most, SIZES),
             Kind::Count(least, most, _) => format!("{least} to {most}"),
             Kind::Pattern(_) => format!("{PATTERN_BYTES_MAX} bytes"),
+            Kind::Switch(_) => "on or off".to_owned(),
         }
     }
 }

@@ -45,7 +45,7 @@ pub enum ConnectError {
     Failed(String),
     /// The other process has not registered yet, and serves no peers until then.
     #[error(
-        "the node at {address} has not registered yet; try again, and if it lasts, check that it reaches the server"
+        "the process at {address} has not joined its cluster yet; try again, and if it lasts, check that it reaches the servers"
     )]
     NotRegistered {
         /// The address.
@@ -353,12 +353,12 @@ mod tests {
         assert!(answer_to(&unknown).await.is_ok());
 
         let cases = [
-            (with(|hello| hello.version = 9, Status::OtherVersion), "run the same release"),
+            (with(|hello| hello.version = 99, Status::OtherVersion), "run the same release"),
             (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
             (with(|_| (), Status::NotServed), "give a node's address"),
             (with(|_| (), Status::Busy), "try again"),
             (with(|hello| hello.store = StoreId(9), Status::OtherStore), "another process answers"),
-            (with(|_| (), Status::NotRegistered), "not registered yet"),
+            (with(|_| (), Status::NotRegistered), "has not joined"),
             (with(|_| (), Status::NoCluster), "let it register first"),
             (with(|_| (), Status::NotMachine), "issue a machine certificate"),
             (with(|_| (), Status::LoginRequired), "give --user NAME"),
@@ -366,7 +366,7 @@ mod tests {
         for (bytes, fix) in cases {
             let error = answer_to(&bytes).await.unwrap_err();
             assert!(error.to_string().contains(fix), "{error}");
-            let may_pass = fix == "try again" || fix == "not registered yet";
+            let may_pass = fix == "try again" || fix == "has not joined";
             assert_eq!(error.is_rejection(), !may_pass, "{error}");
         }
     }
@@ -428,7 +428,7 @@ mod tests {
         };
         let _ = tokio::join!(greeting, hearing);
         let expected =
-            [&b"QUORATE\n"[..], &[7, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
+            [&b"QUORATE\n"[..], &[9, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
                 .concat();
         assert_eq!(sent[..], expected);
     }

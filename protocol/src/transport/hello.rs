@@ -34,8 +34,8 @@ use crate::access::{NAME_BYTES_MAX, PasswordKey};
 use crate::ids::{ClusterId, StoreId};
 
 /// This program's version of the protocol. It rises with each release that changes a message: see
-/// [`since`](crate::since).
-pub const PROTOCOL_VERSION: u16 = 7;
+/// [`since`](crate::since). Until the first release, a change may also raise it by two, which refuses all older programs.
+pub const PROTOCOL_VERSION: u16 = 9;
 
 /// The previous version, which is supported as well.
 pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;

@@ -2,6 +2,7 @@
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
+use quorate_protocol::view::{Members, Registration, node_beside};
 
 use super::Core;
 use super::register::check_address;
@@ -13,6 +14,7 @@ impl Core {
                 // After a lost reply the command may come twice, but must abandon data only once.
                 if history == self.state.history {
                     self.change().start_new_history();
+                    self.remove_unneeded();
                     self.activation = None;
                     self.election = None;
                     self.failures = 0;
@@ -22,13 +24,16 @@ impl Core {
                 }
                 Ok(())
             }
-            AdminCommand::ReplaceServer { old, new } => {
-                check_address(&new)?;
-                // The seat has checked that the other servers are a majority without it.
-                let state = self.change();
-                state.servers.remove(&old);
-                state.servers.insert(new);
-                state.seats.retain(|_, address| *address != old);
+            // For these three, the seat has checked that a majority of the new seats is there.
+            AdminCommand::ReplaceServer { old, new } => self.replace_machine(&old, new),
+            AdminCommand::AddServer { address } => {
+                check_address(&address)?;
+                self.change().servers.insert(address);
+                Ok(())
+            }
+            AdminCommand::RemoveMachine { server, nodes } => {
+                self.check_removal(&nodes)?;
+                self.remove_machine(server.as_ref(), &nodes);
                 Ok(())
             }
             AdminCommand::ChangeAccess { change } => {
@@ -38,7 +43,6 @@ impl Core {
                 Ok(())
             }
             AdminCommand::DrainNode { node } => self.drain_node(node),
-            AdminCommand::RemoveNode { node } => self.remove_node(node),
             AdminCommand::Rebuild { cluster, history, epoch, nodes } => {
                 // The command goes to every server, so it may arrive when the new registry is there.
                 if self.state.is_rebuilt_from((cluster, history), epoch, &nodes) {
@@ -61,19 +65,59 @@ impl Core {
         self.resign(&Resignation { epoch, node, leaving: true })
     }
 
-    /// Removes a stopped node, as soon as no view needs it.
-    fn remove_node(&mut self, node: NodeId) -> Result<(), RegistryError> {
-        if !self.state.directory.contains_key(&node) {
+    /// The machine at `new` takes the place of the one at `old`, also in the size of the cluster.
+    fn replace_machine(&mut self, old: &String, new: String) -> Result<(), RegistryError> {
+        check_address(&new)?;
+        let state = self.change();
+        let nodes = state.directory.beside(old).filter(|node| !state.directory.is_removed(node));
+        let counted = nodes.iter().any(|node| state.directory[&node].counted);
+        if counted && let Some(address) = node_beside(&new) {
+            let there = state.directory.at(&address).iter().last();
+            match there.and_then(|node| state.directory.get_mut(&node)).filter(|it| !it.removed) {
+                Some(successor) => successor.counted = true,
+                None => {
+                    state.add_node(Registration { address, counted, ..Registration::default() });
+                }
+            }
+        }
+        state.servers.insert(new);
+        self.remove_machine(Some(old), &nodes);
+        Ok(())
+    }
+
+    /// Refuses to remove the last machine, or a running one that the others cannot do without.
+    fn check_removal(&self, nodes: &Members) -> Result<(), RegistryError> {
+        let directory = &self.state.directory;
+        let nodes = nodes.filter(|node| directory.get(&node).is_some_and(|known| !known.removed));
+        let stays = |(node, known): &(&NodeId, &Registration)| {
+            known.counted && !known.removed && !nodes.contains(**node)
+        };
+        let staying: Members = directory.iter().filter(stays).map(|(node, _)| *node).collect();
+        let live = staying.filter(|node| self.is_in_contact(node) && !directory[&node].marked);
+        let why = if !nodes.is_empty() && staying.is_empty() {
+            format!("{nodes} is the last machine with data; add another one first")
+        } else if nodes.iter().any(|node| self.is_in_contact(node))
+            && live.len() * 2 <= staying.len()
+        {
+            let away = staying.filter(|node| !live.contains(node));
+            format!("without {nodes} too few machines would run; start or remove {away} first")
+        } else {
             return Ok(());
+        };
+        Err(RegistryError::BadCommand { why })
+    }
+
+    /// Takes a server's seat away at once. The nodes go as soon as no view has them: the coordinator proposes one.
+    fn remove_machine(&mut self, server: Option<&String>, nodes: &Members) {
+        let state = self.change();
+        if let Some(server) = server {
+            state.servers.remove(server);
+            state.seats.retain(|_, address| address != server);
         }
-        if self.is_in_contact(node) {
-            let why = format!("{node} was heard a moment ago: stop it first");
-            return Err(RegistryError::BadCommand { why });
+        for (_, known) in state.directory.iter_mut().filter(|(node, _)| nodes.contains(**node)) {
+            known.removed = true;
         }
-        let unwanted = self.state.unwanted.with(node);
-        self.change().unwanted = unwanted;
         self.remove_unneeded();
         self.announce();
-        Ok(())
     }
 }

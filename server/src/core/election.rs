@@ -1,24 +1,24 @@
-//! Elections: ask every active member, choose among those that answer, and appoint the winner
-//! before anyone else is told.
+//! Elections: ask every registered node, choose among the members that answer, and appoint the winner before anyone
+//! else is told.
 //!
-//! An election goes in rounds. Each round surveys the members. Once enough have answered, it
-//! proposes a view under a new epoch and appoints its coordinator. If that fails, the next
-//! candidate gets another epoch. If too few answer, the election waits and asks again. It ends with
-//! a new view. If only reports caused it, it also ends when the reported coordinator is back in
-//! contact, unless that one has resigned.
+//! An election goes in rounds. Each round surveys the nodes. It needs `r(n)` of the members, to take over their logs, and
+//! enough nodes to make the copies of a write. Then it proposes a view under a new epoch and appoints its coordinator.
+//! If that fails, the next candidate gets another epoch. If too few answer, the election waits and asks again. It ends
+//! with a new view. If only reports caused it, it also ends when the reported coordinator is back in contact, unless
+//! that one has resigned.
 //!
-//! Without any view, the same procedure finds a first coordinator. Then it asks every registered
-//! node, and one answer is enough.
+//! Without any view, the same procedure finds a first coordinator. Then there is nothing to take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment, Survey};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::version::Version;
-use quorate_protocol::view::{Members, View};
+use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::effect::Effect;
 use super::event::{NotAppointed, Silence, SurveyId};
@@ -45,8 +45,8 @@ pub(super) struct Election {
     asked_at: Moment,
     /// The answer of each node surveyed in this round; `None` until it arrives.
     pub(super) answers: BTreeMap<NodeId, Option<Standing>>,
-    /// The last log entry of each node that answered.
-    positions: BTreeMap<NodeId, Version>,
+    /// What each node that answered has said.
+    surveys: BTreeMap<NodeId, Survey>,
     phase: Phase,
 }
 
@@ -84,7 +84,7 @@ impl Election {
             tried: BTreeSet::new(),
             asked_at: since,
             answers: BTreeMap::new(),
-            positions: BTreeMap::new(),
+            surveys: BTreeMap::new(),
             phase: Phase::Resting { until: since },
         }
     }
@@ -94,31 +94,37 @@ impl Election {
         self.phase == Phase::Appointing
     }
 
-    /// The nodes that may be members of the new view.
-    pub(super) fn counted(&self) -> Members {
-        let counts = |standing: &Option<Standing>| standing.is_some_and(Standing::counts);
-        self.answers.iter().filter(|(_, it)| counts(it)).map(|(node, _)| *node).collect()
+    /// The nodes whose answer passes `test`.
+    fn answered(&self, test: impl Fn(Standing) -> bool) -> Members {
+        let passes = |standing: &Option<Standing>| standing.is_some_and(&test);
+        self.answers.iter().filter(|(_, it)| passes(it)).map(|(node, _)| *node).collect()
+    }
+
+    /// The nodes that have neither answered nor failed to.
+    fn unanswered(&self) -> Members {
+        self.answers.iter().filter(|(_, it)| it.is_none()).map(|(node, _)| *node).collect()
     }
 
     /// The nodes that may coordinate and were not tried yet.
-    fn candidates(&self) -> Vec<NodeId> {
-        let fit = |(node, standing): (&NodeId, &Option<Standing>)| {
-            (*standing == Some(Standing::Fit) && !self.tried.contains(node)).then_some(*node)
-        };
-        self.answers.iter().filter_map(fit).collect()
+    fn candidates(&self) -> Members {
+        self.answered(|it| it == Standing::Fit).filter(|node| !self.tried.contains(&node))
+    }
+
+    /// The last log entry of a node that answered.
+    fn position(&self, node: NodeId) -> Version {
+        self.surveys.get(&node).map(|survey| survey.position).unwrap_or_default()
     }
 
     /// The candidate with most votes. Without any votes, the one whose log goes furthest. Ties are
     /// broken at random. A last resort comes after all others, whatever its votes.
-    fn choose(&self, rng: &mut SeededRng) -> Option<NodeId> {
+    fn choose(&self, candidates: &Members, rng: &mut SeededRng) -> Option<NodeId> {
         let rank = |node: NodeId| {
             let votes = self.votes.values().filter(|vote| **vote == node).count();
-            let held = self.positions.get(&node).copied().filter(|_| self.votes.is_empty());
+            let held = self.votes.is_empty().then(|| self.position(node));
             (!self.last_resort.contains(&node), votes, held)
         };
-        let candidates = self.candidates();
-        let best = candidates.iter().map(|node| rank(*node)).max()?;
-        let tied: Vec<_> = candidates.into_iter().filter(|node| rank(*node) == best).collect();
+        let best = candidates.iter().map(rank).max()?;
+        let tied: Vec<_> = candidates.iter().filter(|node| rank(*node) == best).collect();
         rng.pick(&tied).copied()
     }
 }
@@ -148,27 +154,27 @@ impl Core {
         self.elect(election);
     }
 
-    /// A member registered: an election that waits to ask again does so now.
+    /// A node registered: an election that waits to ask again does so now.
     pub(super) fn retry_survey(&mut self) {
         if self.election.as_ref().is_some_and(|it| matches!(it.phase, Phase::Resting { .. })) {
             self.survey();
         }
     }
 
-    /// Surveys the active members, or every registered node if there is no view.
+    /// Surveys every registered node.
     fn survey(&mut self) {
         let Some(mut election) = self.election.take() else { return };
-        let nodes: Vec<NodeId> = match election.cause {
-            Cause::Start => self.state.directory.keys().copied().collect(),
-            _ => self.state.members().iter().collect(),
-        };
+        let mut nodes: Vec<NodeId> = self.state.directory.keys().copied().collect();
+        if mutant::is_on(Mutant::ElectOnlyMembers) && self.state.active.is_some() {
+            nodes = self.state.members().iter().collect();
+        }
         self.last_survey = SurveyId(self.last_survey.0 + 1);
         let places = self.addresses(nodes.iter().copied());
         // It reveals no decision, so it does not wait for the disk.
         self.immediate.push(Effect::Survey(self.last_survey, places));
         election.asked_at = self.now;
         election.answers = nodes.into_iter().map(|node| (node, None)).collect();
-        election.positions.clear();
+        election.surveys.clear();
         let until = self.now + self.state.settings.suspect_after_ms;
         election.phase = Phase::Surveying { until };
         self.election = Some(election);
@@ -179,13 +185,13 @@ impl Core {
         if !self.state.directory.contains_key(&node) {
             return;
         }
-        let position = result.as_ref().map(|survey| survey.position).unwrap_or_default();
+        let survey = result.clone().unwrap_or_default();
         let Some(standing) = self.judge(node, result) else { return };
         let Some(election) = &mut self.election else { return };
         let surveying = matches!(election.phase, Phase::Surveying { .. });
         if surveying && self.last_survey == id && election.answers.contains_key(&node) {
             election.answers.insert(node, Some(standing));
-            election.positions.insert(node, position);
+            election.surveys.insert(node, survey);
             self.conclude(false);
         }
     }
@@ -213,48 +219,52 @@ impl Core {
 
     /// Acts on the answers so far, if they are enough. `closed`: no more will come.
     fn conclude(&mut self, closed: bool) {
-        let active = self.state.active.clone();
         let Some(election) = &mut self.election else { return };
-        // After reports of its silence, do not wait for the coordinator's answer.
-        let reported = active.as_ref().filter(|_| election.cause == Cause::Reported);
-        let reported = reported.map(|view| view.coordinator);
-        let is_awaited = |(node, standing): (&NodeId, &Option<Standing>)| {
-            standing.is_none() && Some(*node) != reported
-        };
-        let is_over = closed || !election.answers.iter().any(is_awaited);
-        if is_over && election.candidates().is_empty() {
-            // All candidates were tried. Those that still answer may be tried again.
-            election.tried.clear();
-        }
-        if election.cause == Cause::Start {
-            if is_over {
+        let mut awaited = if closed { Members::default() } else { election.unanswered() };
+        let Some(active) = self.state.active.clone() else {
+            if awaited.is_empty() {
+                if election.candidates().is_empty() {
+                    election.tried.clear();
+                }
                 self.appoint_first();
             }
             return;
+        };
+        if election.cause == Cause::Reported {
+            // After reports of its silence, do not wait for the coordinator's answer.
+            awaited = awaited.without(active.coordinator);
         }
-        let Some(active) = active else { return };
-        if self.restore_members(&active, closed) || self.incumbent_wins(&active, closed) || !is_over
-        {
+        let awaits_member = awaited.iter().any(|node| active.members.contains(node));
+        let has_candidate = election.candidates().iter().any(|node| active.members.contains(node));
+        if !awaits_member && !has_candidate {
+            // All candidates were tried. Those that still answer may be tried again.
+            election.tried.clear();
+        }
+        if self.restore_members(&active, closed) || self.incumbent_wins(&active, closed) {
             return;
         }
-        let Some(election) = &self.election else { return };
-        let counted = election.counted();
-        // After a restart of the whole cluster, members register one by one. Wait a moment, to keep
-        // the late ones in the view.
-        let patient = election.cause == Cause::Vacant
-            && self.state.ended == Some(Ended::Restarted)
-            && self.now < election.since + self.state.settings.voting_window_ms;
-        let needed = active.members.takeover_quorum();
-        let needed = if mutant::is_on(Mutant::ElectWithoutQuorum) { 1 } else { needed };
-        let enough = counted.len() >= needed && (!patient || counted.len() == active.members.len());
-        if enough {
-            self.appoint_next();
-        } else if election.answers.values().any(|it| *it == Some(Standing::Unready)) {
-            // The survey may have overtaken the answer to a registration. The pause grows with the election's age.
-            self.retry_in(self.now.since(election.since).min(SURVEY_RETRY_INTERVAL));
-        } else {
-            self.retry_in(SURVEY_RETRY_INTERVAL);
+        if awaits_member {
+            return;
         }
+        let nomination = if self.waits_for_restarts(&active) { None } else { self.nominate() };
+        match nomination {
+            Some(nomination) => self.appoint_elected(nomination),
+            // Other nodes are waited for only if they are needed: one that is gone for good must not slow every election.
+            None if !awaited.is_empty() => {}
+            None => self.ask_again(SURVEY_RETRY_INTERVAL),
+        }
+    }
+
+    /// After a restart of the whole cluster, members register one by one. Waits a moment, to keep the late ones in the
+    /// view.
+    fn waits_for_restarts(&self, active: &View) -> bool {
+        self.election.as_ref().is_some_and(|election| {
+            let present = election.answered(Standing::counts);
+            election.cause == Cause::Vacant
+                && self.state.ended == Some(Ended::Restarted)
+                && self.now < election.since + self.state.settings.voting_window_ms
+                && !active.members.iter().all(|node| present.contains(node))
+        })
     }
 
     /// After a failed change of members: restores the old ones, if the incumbent answers. Returns `false` if the
@@ -263,7 +273,7 @@ impl Core {
         let Some(election) = &mut self.election else { return false };
         let Some(incumbent) = election.to_restore else { return false };
         match election.answers.get(&incumbent).copied().flatten() {
-            Some(Standing::Fit) => {
+            Some(Standing::Fit) if self.state.copies().allows(&active.members) => {
                 self.election = None;
                 self.propose(active.members.clone(), incumbent, Kind::Restored);
                 self.appoint();
@@ -315,52 +325,76 @@ impl Core {
         self.last_contact.get(&node).is_some_and(|last| self.now.since(*last) <= span)
     }
 
-    fn retry_in(&mut self, span: Millis) {
-        if let Some(election) = &mut self.election {
-            election.phase = Phase::Resting { until: self.now + span };
-        }
+    /// Ends a round without a result. The next one begins after `pause`, or sooner if the survey may have overtaken the
+    /// answer to a registration: then the pause grows with the election's age.
+    fn ask_again(&mut self, pause: Millis) {
+        let Some(election) = &mut self.election else { return };
+        let is_early = !election.answered(|it| it == Standing::Unready).is_empty();
+        let pause = if is_early { self.now.since(election.since).min(pause) } else { pause };
+        election.phase = Phase::Resting { until: self.now + pause };
     }
 
-    /// Proposes the best candidate that was not tried yet, under a new epoch, and appoints it.
-    fn appoint_next(&mut self) {
+    /// The best candidate that was not tried yet, and the members of its view. `None` if the answers are not enough.
+    fn nominate(&mut self) -> Option<(NodeId, Members)> {
+        let (election, state) = (self.election.as_mut()?, &self.state);
+        let old = state.members();
+        let present = election.answered(Standing::counts).filter(|node| old.contains(node));
+        let needed =
+            if mutant::is_on(Mutant::ElectWithoutQuorum) { 1 } else { old.takeover_quorum() };
+        if present.len() < needed {
+            return None;
+        }
+        let is_removed = |node| state.directory.is_removed(node);
+        election.last_resort.extend(old.filter(is_removed).iter());
+        let candidates = election.candidates().filter(|node| old.contains(node));
+        let winner = election.choose(&candidates, &mut self.rng)?;
+        // However far behind the other nodes are: the new coordinator catches them up.
+        let others = election.answered(|it| matches!(it, Standing::Fit | Standing::Outdated));
+        let stays = |node| state.directory.get(&node).is_some_and(|known| !known.removed);
+        let others = others.filter(|node| !old.contains(node) && stays(node));
+        let live: Members = present.iter().chain(others.iter()).take(MEMBERS_MAX).collect();
+        // Removed members stay only if the rest would be too few.
+        let staying = live.filter(|node| !is_removed(node) || node == winner);
+        Some((winner, state.fill(&staying).or_else(|| state.fill(&live))?))
+    }
+
+    /// Proposes the view of a winner under a new epoch, and appoints it.
+    fn appoint_elected(&mut self, (winner, members): (NodeId, Members)) {
         let Some(election) = &mut self.election else { return };
-        let Some(winner) = election.choose(&mut self.rng) else {
-            // No candidate is left: the next survey starts over.
-            return self.retry_in(SURVEY_RETRY_INTERVAL);
-        };
         election.phase = Phase::Appointing;
-        let members = election.counted();
-        let needed = self.state.members().takeover_quorum();
-        let enough = members.len() >= needed || mutant::is_on(Mutant::ElectWithoutQuorum);
-        assert!(enough, "INV-S4: {members} are fewer than {needed}");
+        invariant!(self.state.members().contains(winner), "INV-S4: {winner} is not a member");
         self.propose(members, winner, Kind::Elected);
         self.appoint();
     }
 
-    /// Without any view: appoints the node whose log goes furthest as the only member. The lowest
-    /// id breaks ties.
+    /// Without any view: appoints the node whose log goes furthest. The lowest id breaks ties. The other nodes that
+    /// answer are its members.
     fn appoint_first(&mut self) {
         let Some(election) = &mut self.election else { return };
         let directory = &self.state.directory;
-        let candidates = election.candidates().into_iter();
-        let held = |node: &NodeId| election.positions.get(node).copied().unwrap_or_default();
+        let fit = election.answered(|it| it == Standing::Fit);
+        let fit = fit.filter(|node| directory.contains_key(&node));
         // After a rebuild, some node is known to hold this much. Wait for it.
         let floors = directory.values().map(|known| known.floor);
         // One that failed may only be slow. What it alone holds is given up only after a few failures.
         let is_patient = self.failures < PATIENT_FAILURES;
-        let fit =
-            election.answers.iter().filter(|(_, it)| is_patient && **it == Some(Standing::Fit));
-        let most = floors.chain(fit.map(|(node, _)| held(node))).max().unwrap_or_default();
-        let first = candidates
-            .filter(|node| directory.contains_key(node) && held(node) >= most)
-            .max_by_key(|node| (held(node), std::cmp::Reverse(*node)));
-        let Some(first) = first else {
+        let held = fit.iter().filter(|_| is_patient).map(|node| election.position(node));
+        let most = floors.chain(held).max().unwrap_or_default();
+        let candidates = fit.filter(|node| !election.tried.contains(&node));
+        let first = (candidates.iter())
+            .filter(|node| election.position(*node) >= most)
+            .max_by_key(|node| (election.position(*node), std::cmp::Reverse(*node)));
+        // A marked node may begin a new history with its own data, but follows no other node before it has seen a view.
+        let followers = fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.marked));
+        let followers: Members = followers.iter().take(MEMBERS_MAX - 1).collect();
+        let members = first.and_then(|first| self.state.fill(&followers.with(first)));
+        let Some((first, members)) = first.zip(members) else {
             // The only node that holds enough may be one that was tried.
             election.tried.clear();
-            return self.retry_in(START_RETRY_INTERVAL);
+            return self.ask_again(START_RETRY_INTERVAL);
         };
         election.phase = Phase::Appointing;
-        self.propose([first].into_iter().collect(), first, Kind::First);
+        self.propose(members, first, Kind::First);
         self.appoint();
     }
 
@@ -449,12 +483,9 @@ impl Core {
             self.withdraw(perhaps_begun);
             return self.appoint_first();
         }
-        // Try the next one, as long as a takeover quorum is left.
-        let left = election.counted().len();
-        if left >= self.state.members().takeover_quorum() {
-            self.appoint_next();
-        } else {
-            self.retry_in(SURVEY_RETRY_INTERVAL);
+        match self.nominate() {
+            Some(next) => self.appoint_elected(next),
+            None => self.ask_again(SURVEY_RETRY_INTERVAL),
         }
     }
 }

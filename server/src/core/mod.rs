@@ -22,7 +22,7 @@
 //! * `outbox`: holds effects back until the state behind them is durable.
 //! * `register`: the identity of a node, and whether it lost data.
 //! * `silence_reports`: reports of a silent coordinator.
-//! * `survey`, `election`: ask the members, choose a winner, appoint it; if that fails, try the next.
+//! * `survey`, `election`: ask the nodes, choose a winner, appoint it; if that fails, try the next.
 //! * `proposal`: changes of members, progress, activation, resigning, timeouts.
 //! * `admin`: the operator's commands.
 //! * `queries`, `waiting`: calls that change no view, `report_live`, and the status.
@@ -55,7 +55,6 @@ use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::view::Members;
 
 use self::effect::{Effect, StopReason};
 use self::election::{Cause, Election};
@@ -88,7 +87,7 @@ pub const ADDRESS_BYTES_MAX: usize = 262;
 /// * INV-S1: no effect leaves before the state that it rests on is durable.
 /// * INV-S2: each appointment has its own epoch, and no epoch is issued twice.
 /// * INV-S3: a view becomes active only while it is the proposed one.
-/// * INV-S4: an election proposes at least `r(n)` of the active members, none of them marked.
+/// * INV-S4: an election has answers from `r(n)` unmarked members, and appoints one of them.
 #[derive(Debug)]
 pub struct Core {
     state: State,
@@ -241,6 +240,7 @@ impl Core {
             Asked::Set { change } => Answer::Set(self.set(&change)),
             Asked::Admin { command } => Answer::Admin(self.admin(command)),
             Asked::Status {} => Answer::Status(self.status()),
+            Asked::CheckIn { node } => Answer::CheckIn(self.check_in(node)),
         }
     }
 
@@ -306,17 +306,19 @@ impl Core {
         nodes.into_iter().filter_map(address).collect()
     }
 
-    /// Sends the views and the directory to every registered node.
-    fn announce(&mut self) {
-        let announcement = Announcement {
+    fn announcement(&self) -> Announcement {
+        Announcement {
             active: self.state.active.clone(),
             newest: self.state.newest,
             nodes: self.state.directory.clone(),
-            evicted: Members::default(),
-        };
+        }
+    }
+
+    /// Sends the views and the directory to every registered node.
+    fn announce(&mut self) {
         let nodes = self.addresses(self.state.directory.keys().copied());
         if !nodes.is_empty() {
-            self.deferred.push(Effect::Announce(nodes, Box::new(announcement)));
+            self.deferred.push(Effect::Announce(nodes, Box::new(self.announcement())));
         }
     }
 }

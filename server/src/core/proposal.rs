@@ -4,7 +4,7 @@
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, Resignation};
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Promise;
+use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::election::{Cause, Election};
@@ -40,7 +40,7 @@ impl Core {
         if let Some(proposed) = &self.state.proposed {
             // If the reply was lost, the same call again gets the same epoch.
             let same = proposed.view.coordinator == coordinator && proposed.view.members == members;
-            let change = matches!(proposed.kind, Kind::Change { .. });
+            let change = proposed.kind == Kind::Change;
             let repeated = (same && change).then(|| proposed.view.clone());
             return repeated.ok_or(RegistryError::Pending);
         }
@@ -49,11 +49,8 @@ impl Core {
         }
         let old = active.members.clone();
         self.check_members(&members, &old, coordinator)?;
-        let marked = |node| self.state.directory[&node].marked;
-        let clears = members.iter().filter(|node| marked(*node) && !old.contains(*node)).collect();
         self.reports = None;
-        let kind = Kind::Change { evicted: Members::default(), clears };
-        Ok(self.propose(members, coordinator, kind))
+        Ok(self.propose(members, coordinator, Kind::Change))
     }
 
     fn check_members(
@@ -69,6 +66,9 @@ impl Core {
             format!("{members} lacks {coordinator}, which proposes it; to leave, resign")
         } else if members.len() > MEMBERS_MAX {
             format!("{} members are too many; {MEMBERS_MAX} is the most", members.len())
+        } else if !self.state.copies().allows(members) {
+            let needed = self.state.copies().needed(members);
+            format!("{members} are too few: a write must be on {needed} machines")
         } else if members == old {
             format!("{members} are the members already")
         } else {
@@ -160,11 +160,16 @@ impl Core {
     /// The node of a first view may have begun it all the same (`perhaps_begun`), from its own log.
     /// The next node begins from another log, so it needs a new history. Otherwise the two would
     /// mistake each other's entries for their own.
+    ///
+    /// A rebuilt registry, which has floors and no view, keeps its history: all logs belong to it, and each node that
+    /// may begin holds what was committed. In a new one, the followers would drop their logs for a copy.
     pub(super) fn withdraw(&mut self, perhaps_begun: bool) {
         self.activation = None;
         let state = self.change();
         state.proposed = None;
-        if state.active.is_none() && perhaps_begun {
+        let has_floors = state.directory.values().any(|known| known.floor > Version::ZERO);
+        let begins_history = state.active.is_none() && !has_floors;
+        if begins_history && perhaps_begun {
             state.history = state.history.next();
         }
     }
@@ -191,7 +196,7 @@ impl Core {
         }
         let mut election = Election::new(Cause::TimedOut, self.now);
         match kind {
-            Kind::Change { .. } => election.to_restore = Some(coordinator),
+            Kind::Change => election.to_restore = Some(coordinator),
             Kind::First | Kind::Elected | Kind::Restored => {
                 election.last_resort.insert(coordinator);
             }

@@ -1,5 +1,6 @@
 //! Calls that change no view: `report_live`, settings, coordinator_info, status.
 
+use quorate_protocol::copies::Copies;
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Live, LiveAnswer, RegistryError, ServerStatus, SettingChange,
@@ -46,6 +47,19 @@ impl Core {
         settings
             .set(&change.name, &change.value)
             .map_err(|error| RegistryError::BadSetting { why: error.to_string() })?;
+        let copies = Copies::new(&self.state.directory, &settings);
+        let mut views =
+            self.state.active.iter().chain(self.state.proposed.iter().map(|it| &it.view));
+        if let Some(view) = views.find(|view| !copies.allows(&view.members))
+            && self.state.settings.one_copy
+        {
+            let (members, needed) = (&view.members, copies.needed(&view.members));
+            let why = format!(
+                "without one_copy a write must be on {needed} machines, and the members are {members}; \
+                 start the other machines first, or remove them with `quorate machine remove`"
+            );
+            return Err(RegistryError::BadSetting { why });
+        }
         if settings != self.state.settings {
             self.change().settings = settings;
         }
@@ -79,6 +93,7 @@ impl Core {
             self.state.directory.keys().filter_map(|node| {
                 self.last_contact.get(node).map(|last| (*node, now.since(*last).0))
             });
+        let (copies, members) = (self.state.copies(), self.state.members());
         ServerStatus {
             cluster: self.state.cluster,
             history: self.state.history,
@@ -89,7 +104,10 @@ impl Core {
             heard_ms_ago: heard_ms_ago.collect(),
             waiting_for: self.waiting_for(),
             leads: true,
-            servers: Vec::new(),
+            size: copies.size(&members) as u32,
+            copies: copies.needed(&members) as u32,
+            // The seat fills in the rest.
+            ..ServerStatus::default()
         }
     }
 }

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::NodeId;
+use quorate_protocol::ids::{NodeId, StoreId};
 use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{Identity, RegisterRequest, Registered, RegistryError};
 use quorate_protocol::version::Version;
 use quorate_protocol::view::{Members, NODES_MAX, Registration};
@@ -21,6 +22,10 @@ impl Core {
     ) -> Result<Registered, RegistryError> {
         check_address(&registering.address)?;
         self.check_reachable(&registering.address)?;
+        if registering.store == StoreId::default() {
+            let why = "a node needs a store id other than zero".to_owned();
+            return Err(RegistryError::BadProposal { why });
+        }
         let node = match &registering.identity {
             Some(identity) => self.check_identity(identity, &registering)?,
             None => match self.node_of_store(&registering) {
@@ -122,7 +127,7 @@ impl Core {
         nodes.find(|(_, known)| known.store == registering.store).map(|(node, _)| *node)
     }
 
-    /// Registers a new node under a new id.
+    /// Registers a new node: as the one that is expected at its address, or else under a new id.
     fn admit(&mut self, registering: RegisterRequest) -> Result<Registered, RegistryError> {
         if self.state.directory.len() >= NODES_MAX && !self.remove_replaced() {
             return Err(RegistryError::BadProposal {
@@ -133,15 +138,24 @@ impl Core {
             });
         }
         let state = self.change();
-        let node = state.issue_node_id(&registering.address);
-        let registration = Registration {
-            address: registering.address,
-            public_address: registering.public_address,
-            store: registering.store,
-            floor: Version::ZERO,
-            marked: false,
+        let before = state.directory.at(&registering.address);
+        let before = before.filter(|node| !state.directory.is_removed(node));
+        let expected = before.iter().find(|node| state.directory[node].is_expected());
+        // A node that takes the place of another one counts as that one.
+        let mut counted = false;
+        for (_, known) in state.directory.iter_mut().filter(|(node, _)| before.contains(**node)) {
+            counted |= std::mem::take(&mut known.counted);
+        }
+        let RegisterRequest { address, public_address, store, .. } = registering;
+        let registration =
+            Registration { address, public_address, store, counted, ..Registration::default() };
+        let node = match expected {
+            Some(node) => {
+                state.directory.insert(node, registration);
+                node
+            }
+            None => state.add_node(registration),
         };
-        state.directory.insert(node, registration);
         state.processes.insert(node, registering.process);
         self.last_contact.insert(node, self.now);
         self.came_back(node, false);
@@ -153,7 +167,8 @@ impl Core {
     fn remove_replaced(&mut self) -> bool {
         let (needed, directory) = (self.state.members_of_views(), &self.state.directory);
         let nodes = directory.keys().copied();
-        let replaced = nodes.filter(|it| !needed.contains(*it) && directory.is_replaced(*it));
+        let unneeded = nodes.filter(|it| !needed.contains(*it) && !directory[it].counted);
+        let replaced = unneeded.filter(|it| directory.is_replaced(*it));
         let Some(node) = replaced.min_by_key(|node| self.last_contact.get(node)) else {
             return false;
         };
@@ -169,8 +184,9 @@ impl Core {
         let of_members: BTreeMap<&String, NodeId> =
             members.iter().filter_map(|it| Some((&directory.get(&it)?.address, it))).collect();
         let is_unneeded = |(node, known): &(&NodeId, &Registration)| {
-            let replaced = of_members.get(&known.address).is_some_and(|member| member > *node);
-            !needed.contains(**node) && (replaced || self.state.unwanted.contains(**node))
+            let has_successor = of_members.get(&known.address).is_some_and(|it| it > *node);
+            let replaced = has_successor && !known.counted;
+            !needed.contains(**node) && (replaced || known.removed)
         };
         let nodes: Vec<_> = directory.iter().filter(is_unneeded).map(|(node, _)| *node).collect();
         for node in nodes {
@@ -180,8 +196,8 @@ impl Core {
 
     fn remove(&mut self, node: NodeId) {
         self.last_contact.remove(&node);
+        self.challenges.remove(&node);
         let state = self.change();
-        state.unwanted = state.unwanted.without(node);
         state.processes.remove(&node);
         state.directory.remove(&node);
     }
@@ -193,8 +209,6 @@ impl Core {
         known.address.clone_from(&registering.address);
         known.public_address.clone_from(&registering.public_address);
         state.processes.insert(node, registering.process);
-        // Its return cancels an order to remove it.
-        state.unwanted = state.unwanted.without(node);
     }
 
     /// Whether a returning node lost data it had acknowledged: it says so itself, or its position is below its floor.
@@ -229,15 +243,16 @@ impl Core {
         let may_start = |it: &Option<Standing>| matches!(it, None | Some(Standing::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
+        let has_machines = self.state.directory.values().any(|it| it.counted || it.marked);
         if self.state.active.is_some() {
             // The pending proposal of another node stands, because its takeover ends the old epoch.
             if (was_proposed || was_active) && self.state.proposed.is_none() {
                 self.elect(Election::new(Cause::Vacant, self.now));
-            } else if self.state.members().contains(node) {
+            } else {
                 self.retry_survey();
             }
-        } else if self.state.proposed.is_none() && (self.state.is_rebuilt() || is_choosing) {
-            // After a rebuild, the node whose log goes furthest must start, not the first to register.
+        } else if self.state.proposed.is_none() && (has_machines || is_choosing) {
+            // The first view needs enough of the machines, and the node whose log goes furthest must coordinate it.
             self.find_first_coordinator(None);
         } else if self.state.proposed.is_none() {
             // Without any view, the first node to register starts one.
@@ -245,6 +260,12 @@ impl Core {
             self.propose([node].into_iter().collect::<Members>(), node, Kind::First);
             self.appoint();
         }
+    }
+
+    /// A node asks whether it still belongs to the cluster, and what it may have missed.
+    pub(super) fn check_in(&self, node: NodeId) -> Result<Announcement, RegistryError> {
+        let was_removed = node < self.state.next_node && !self.state.directory.contains_key(&node);
+        if was_removed { Err(RegistryError::UnknownNode { node }) } else { Ok(self.announcement()) }
     }
 
     fn registered(&self, node: NodeId) -> Registered {

@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::copies::Copies;
 use quorate_protocol::ids::{ClusterId, Epoch, History, NodeId, ProcessId};
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::version::{Promise, Version};
-use quorate_protocol::view::{Directory, Members, Registration, View};
+use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
 
 use crate::seat::record::Seats;
@@ -17,7 +19,7 @@ use crate::seat::record::Seats;
 /// * `newest.epoch` only rises, and is at or above every epoch in `active` and `proposed`.
 /// * `next_node` only rises, and is above every id in `directory`.
 /// * every member of `active` and `proposed` is in `directory`.
-/// * a proposal without an active view has one member.
+/// * a view is proposed only if a majority of it is enough copies (INV-12).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct State {
     /// The cluster.
@@ -32,11 +34,6 @@ pub struct State {
     pub settings: Settings,
     /// The next node id to be handed out.
     pub next_node: NodeId,
-    /// Nodes that the operator removed. They are deleted once no view needs them.
-    pub unwanted: Members,
-    /// Ids below `next_node` that are still free. A new cluster reserves one for the node beside
-    /// each server.
-    pub unused: Members,
     /// The newest epoch issued, and its coordinator.
     pub newest: Promise,
     /// The registered nodes.
@@ -77,6 +74,9 @@ pub struct Proposed {
     pub view: View,
     /// Why it was proposed. This decides what follows if it fails.
     pub kind: Kind,
+    /// Marked nodes that join with this view. Its activation clears their marks: the active view is without them, so
+    /// nothing depends on what they lost.
+    pub clears: Members,
 }
 
 /// Why a view was proposed.
@@ -88,12 +88,7 @@ pub enum Kind {
     Elected,
     /// The active coordinator wanted other members. If it fails, the incumbent gets the old
     /// members back, once.
-    Change {
-        /// Always empty: only the file format still needs it.
-        evicted: Members,
-        /// Marked nodes that join with this view. Its activation clears their marks.
-        clears: Members,
-    },
+    Change,
     /// The incumbent with its old members, after a failed change. If it fails, an election
     /// follows.
     Restored,
@@ -110,8 +105,6 @@ impl State {
             seats: Seats::new(),
             settings,
             next_node: NodeId(1),
-            unwanted: Members::default(),
-            unused: Members::default(),
             newest: Promise::default(),
             directory: Directory::default(),
             processes: BTreeMap::new(),
@@ -121,15 +114,17 @@ impl State {
         }
     }
 
-    /// Sets the seats of a new registry, and reserves a node id for the machine of each.
-    pub(crate) fn set_seats(&mut self, seats: Seats) {
+    /// Sets the seats of a new registry. The servers at the addresses `with_nodes` have a node beside them, which counts
+    /// from the beginning.
+    pub(crate) fn found(&mut self, seats: Seats, with_nodes: &BTreeSet<String>) {
         self.servers = seats.values().cloned().collect();
-        if self.servers.len() > 1 && self.directory.is_empty() {
-            let count = u32::try_from(self.servers.len()).expect("a handful");
-            self.next_node = NodeId(count + 1);
-            self.unused = (1..=count).map(NodeId).collect();
-        }
         self.seats = seats;
+        // A rebuilt registry has its nodes already.
+        if self.directory.is_empty() {
+            for address in with_nodes.iter().filter_map(|server| node_beside(server)) {
+                self.add_node(Registration { address, counted: true, ..Registration::default() });
+            }
+        }
     }
 
     /// The state of a registry that is rebuilt from what the nodes hold. The first coordinator must
@@ -143,11 +138,14 @@ impl State {
         let next = nodes.iter().map(|(node, _)| node.0).max().unwrap_or(0);
         let best = nodes.iter().max_by_key(|(_, known)| known.floor).map(|(node, _)| *node);
         let epoch = Epoch(epoch.0.saturating_add(EPOCHS_SKIPPED));
+        let takes_part = |(node, known): (NodeId, Registration)| {
+            (node, Registration { counted: !known.marked, ..known })
+        };
         Self {
             history,
             next_node: NodeId(next.saturating_add(NODES_SKIPPED)),
             newest: Promise { epoch, coordinator: best.unwrap_or_default() },
-            directory: nodes.into_iter().collect(),
+            directory: nodes.into_iter().map(takes_part).collect(),
             ..Self::new(cluster, self.settings.clone())
         }
     }
@@ -167,36 +165,24 @@ impl State {
             && nodes.iter().all(is_known)
     }
 
-    /// Issues a node id: the one reserved for this machine if it is still free, else the next.
-    pub(super) fn issue_node_id(&mut self, address: &str) -> NodeId {
-        let split = |address: &str| {
-            let (host, port) = address.rsplit_once(':')?;
-            Some((host.to_owned(), u32::from(port.parse::<u16>().ok()?)))
-        };
-        // A node listens at the port after its server's.
-        let is_beside = |server: &String| {
-            let expected = split(server).map(|(host, port)| (host, port + 1));
-            expected.is_some() && expected == split(address)
-        };
-        let is_new = self.directory.values().all(|known| known.address != address);
-        let own = self.servers.iter().position(is_beside);
-        let own = own.and_then(|at| Some(NodeId(u32::try_from(at).ok()? + 1)));
-        match own.filter(|node| is_new && self.unused.contains(*node)) {
-            Some(node) => {
-                self.unused = self.unused.without(node);
-                node
-            }
-            None => {
-                let node = self.next_node;
-                self.next_node = node.next();
-                node
-            }
-        }
+    /// Adds a node under the next id.
+    pub(super) fn add_node(&mut self, registration: Registration) -> NodeId {
+        let node = self.next_node;
+        self.next_node = node.next();
+        let known = self.directory.insert(node, registration);
+        assert!(known.is_none(), "{node} is issued once");
+        node
     }
 
-    /// Whether the registry was rebuilt from the nodes and has no active view yet.
-    pub(super) fn is_rebuilt(&self) -> bool {
-        self.active.is_none() && self.directory.values().any(|known| known.floor > Version::ZERO)
+    /// How many machines a write needs.
+    #[must_use]
+    pub fn copies(&self) -> Copies<'_> {
+        Copies::new(&self.directory, &self.settings)
+    }
+
+    /// The members of a view in which the `live` nodes commit; `None` if they are too few.
+    pub(super) fn fill(&self, live: &Members) -> Option<Members> {
+        self.copies().fill(live, &self.members(), |node| self.directory[&node].marked)
     }
 
     /// The members of the active view; none without one.
@@ -223,27 +209,29 @@ impl State {
         self.proposed.as_ref().is_some_and(|proposed| proposed.view.promise() == claim)
     }
 
-    /// Whether to tell a node that it is marked. Not while a pending change clears the mark: the node has left the
-    /// view and caught up since, so its acknowledgements count again.
+    /// Whether to tell a node that it is marked. Not while a pending view clears the mark: the node has left the
+    /// view since, so its acknowledgements count again.
     #[must_use]
     pub fn is_marked(&self, node: NodeId) -> bool {
-        let pending = self.proposed.as_ref().is_some_and(|proposed| {
-            matches!(&proposed.kind, Kind::Change { clears, .. } if clears.contains(node))
-        });
+        let pending = self.proposed.as_ref().is_some_and(|it| it.clears.contains(node));
         !pending && self.directory.get(&node).is_some_and(|known| known.marked)
     }
 
     /// Proposes a view under a new epoch. It replaces any other proposal.
     pub(super) fn propose(&mut self, coordinator: NodeId, members: Members, kind: Kind) -> View {
         assert!(members.contains(coordinator), "a coordinator is a member of its view");
+        invariant!(self.copies().allows(&members), "INV-12: {members} are too few");
+        let old = self.members();
+        let clears = members.filter(|node| self.directory[&node].marked && !old.contains(node));
         let mut epoch = self.newest.epoch.next();
         let inactive = self.active.as_ref().is_none_or(|view| view.epoch < self.newest.epoch);
         if mutant::is_on(Mutant::ReuseEpoch) && inactive && self.newest.epoch.0 > 0 {
             epoch = self.newest.epoch;
         }
         let view = View { history: self.history, epoch, coordinator, members };
+        invariant!(epoch > self.newest.epoch, "INV-1: {epoch} is issued once");
         self.newest = view.promise();
-        self.proposed = Some(Proposed { view: view.clone(), kind });
+        self.proposed = Some(Proposed { view: view.clone(), kind, clears });
         view
     }
 
@@ -251,6 +239,11 @@ impl State {
     pub(super) fn activate(&mut self) {
         let proposed = self.proposed.take().expect("the caller saw the proposal");
         let first = proposed.view.coordinator;
+        invariant!(
+            proposed.view.promise() == self.newest,
+            "INV-8: only the newest view is activated"
+        );
+        self.directory.activate(&proposed.view.members, &proposed.clears);
         self.active = Some(proposed.view);
         self.ended = None;
         if proposed.kind == Kind::First {
@@ -262,26 +255,23 @@ impl State {
                 }
             }
         }
-        let Kind::Change { clears, .. } = proposed.kind else { return };
-        for (_, node) in self.directory.iter_mut().filter(|(id, _)| clears.contains(**id)) {
-            node.marked = false;
-        }
     }
 
     /// Marks a node that lost data it had acknowledged. Also resets its floor: while the node catches
-    /// up, it must not be marked again for the same loss. A pending change no longer clears the
+    /// up, it must not be marked again for the same loss. A pending view no longer clears the
     /// mark, because this loss may be a new one.
     pub(super) fn mark(&mut self, node: NodeId) {
         if let Some(registration) = self.directory.get_mut(&node) {
             registration.marked = true;
             registration.floor = Version::ZERO;
         }
-        if let Some(Proposed { kind: Kind::Change { clears, .. }, .. }) = &mut self.proposed {
-            *clears = clears.without(node);
+        if let Some(proposed) = &mut self.proposed {
+            proposed.clears = proposed.clears.without(node);
         }
     }
 
-    /// Abandons the data: starts a new history without views, floors and marks.
+    /// Abandons the data: starts a new history without views, floors and marks. Only the nodes that take part in it will
+    /// count.
     pub(crate) fn start_new_history(&mut self) {
         self.history = self.history.next();
         self.active = None;
@@ -290,6 +280,7 @@ impl State {
         for node in self.directory.values_mut() {
             node.floor = Version::ZERO;
             node.marked = false;
+            node.counted = false;
         }
     }
 }

@@ -16,7 +16,9 @@ pub(super) enum Standing {
     Leaving,
     /// It lost data it had acknowledged: it counts in no quorum.
     Marked,
-    /// It answers, but has not registered or has data of another history.
+    /// Its data is of an older history. It may be a member of the new view, but has nothing to take over.
+    Outdated,
+    /// It has not registered.
     Unready,
     /// Another store answers at its address: the node is gone.
     Replaced,
@@ -25,7 +27,7 @@ pub(super) enum Standing {
 }
 
 impl Standing {
-    /// Whether the node may be a member of the new view.
+    /// Whether the node can answer the takeover, if it is a member.
     pub(super) fn counts(self) -> bool {
         matches!(self, Self::Fit | Self::Leaving)
     }
@@ -43,10 +45,15 @@ impl Core {
             Err(silence) => return Some(Standing::Silent(silence)),
         };
         let known = &self.state.directory[&node];
+        if known.is_expected() {
+            return Some(Standing::Unready);
+        }
         if survey.store != known.store {
             return Some(Standing::Replaced);
         }
-        let marked = known.marked;
+        // Outside the view nothing depends on what a node lost, so it counts as soon as it has lifted its own mark.
+        let marked = known.marked && self.state.members().contains(node);
+        let is_news = survey.marked && !known.marked;
         self.last_contact.insert(node, self.now);
         if survey.node != Some(node) {
             return Some(Standing::Unready);
@@ -54,13 +61,17 @@ impl Core {
         let epoch = survey.promised.epoch.max(survey.position.epoch);
         self.check_data(epoch, survey.history).ok()?;
         if survey.history < self.state.history {
-            // Without a view, any node may start one, even with data of an older history.
-            let afresh = self.state.active.is_none() && !survey.leaving;
-            return Some(if afresh { Standing::Fit } else { Standing::Unready });
+            return Some(match &self.state.active {
+                _ if survey.leaving => Standing::Unready,
+                // Without a view, any node may start one, even with data of an older history.
+                None => Standing::Fit,
+                Some(_) if marked || survey.marked => Standing::Marked,
+                Some(_) => Standing::Outdated,
+            });
         }
         // A position below the floor proves no loss here: the coordinator may have reported a newer
         // floor since. A node that restarted was checked when it registered.
-        if survey.marked && !marked && !mutant::is_on(Mutant::CountAmnesiac) {
+        if is_news && !mutant::is_on(Mutant::CountAmnesiac) {
             self.mark(node);
         }
         Some(match survey.leaving {

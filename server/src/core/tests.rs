@@ -7,6 +7,7 @@
 //!
 //! ```text
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
+//! founded SERVER…               a new registry whose servers have nodes beside them
 //! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes that hold this much
 //! register STORE [address=A] [as=n1 position=1.2 promised=e1/n1 history=h0 cluster=7
 //!                             marked=] [process=9] [gone=]
@@ -14,7 +15,8 @@
 //! propose EPOCH NODE MEMBER…
 //! progress EPOCH NODE           activate EPOCH NODE
 //! live EPOCH NODE [n1=1.5 …]    set NAME VALUE
-//! nodes, coordinator, settings, status
+//! remove NODE…                  replace SERVER SERVER
+//! nodes, coordinator, settings, status, check-in NODE
 //! answer NODE… [position=1.2 promised=e1/n1 history=h0 marked= leaving= unregistered=
 //!               store=z survey=3]
 //! refuse NODE…                  the address refuses connections
@@ -28,6 +30,7 @@
 mod explore;
 mod invariants;
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
@@ -49,6 +52,7 @@ use super::Core;
 use super::effect::Effect;
 use super::event::{CallId, Event, NotAppointed, Silence, SurveyId, Ticket};
 use super::state::{Kind, State};
+use crate::seat::record::Seats;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const TICK: Millis = Millis(10);
@@ -256,7 +260,9 @@ impl Runner {
         );
         for (node, known) in state.directory.iter() {
             let marked = if known.marked { " marked" } else { "" };
-            writeln!(text, "{node}@{} floor {}{marked}", known.address, known.floor).unwrap();
+            let removed = if known.removed { " removed" } else { "" };
+            let (address, floor) = (&known.address, known.floor);
+            writeln!(text, "{node}@{address} floor {floor}{marked}{removed}").unwrap();
         }
         text
     }
@@ -301,6 +307,13 @@ impl Runner {
                 change: SettingChange { name: args.take()?, value: args.take()? },
             },
             "status" => RegistryRequest::Status {},
+            "check-in" => RegistryRequest::CheckIn { node: args.take()? },
+            "remove" => RegistryRequest::Admin {
+                command: AdminCommand::RemoveMachine { server: None, nodes: args.rest()? },
+            },
+            "replace" => RegistryRequest::Admin {
+                command: AdminCommand::ReplaceServer { old: args.take()?, new: args.take()? },
+            },
             _ => return Ok(None),
         }))
     }
@@ -328,6 +341,11 @@ impl Runner {
                 self.persisted(Ticket(ticket))
             }
             "restart" => self.restart(),
+            "founded" => {
+                let servers: BTreeSet<String> = args.rest()?;
+                self.durable.found(Seats::new(), &servers);
+                self.restart()
+            }
             "rebuilt" => {
                 let register = |(node, floor): (NodeId, Version)| {
                     let (address, store) = (format!("{node}:1"), StoreId(u128::from(node.0)));
@@ -391,7 +409,6 @@ fn registering(args: &mut Args<'_>, process: ProcessId) -> Outcome<RegisterReque
             promised: args.key_as("promised", promise)?.unwrap_or_default(),
             position: args.key("position")?.unwrap_or_default(),
             marked: args.flag("marked"),
-            restarted: true,
         }),
     };
     Ok(RegisterRequest {
@@ -431,11 +448,9 @@ fn difference(before: &State, after: &State) -> String {
     }
     if before.proposed.as_ref().map(|it| &it.view) != after.proposed.as_ref().map(|it| &it.view) {
         write!(text, " proposed {}", show(after.proposed.as_ref().map(|it| &it.view))).unwrap();
-        match after.proposed.as_ref().map(|it| &it.kind) {
-            Some(Kind::Change { clears, .. }) if !clears.is_empty() => {
-                write!(text, " (clears {clears})").unwrap();
-            }
-            Some(Kind::Restored) => text.push_str(" (back)"),
+        match &after.proposed {
+            Some(it) if !it.clears.is_empty() => write!(text, " (clears {})", it.clears).unwrap(),
+            Some(it) if it.kind == Kind::Restored => text.push_str(" (back)"),
             _ => {}
         }
     }
@@ -483,6 +498,9 @@ fn describe(answer: &RegistryResponse) -> String {
         | Answer::Admin(result) => or_error(result, |()| "done".to_owned()),
         Answer::ProposeMembers(result) | Answer::Activate(result) => {
             or_error(result, ToString::to_string)
+        }
+        Answer::CheckIn(result) => {
+            or_error(result, |it| format!("active {}", show(it.active.as_ref())))
         }
         Answer::ReportLive(result) => or_error(result, |it| format!("newest {}", it.newest)),
         Answer::Settings(result) | Answer::Set(result) => {

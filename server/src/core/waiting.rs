@@ -46,18 +46,31 @@ impl Core {
             .map(|(node, standing)| format!("{node} {}", describe(*standing)))
             .collect();
         let answers = answers.join(", ");
-        if election.cause == Cause::Start {
-            return format!("a live node to start afresh: {answers}");
-        }
         let members = self.state.members();
+        let copies = self.state.copies().needed(&members);
+        if election.cause == Cause::Start {
+            let who =
+                if copies > 1 { format!("{copies} live nodes") } else { "a live node".to_owned() };
+            return format!("{who} to start afresh: {answers}");
+        }
         let needed = members.takeover_quorum();
+        let in_all = if copies > needed {
+            format!(", and from {copies} nodes in all")
+        } else {
+            String::new()
+        };
         let is_there = |node| {
             let standing = election.answers.get(&node).copied().flatten();
-            matches!(standing, Some(Standing::Fit | Standing::Marked | Standing::Unready))
+            !matches!(
+                standing,
+                None | Some(Standing::Leaving | Standing::Replaced | Standing::Silent(_))
+            )
         };
+        let counted = self.state.directory.iter().filter(|(_, it)| it.counted && !it.removed);
+        let machines = members.union(&counted.map(|(node, _)| *node).collect());
         format!(
-            "an election, which needs answers from {needed} of {members}: {answers}{}",
-            Self::way_out(&members, is_there)
+            "an election, which needs answers from {needed} of {members}{in_all}: {answers}{}",
+            Self::way_out(&machines, is_there)
         )
     }
 
@@ -113,6 +126,7 @@ fn describe(standing: Option<Standing>) -> String {
         Some(Standing::Fit) => "answers".to_owned(),
         Some(Standing::Leaving) => "is stopping".to_owned(),
         Some(Standing::Marked) => "lost acknowledged data".to_owned(),
+        Some(Standing::Outdated) => "has data of an older history".to_owned(),
         Some(Standing::Unready) => "is not ready".to_owned(),
         Some(Standing::Replaced) => "is gone: another store answers there".to_owned(),
         Some(Standing::Silent(silence)) => silence.to_string(),

@@ -19,6 +19,7 @@ async fn a_server_with_lost_state_says_so_and_stops() {
         servers: Vec::new(),
         tls: None,
         node_cluster: None,
+        has_node: false,
     };
     let server = Server::open(&config).unwrap();
     let running = tokio::spawn(server.run(port, std::future::pending()));

@@ -51,8 +51,7 @@ impl Seat {
             return self.moved.get(&ballot.seat).or_else(known).cloned();
         }
         let seen = self.peers.values().filter_map(|peer| peer.seen.as_ref());
-        let lately =
-            seen.filter(|(at, _)| self.now < *at + POLL_INTERVAL_IDLE + self.suspect_after());
+        let lately = seen.filter(|(at, _)| self.is_recent(*at));
         let leaders = lately.filter_map(|(_, seen)| seen.leader.as_ref());
         leaders.max_by_key(|(ballot, _)| *ballot)?.1.clone()
     }
@@ -73,7 +72,9 @@ impl Seat {
         let hears_none = |place: &Place| {
             let seen = self.peers.get(place).and_then(|peer| peer.seen.as_ref());
             seen.is_some_and(|(at, seen)| {
-                *at >= since && seen.leader.is_none() && seen.store == place.store
+                // A seat that was removed would lose the campaign, and delay those that can win.
+                let knows_removal = seen.step > known.step && !seen.has_seat;
+                *at >= since && seen.leader.is_none() && seen.store == place.store && !knows_removal
             })
         };
         let quiet: Vec<_> = self.places(seats).into_iter().filter(hears_none).collect();
@@ -174,6 +175,13 @@ impl Seat {
                 self.refuse(call, refusal);
             }
         }
+    }
+
+    /// Stops leading, and leaves the others time to choose one of them.
+    pub(super) fn step_aside(&mut self) {
+        self.last_leader = None;
+        self.become_follower();
+        self.leaderless_since = Some(self.now + self.campaign_timeout().times(4));
     }
 
     /// Polls a seat. If that seat leads a registry in which this one has no seat, asks to join instead. Also returns

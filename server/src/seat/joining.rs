@@ -1,16 +1,36 @@
-//! The first start, and how a server joins or replaces another one later.
+//! The first start, and how servers are added, removed and replaced later.
 //!
 //! A registry is founded only if every configured server is there and empty. Each is asked twice:
 //! first for its store, then, under the name of that store, for its promise. A server that finds an
 //! existing registry asks to join it.
 
+use std::collections::BTreeSet;
+
 use quorate_protocol::ids::StoreId;
 use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 
 use super::record::{Accepted, Seats, Step};
 use super::{Peer, Place, Role, Seat};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
+
+/// What the leader makes of a command that changes the seats.
+pub(super) enum SeatChange {
+    Possible,
+    /// It is possible, but under another leader: a leader counts itself in every majority.
+    RemovesLeader,
+}
+
+/// Whether a command must wait until no state is being written, because seats change one at a time.
+pub(super) fn changes_seats(command: &AdminCommand) -> bool {
+    matches!(
+        command,
+        AdminCommand::ReplaceServer { .. }
+            | AdminCommand::AddServer { .. }
+            | AdminCommand::RemoveMachine { server: Some(_), .. }
+    )
+}
 
 impl Seat {
     /// Founds a registry, if this is the first of the configured servers and all others are ready.
@@ -20,6 +40,7 @@ impl Seat {
             return;
         }
         let mut seats = Seats::from([(start.record.store, start.address.clone())]);
+        let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
         for address in start.servers.iter().filter(|at| **at != start.address) {
             let place = Place { store: StoreId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
@@ -28,10 +49,11 @@ impl Seat {
                 return;
             }
             seats.insert(seen.store, address.clone());
+            with_nodes.extend(seen.has_node.then(|| address.clone()));
         }
         if seats.len() == start.servers.len() {
             let mut state = start.new.clone();
-            state.set_seats(seats);
+            state.found(seats, &with_nodes);
             self.start_campaign(Box::new(Accepted { step: Step::default(), state }));
         }
     }
@@ -54,7 +76,10 @@ impl Seat {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
         let (me, mut seats) = (self.store(), state.seats.clone());
-        if !lead.is_idle() || seats.contains_key(&store) || !state.servers.contains(&address) {
+        if !state.servers.contains(&address) {
+            return self.note_applicant(address);
+        }
+        if !lead.is_idle() || seats.contains_key(&store) {
             return;
         }
         let old = seats.iter().find(|(_, at)| **at == address).map(|(old, _)| *old);
@@ -76,30 +101,84 @@ impl Seat {
         }
     }
 
-    /// Whether the server at `new` may replace the one at `old`. Only the leader can tell; the
-    /// other seats refuse the call anyway.
-    pub(super) fn may_replace(&self, old: &String, new: &String) -> Result<(), String> {
-        let Role::Leader(_) = &self.role else { return Ok(()) };
-        let Some(state) = self.start.record.state() else { return Ok(()) };
-        match (state.servers.contains(old), state.servers.contains(new)) {
-            (true, false) => {}
-            (true, true) => return Err(format!("{new} is one of the servers already")),
-            // A repeated call, because the reply was lost.
-            (false, true) => return Ok(()),
-            (false, false) => {
-                let servers = state.servers.iter().cloned().collect::<Vec<_>>().join(", ");
-                return Err(format!("{old} is none of the servers, which are {servers}"));
+    fn note_applicant(&mut self, address: String) {
+        let recent = self.applicants();
+        self.applicants.retain(|address, _| recent.contains(address));
+        if self.applicants.len() < SERVERS_MAX || self.applicants.contains_key(&address) {
+            self.applicants.insert(address, self.now);
+        }
+    }
+
+    /// The servers that ask for a seat, and were not added.
+    pub(super) fn applicants(&self) -> Vec<String> {
+        let servers = self.start.record.state().map(|state| &state.servers);
+        let recent = self.applicants.iter().filter(|(_, at)| self.is_recent(**at));
+        let addresses = recent.map(|(address, _)| address.clone());
+        addresses.filter(|address| servers.is_some_and(|it| !it.contains(address))).collect()
+    }
+
+    /// Checks a command that changes the seats. It may be a repeated one, whose reply was lost.
+    pub(super) fn check_change(&self, command: &AdminCommand) -> Result<SeatChange, String> {
+        let Some(state) = self.start.record.state() else { return Ok(SeatChange::Possible) };
+        let servers = &state.servers;
+        match command {
+            AdminCommand::AddServer { address } if !servers.contains(address) => {
+                self.check_addition(address, servers.len())
             }
+            AdminCommand::RemoveMachine { server: Some(server), .. } => {
+                self.check_removal(server, &state.seats)
+            }
+            AdminCommand::ReplaceServer { old, new } if servers.contains(old) => {
+                let mut seats = state.seats.iter().filter(|(_, at)| *at == old);
+                if servers.contains(new) {
+                    Err(format!(
+                        "{new} has a seat already; remove {old} with `quorate machine remove`"
+                    ))
+                } else if seats.any(|(it, _)| *it == self.store() || self.confirmed_lately(*it)) {
+                    Err(format!("{old} is alive: stop it first"))
+                } else {
+                    self.check_removal(old, &state.seats)
+                }
+            }
+            AdminCommand::ReplaceServer { old, new } if !servers.contains(new) => {
+                let servers = servers.iter().cloned().collect::<Vec<_>>().join(", ");
+                Err(format!("{old} has no seat; the machines with one are {servers}"))
+            }
+            _ => Ok(SeatChange::Possible),
         }
-        let mut seats = state.seats.clone();
-        let gone = seats.iter().find(|(_, at)| *at == old).map(|(store, _)| *store);
-        seats.retain(|_, at| at != old);
-        if gone.is_some_and(|store| store == self.store() || self.confirmed_lately(store)) {
-            return Err(format!("{old} is alive: stop it first"));
+    }
+
+    fn check_addition(&self, address: &String, servers: usize) -> Result<SeatChange, String> {
+        if servers >= SERVERS_MAX {
+            return Err(format!("{SERVERS_MAX} machines have a seat, which is the most"));
         }
-        if !self.is_majority_there(&seats, None) {
-            return Err("too few of the others answer; start them first".to_owned());
+        let applicants = self.applicants();
+        if applicants.contains(address) {
+            return Ok(SeatChange::Possible);
         }
-        Ok(())
+        let others = match applicants.is_empty() {
+            true => String::new(),
+            false => format!("; these ask for one: {}", applicants.join(", ")),
+        };
+        Err(format!(
+            "no server at {address} asks for a seat; start `quorate serve` there first, with a machine \
+             of this cluster in --cluster{others}"
+        ))
+    }
+
+    fn check_removal(&self, server: &String, seats: &Seats) -> Result<SeatChange, String> {
+        let mut seats = seats.clone();
+        seats.retain(|_, at| at != server);
+        if seats.is_empty() {
+            Err(format!("{server} has the last seat; add another machine first"))
+        } else if !self.is_majority_there(&seats, None) {
+            Err(format!(
+                "without {server} too few servers would answer; start or remove the silent ones first"
+            ))
+        } else if seats.contains_key(&self.store()) {
+            Ok(SeatChange::Possible)
+        } else {
+            Ok(SeatChange::RemovesLeader)
+        }
     }
 }

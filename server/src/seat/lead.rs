@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_protocol::ids::StoreId;
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::Refusal;
 use quorate_protocol::seeded::SeededRng;
@@ -79,6 +80,10 @@ impl Seat {
     fn write(&mut self, ticket: Ticket, state: Box<State>) {
         let Role::Leader(lead) = &mut self.role else { return };
         let record = &mut self.start.record;
+        let changed = state.seats.keys().filter(|store| !lead.seats.contains_key(store)).count()
+            + lead.seats.keys().filter(|store| !state.seats.contains_key(store)).count();
+        invariant!(changed <= 1, "seats change one at a time");
+        invariant!(state.seats.contains_key(&record.store), "a leader has a seat");
         let number = if lead.core.is_none() { 0 } else { record.step().number + 1 };
         record.accept(Step { ballot: lead.ballot, number }, Some(state));
         lead.writing = Some(ticket);

@@ -47,4 +47,8 @@ pub struct PeerStatus {
     pub leader: Option<(Ballot, Option<String>)>,
     /// Whether the asker has a seat in the state that the answering seat holds.
     pub has_seat: bool,
+    /// The step of that state.
+    pub step: Step,
+    /// Whether a node runs beside it.
+    pub has_node: bool,
 }

@@ -22,7 +22,8 @@
 //!   leads. The majority must be asked after the call came.
 //!
 //! The parts: [`record`] is the durable part of a seat, [`message`] what seats send one another,
-//! `follow` followers and candidates, `joining` the first start and new seats, `lead` the leader.
+//! `follow` followers and candidates, `joining` the first start and changes of the seats, `lead` the leader,
+//! `status` what any server answers.
 //!
 //! Like the core this is pure: time and randomness come from outside.
 
@@ -31,19 +32,21 @@ pub mod record;
 mod follow;
 mod joining;
 mod lead;
+mod status;
 
 use std::collections::BTreeMap;
 
 use quorate_protocol::ids::{ClusterId, StoreId};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{
-    AdminCommand, Refusal, RegistryError, RegistryRequest, RegistryResponse, SERVERS_MAX,
+    AdminCommand, Refusal, RegistryError, RegistryRequest, RegistryResponse,
 };
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
 
 use self::follow::Campaign;
+use self::joining::SeatChange;
 use self::lead::Leadership;
 use self::message::{PeerRequest, PeerResponse, PeerStatus};
 use self::record::{Ballot, Record, Seats, Step};
@@ -151,6 +154,8 @@ pub struct Start {
     pub new: State,
     /// The cluster of the node on the same machine. If set, no new cluster is founded.
     pub node_cluster: Option<ClusterId>,
+    /// Whether a node runs beside it, at the next port.
+    pub has_node: bool,
 }
 
 /// A seat of the registry.
@@ -173,6 +178,8 @@ pub struct Seat {
     /// Whether this seat was removed in a newer state than its own.
     is_removed: bool,
     peers: BTreeMap<Place, Peer>,
+    /// The addresses of servers that asked for a seat and may not have one, and when they last asked.
+    applicants: BTreeMap<String, Moment>,
     last_ask: AskId,
     /// Calls that wait until it is clear whether this seat leads.
     waiting_calls: Vec<(CallId, RegistryRequest)>,
@@ -198,6 +205,7 @@ impl Seat {
             failures: 0,
             is_removed: false,
             peers: BTreeMap::new(),
+            applicants: BTreeMap::new(),
             last_ask: AskId::default(),
             waiting_calls: Vec::new(),
             outbox: Outbox::default(),
@@ -277,6 +285,11 @@ impl Seat {
         self.settings().suspect_after_ms
     }
 
+    /// Whether a server that was heard at this time would not be missed yet.
+    fn is_recent(&self, at: Moment) -> bool {
+        self.now < at + POLL_INTERVAL_IDLE + self.suspect_after()
+    }
+
     /// Makes the record durable.
     fn save(&mut self) {
         let ticket = self.outbox.issue();
@@ -304,15 +317,19 @@ impl Seat {
             let answer = Box::new(RegistryResponse::Admin(Ok(())));
             return self.immediate.push(Effect::Reply(call, answer));
         }
-        if let RegistryRequest::Admin { command: AdminCommand::ReplaceServer { old, new } } =
-            &request
+        if let (RegistryRequest::Admin { command }, Role::Leader(lead)) = (&request, &self.role)
+            && joining::changes_seats(command)
         {
-            if matches!(&self.role, Role::Leader(lead) if !lead.is_idle()) {
+            if !lead.is_idle() {
                 return self.waiting_calls.push((call, request));
             }
-            if let Err(why) = self.may_replace(old, new) {
-                let answer = Box::new(refusal(RegistryError::BadCommand { why }));
-                return self.immediate.push(Effect::Reply(call, answer));
+            match self.check_change(command) {
+                Ok(SeatChange::Possible) => {}
+                Ok(SeatChange::RemovesLeader) => self.step_aside(),
+                Err(why) => {
+                    let answer = Box::new(refusal(RegistryError::BadCommand { why }));
+                    return self.immediate.push(Effect::Reply(call, answer));
+                }
             }
         }
         match &mut self.role {
@@ -322,66 +339,6 @@ impl Seat {
             }
             Role::Follower => self.refuse(call, refusal),
             _ => self.waiting_calls.push((call, request)),
-        }
-    }
-
-    /// Answers a call that any server may answer, from its own state, however old.
-    fn answer_as_known(&mut self, request: RegistryRequest) -> RegistryResponse {
-        let leading = match &mut self.role {
-            Role::Leader(lead) => lead.core.as_mut(),
-            _ => None,
-        };
-        let leads = leading.is_some();
-        let mut answer = match leading {
-            Some(core) => core.answer(request),
-            None => {
-                let state = self.start.record.state().unwrap_or(&self.start.new).clone();
-                Core::new(state, SeededRng::new(0), self.now).answer(request)
-            }
-        };
-        if let RegistryResponse::Status(status) = &mut answer {
-            status.leads = leads;
-            status.servers = self.servers();
-            if !leads {
-                status.waiting_for = self.leader().is_none().then(|| self.why_no_leader());
-            }
-        }
-        answer
-    }
-
-    /// The servers that should have a seat, and whether each is in contact with this one.
-    fn servers(&self) -> Vec<(String, bool)> {
-        let is_heard = |address: &String| {
-            let mut there = self.peers.iter().filter(|(place, _)| place.address == *address);
-            let lately = |at: Moment| self.now < at + POLL_INTERVAL_IDLE + self.suspect_after();
-            *address == self.start.address
-                || there.any(|(_, peer)| peer.last_answer.is_some_and(lately))
-        };
-        let known = self.start.record.state().map(|state| &state.servers);
-        let configured = self.start.servers.iter().cloned().collect();
-        let servers = known.unwrap_or(&configured).iter().take(SERVERS_MAX);
-        servers.map(|address| (address.clone(), is_heard(address))).collect()
-    }
-
-    /// Why there is no leader.
-    fn why_no_leader(&self) -> String {
-        let servers = self.servers();
-        let silent =
-            servers.iter().filter(|(_, heard)| !heard).map(|(address, _)| address.as_str());
-        let silent: Vec<_> = silent.collect();
-        match &self.start.record.accepted {
-            None if self.start.node_cluster.is_some() => {
-                "the servers of this cluster. If their disks are \
-                 lost, `quorate rebuild` makes a new registry from the nodes"
-                    .to_owned()
-            }
-            None => format!("every server to be there for the first start: {}", silent.join(", ")),
-            Some(_) if silent.is_empty() => "the servers to choose one that leads".to_owned(),
-            Some(_) => format!(
-                "a majority of the {} servers; not heard: {}",
-                servers.len(),
-                silent.join(", ")
-            ),
         }
     }
 
@@ -414,6 +371,8 @@ impl Seat {
                     cluster: state.map(|state| state.cluster).or(self.start.node_cluster),
                     leader: self.leader().map(|leader| (leader, self.leader_address())),
                     has_seat: state.is_some_and(|state| state.seats.contains_key(&from)),
+                    step: self.start.record.step(),
+                    has_node: self.start.has_node,
                 })
             }
             PeerRequest::Promise(ballot) => {
@@ -460,7 +419,10 @@ impl Seat {
                 self.add_promise(store, accepted);
             }
             Ok(PeerResponse::Refused(promised)) => self.refused(promised),
-            Ok(PeerResponse::OtherStore) => peer.rests_until = self.now + POLL_INTERVAL_IDLE,
+            Ok(PeerResponse::OtherStore) => {
+                peer.rests_until = self.now + POLL_INTERVAL_IDLE;
+                peer.step = Step::default();
+            }
             Err(silence) => {
                 peer.rests_until = self.now + RETRY_INTERVAL;
                 // It may come back with an older state.

@@ -1,6 +1,6 @@
 //! The durable record of a seat, and when it agrees to change it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::ids::StoreId;
 use serde::{Deserialize, Serialize};
@@ -62,7 +62,7 @@ impl Record {
     /// The record of the only seat of a new registry.
     #[must_use]
     pub fn alone(store: StoreId, address: String, mut state: State) -> Self {
-        state.set_seats(Seats::from([(store, address)]));
+        state.found(Seats::from([(store, address)]), &BTreeSet::new());
         let ballot = Ballot { number: 1, seat: store };
         let accepted = Accepted { step: Step { ballot, number: 0 }, state };
         Self { store, promised: ballot, accepted: Some(accepted) }

@@ -49,6 +49,7 @@ impl World {
             servers: (1..=of).map(address).collect(),
             new: State::new(ClusterId(7), Settings::default()),
             node_cluster: None,
+            has_node: false,
         };
         let rng = SeededRng::new(u64::from(seat));
         self.seats.insert(seat, Seat::new(start, rng, self.now));
@@ -377,4 +378,66 @@ fn implausible_ballots_are_refused() {
     let said = world.ask(2, StoreId(1), &address(1), PeerRequest::Promise(ballot));
     assert!(matches!(said, Ok(PeerResponse::Refused(..))), "{said:?}");
     assert!(world.seats[&1].record().promised < ballot);
+}
+
+impl World {
+    fn admin(&mut self, command: AdminCommand) -> Result<(), RegistryError> {
+        let [leader] = self.leaders()[..] else { panic!("{:?} lead", self.leaders()) };
+        match self.call(leader, RegistryRequest::Admin { command }) {
+            Some(RegistryResponse::Admin(answer)) => answer,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn votes(&mut self) -> Vec<bool> {
+        match self.call(self.leaders()[0], RegistryRequest::Status {}) {
+            Some(RegistryResponse::Status(status)) => {
+                status.servers.iter().map(|it| it.votes).collect()
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn seats_grow_from_one_to_five_and_back_also_without_the_leader() {
+    let mut world = World::new(1);
+    world.wait(LONG);
+    for seat in 2..=5 {
+        let add = AdminCommand::AddServer { address: address(seat) };
+        assert!(world.admin(add.clone()).is_err(), "it does not run yet");
+        world.disks.insert(seat, Record::empty(StoreId(u128::from(seat))));
+        world.start(seat, 1);
+        world.wait(LONG);
+        assert_eq!(world.admin(add), Ok(()));
+        world.wait(LONG);
+    }
+    assert_eq!(world.named(), [1, 2, 3, 4, 5]);
+    for left in (0..5).rev() {
+        let server = Some(address(world.leaders()[0]));
+        let remove = AdminCommand::RemoveMachine { server, nodes: Default::default() };
+        let first = world.admin(remove.clone());
+        if left == 0 {
+            assert!(first.unwrap_err().to_string().contains("the last seat"));
+            return;
+        }
+        assert!(matches!(first, Err(RegistryError::NotLeading { .. })), "it steps aside");
+        world.wait(LONG);
+        assert_eq!(world.admin(remove), Ok(()), "{left} are left");
+        world.wait(LONG);
+        assert_eq!(world.named().len(), left);
+    }
+}
+
+#[test]
+fn an_emptied_server_is_not_shown_as_voting_before_it_does() {
+    let mut world = World::new(3);
+    world.wait(LONG);
+    assert_eq!((world.leaders(), world.votes()), (vec![1], vec![true; 3]));
+    world.disks.insert(3, Record::empty(StoreId(33)));
+    world.start(3, 3);
+    world.wait(Millis(200));
+    assert_eq!((world.named(), world.votes()), (vec![1, 2, 3], vec![true, true, false]));
+    world.wait(LONG);
+    assert_eq!((world.named(), world.votes()), (vec![1, 2, 33], vec![true; 3]));
 }

@@ -56,6 +56,16 @@ impl Durable {
             || self.saved.get(&node).is_some_and(|index| *index >= version.index)
     }
 
+    /// The newest change that was acknowledged.
+    pub(crate) fn newest_acknowledged(&self) -> Version {
+        self.acknowledged.last().copied().unwrap_or_default()
+    }
+
+    /// The newest entry that any node has written.
+    pub(crate) fn newest_written(&self) -> Version {
+        self.written.keys().next_back().copied().unwrap_or_default()
+    }
+
     /// A coordinator acknowledges a change. It must be committed in one of these views: its own, or a later one if the
     /// coordinator was replaced and learned of the commit from its successor.
     pub(crate) fn acknowledged<'a>(

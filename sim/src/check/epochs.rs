@@ -45,7 +45,9 @@ impl Epochs {
             if let (Kind::Elected, Some(active)) = (&proposed.kind, &state.active) {
                 let stay =
                     view.members.iter().filter(|node| active.members.contains(*node)).count();
-                self.wrong.unless(stay >= takeover_quorum(active.members.len()), || {
+                // Removed members take part in the election and in the takeover, but not in the new view.
+                let removed = active.members.filter(|node| state.directory.is_removed(node)).len();
+                self.wrong.unless(stay + removed >= takeover_quorum(active.members.len()), || {
                     format!("{view} was elected by too few of {active}")
                 });
             }

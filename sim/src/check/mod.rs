@@ -2,6 +2,7 @@
 //!
 //! * [`applied`]: all nodes apply the same entries, with the same results; no request runs twice.
 //! * [`durable`]: every acknowledged change is on the disks of a write quorum.
+//! * [`copies`]: and on those of half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
 //! * [`leases`]: no lease ends early, and a lock has one holder.
 //! * [`promises`]: a node's promises never go back, even over restarts.
@@ -9,6 +10,7 @@
 //! * [`epochs`]: one node serves in an epoch, and only in a view that the server activated.
 
 pub(crate) mod applied;
+pub(crate) mod copies;
 pub(crate) mod durable;
 pub(crate) mod epochs;
 pub(crate) mod floors;
@@ -60,6 +62,7 @@ pub(crate) struct Checks {
     pub(crate) trace: Trace,
     pub(crate) applied: applied::Applied,
     pub(crate) durable: durable::Durable,
+    pub(crate) copies: copies::Copies,
     pub(crate) order: order::Order,
     pub(crate) leases: leases::Leases,
     pub(crate) promises: promises::Promises,
@@ -73,9 +76,10 @@ pub(crate) struct Checks {
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 8] = [
+        let found: [(&'static str, &FirstViolation); 9] = [
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
+            ("copies", &self.copies.wrong),
             ("order", &self.order.wrong),
             ("leases", &self.leases.wrong),
             ("promises", &self.promises.wrong),
@@ -90,6 +94,7 @@ impl Checks {
 
     /// The disks of all servers are lost. What follows is a new registry.
     pub(crate) fn registry_lost(&mut self) {
+        self.copies.registry_lost();
         self.floors.registry_lost();
         self.epochs.registry_lost();
     }
@@ -160,6 +165,10 @@ impl Observer for NodeObserver<'_> {
 
     fn applies(&mut self, _: &Store, entry: &Entry) {
         let is_first = self.checks.applied.begins(entry);
+        if is_first {
+            // Answers, reads and watches all come from applied entries.
+            self.checks.copies.shown(entry.version, &self.checks.durable);
+        }
         if let Command::Revoke { lease, granted_at: Some(_) } = entry.command
             && is_first
         {

@@ -312,12 +312,12 @@ fn load(checkpoint: &[u8]) -> Option<Store> {
 }
 
 pub(crate) fn address(name: u32) -> String {
-    format!("h{name}:1")
+    format!("h{name}:2")
 }
 
 /// The inverse of [`address`].
 pub(crate) fn host_of(address: &str) -> Option<u32> {
-    address.strip_prefix('h')?.strip_suffix(":1")?.parse().ok()
+    address.strip_prefix('h')?.strip_suffix(":2")?.parse().ok()
 }
 
 fn new_store_id(rng: &mut SeededRng) -> StoreId {

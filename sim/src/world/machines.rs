@@ -19,6 +19,9 @@ impl World {
     }
 
     pub(crate) fn start(&mut self, host: u32) {
+        if self.kept_down.contains(&Endpoint::Host(host)) {
+            return;
+        }
         let Self { hosts, plan, now, .. } = self;
         let it = hosts.get_mut(&host).expect("hosts are never removed");
         if it.process.is_some() {
@@ -109,11 +112,25 @@ impl World {
         self.connections_close(Endpoint::Host(host));
     }
 
+    /// A node has learned that it was removed. Its machine comes back empty, as a new one.
+    fn was_removed(&mut self, host: u32, why: &str) {
+        if !self.removed.remove(&host) {
+            return self.report_failure(format!("h{host} was not removed, but ends: {why}"));
+        }
+        self.figures.count("removed");
+        self.exited(host, why);
+        let Self { hosts, rng, .. } = self;
+        hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
+    }
+
     pub(crate) fn server(&mut self, seat: u32) -> &mut Server {
         self.servers.get_mut(&seat).expect("seats are never removed")
     }
 
     pub(crate) fn start_server(&mut self, seat: u32) {
+        if self.kept_down.contains(&Endpoint::Seat(seat)) {
+            return;
+        }
         let Self { servers, rng, now, .. } = self;
         let server = servers.get_mut(&seat).expect("seats are never removed");
         if !server.is_up() {
@@ -220,10 +237,16 @@ impl World {
                 self.after_ms(span, Due::SaveDone { host, life: caller.life });
             }
             Out::ApplyMore => self.schedule(self.now, Due::ApplyMore { host, life: caller.life }),
-            Out::Identify(cluster, node) => self.host(host).set_identity(cluster, node),
+            Out::Identify(cluster, node) => {
+                self.checks.copies.hosts.insert(node, host);
+                self.host(host).set_identity(cluster, node);
+            }
             Out::Saved(checkpoint) => self.host(host).save_checkpoint(checkpoint),
             Out::Discard => self.host(host).discard_checkpoints(),
             Out::Count(event) => self.figures.count(event),
+            Out::Broken(why) | Out::Exit(why) if why.contains("it was removed") => {
+                self.was_removed(host, &why);
+            }
             Out::Broken(why) => self.report_failure(format!("h{host}: {why}")),
             Out::Exit(why) => {
                 if why.starts_with(REFUSED) {

@@ -1,16 +1,18 @@
 //! The event loop of a run: simulated time, the event queue, machines and the network.
 //!
-//! A run has two phases. First, faults are injected while clients work. Then all faults end, and within a
-//! time limit the cluster must be whole again: every node is a member, one serves, and all states are equal.
+//! A run has three phases. First, faults are injected while clients work. Then a bare majority must serve. At last all
+//! faults end, and within a time limit the cluster must be whole again: every node is a member, one serves, and all
+//! states are equal.
 //! Each client reads every key once more, so that the checkers see any change that was lost.
 
 mod calls;
 mod clients;
 mod machines;
+mod majority;
 mod net;
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use quorate_coordinator::core::Core as Coordinator;
 use quorate_node::driver::{Driver, Input};
@@ -111,6 +113,7 @@ pub(crate) enum Due {
         seat: u32,
     },
     Rebuild,
+    AddSeats,
 }
 
 /// What is known of a call beside its request.
@@ -172,6 +175,12 @@ pub(crate) struct World {
     pub(crate) damages: u64,
     /// The registry is lost, and the operator is rebuilding it.
     pub(crate) rebuilding: Option<Rebuilding>,
+    /// The machines that the operator removed, until their nodes have ended.
+    pub(crate) removed: BTreeSet<u32>,
+    /// How often the operator removed a seat.
+    pub(crate) removed_seats: u64,
+    /// The machines that must not start again yet.
+    kept_down: BTreeSet<Endpoint>,
     /// When each node sends its next heartbeat.
     next_beat: BTreeMap<u32, Moment>,
     clients: Vec<Client>,
@@ -219,9 +228,7 @@ impl World {
         let mut world = Self {
             now: Moment(0),
             net: Net::new(plan.network.clone()),
-            servers: (1..=plan.seats)
-                .map(|seat| (seat, Server::new(seat, plan.seats, plan.settings.clone())))
-                .collect(),
+            servers: (1..=plan.seats).map(|seat| (seat, Server::new(seat, &plan))).collect(),
             written: Written::default(),
             preferred_server: BTreeMap::new(),
             server_calls: BTreeMap::new(),
@@ -231,6 +238,9 @@ impl World {
             damaged: None,
             damages: 0,
             rebuilding: None,
+            removed: BTreeSet::new(),
+            removed_seats: 0,
+            kept_down: BTreeSet::new(),
             next_beat: BTreeMap::new(),
             clients: (0..plan.clients).map(Client::new).collect(),
             wakes: vec![0; plan.clients],
@@ -246,6 +256,8 @@ impl World {
             rng,
         };
         world.checks.leases.is_enabled = !world.plan.clocks_drift && !world.plan.jumps_clocks();
+        world.checks.copies.is_enabled = !world.plan.settings.one_copy;
+        world.checks.copies.machines.extend(1..=world.plan.founders);
         for seat in 1..=world.plan.seats {
             world.start_server(seat);
         }
@@ -259,10 +271,14 @@ impl World {
         world
     }
 
-    /// Runs both phases. Returns the first violation.
+    /// Runs all phases. Returns the first violation.
     fn run(&mut self) -> Option<Violation> {
         let faults_end = Moment(0) + Millis(self.plan.faults_ms);
         if let Some(wrong) = self.run_until(faults_end, |_| false) {
+            return Some(wrong);
+        }
+        self.heal();
+        if let Some(wrong) = self.run_with_majority() {
             return Some(wrong);
         }
         self.heal();
@@ -385,6 +401,7 @@ impl World {
             Due::Start { host } => self.start(host),
             Due::ServerStart { seat } => self.start_server(seat),
             Due::Rebuild => self.rebuild(),
+            Due::AddSeats => self.add_seats(),
         }
     }
 
@@ -459,6 +476,7 @@ impl World {
         coordinator.coordinator().is_some_and(Coordinator::is_serving)
             && view.members.len() == self.hosts.len()
             && self.seats_are_whole()
+            && self.registry().is_some_and(|it| it.directory.values().all(|known| !known.removed))
             && self.drivers().count() == self.hosts.len()
             && self.drivers().all(|driver| {
                 node_of(driver).is_some_and(|node| view.members.contains(node))

@@ -84,7 +84,7 @@ impl Model {
             items.iter_mut().for_each(|item| item.value = Value::default());
         }
         let more = items.len() < count;
-        Ok(Got { items, more, count: get.count.then_some(count as u64) })
+        Ok(Got { items, more, count: get.count.then_some(count as u64), next: None })
     }
 
     fn change(&mut self, key: &Key, item: Option<Item>) -> Result<(), Failure> {

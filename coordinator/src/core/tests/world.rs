@@ -34,7 +34,7 @@ pub(super) struct World {
     /// Our own state.
     pub(super) store: Store,
     pub(super) promised: Promise,
-    pub(super) full: bool,
+    pub(super) state_bytes_max: u64,
     pub(super) room: bool,
     sent: BTreeMap<NodeId, VecDeque<Sent>>,
 }
@@ -48,7 +48,7 @@ impl World {
             committed: Version::ZERO,
             store: Store::new(),
             promised: Promise::default(),
-            full: false,
+            state_bytes_max: u64::MAX,
             room: true,
             sent: BTreeMap::new(),
         }
@@ -85,7 +85,7 @@ impl World {
             log,
             promised: self.promised,
             has_room: self.room,
-            state_bytes_max: if self.full { 0 } else { u64::MAX },
+            state_bytes_max: self.state_bytes_max,
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use quorate_protocol::entry::Frame;
 use quorate_protocol::ids::Index;
+use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::Declined;
 use quorate_protocol::rpc::replica::{Append, Appended, ReplicaResponse};
@@ -189,6 +190,7 @@ impl Replica {
             return;
         }
         if let Some(through) = self.log.shape.version_at(index) {
+            invariant!(through <= self.committed, "INV-6: {through} is not committed");
             effects.push(Effect::Apply(through));
         }
     }

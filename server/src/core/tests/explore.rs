@@ -2,8 +2,6 @@
 //!
 //! `SEED=n cargo test -p quorate-server explore` runs only that seed, and prints its script if it fails.
 
-use std::collections::BTreeSet;
-
 use quorate_protocol::view::View;
 
 use super::*;
@@ -49,6 +47,7 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
         }
         13 if rng.below(8) == 0 => "restart".to_owned(),
         13 if rng.below(30) == 0 => "abandon".to_owned(),
+        13 if rng.below(10) == 0 => format!("remove {node}"),
         14 => format!("propose {epoch} {coordinator} {coordinator}{list}"),
         15 => {
             let reporters = some.iter().chain([&node]);

@@ -75,14 +75,17 @@ pub(super) fn check_change(before: &State, after: &State) {
     if after.active.is_some() && after.active != before.active {
         assert_eq!(after.active.as_ref(), proposed, "only a proposed view is activated (INV-S3)");
     }
-    let Some(Proposed { view, kind }) = &after.proposed else { return };
+    let Some(Proposed { view, kind, .. }) = &after.proposed else { return };
     assert!(view.epoch <= after.newest.epoch);
     assert!(view.members.iter().all(|node| after.directory.contains_key(&node)));
-    if *kind == Kind::Elected && proposed != Some(view) {
+    if proposed == Some(view) {
+        return;
+    }
+    assert!(after.copies().allows(&view.members), "INV-12");
+    if *kind == Kind::Elected {
         let active = after.active.as_ref().expect("an election replaces a view");
-        assert!(view.members.len() >= active.members.takeover_quorum(), "INV-S4");
-        for node in view.members.iter() {
-            assert!(active.members.contains(node) && !after.directory[&node].marked, "INV-S4");
-        }
+        let sound = active.members.filter(|node| !after.directory[&node].marked);
+        assert!(sound.len() >= active.members.takeover_quorum(), "INV-S4");
+        assert!(sound.contains(view.coordinator), "INV-S4");
     }
 }

@@ -1,0 +1,130 @@
+//! How many machines must have a write, and so how small a view may get.
+//!
+//! A write needs a majority of the *members*. If failed nodes could be voted out without a limit, that majority would
+//! shrink to one disk. So a view has a minimum number of members, which follows from the *size* of the cluster. The
+//! server enforces it. The coordinator computes the same, so that it proposes only what the server accepts.
+
+use crate::ids::NodeId;
+use crate::mutant::{self, Mutant};
+use crate::settings::Settings;
+use crate::view::{Directory, MEMBERS_MAX, Members, Registration};
+
+/// The registered nodes, with the settings that decide how many of them a write needs.
+#[derive(Clone, Copy, Debug)]
+pub struct Copies<'a> {
+    nodes: &'a Directory,
+    one_copy: bool,
+}
+
+impl<'a> Copies<'a> {
+    #[must_use]
+    pub fn new(nodes: &'a Directory, settings: &Settings) -> Self {
+        Self { nodes, one_copy: settings.one_copy }
+    }
+
+    /// The number of machines with data, once a view with these members is active.
+    #[must_use]
+    pub fn size(self, members: &Members) -> usize {
+        let counts = |(node, known): &(&NodeId, &Registration)| match members.contains(**node) {
+            true => known.counted || !self.nodes.is_replaced(**node),
+            false => known.counted && !known.removed,
+        };
+        self.nodes.iter().filter(counts).count()
+    }
+
+    /// On how many machines a write of that view must be: half of them, rounded up.
+    #[must_use]
+    pub fn needed(self, members: &Members) -> usize {
+        if self.one_copy || mutant::is_on(Mutant::NoMembersMin) {
+            return 1;
+        }
+        self.size(members).div_ceil(2).clamp(1, MEMBERS_MAX / 2)
+    }
+
+    /// Whether a majority of these members is enough copies (INV-12).
+    #[must_use]
+    pub fn allows(self, members: &Members) -> bool {
+        members.write_quorum() >= self.needed(members)
+    }
+
+    /// The members of a view in which the `live` nodes commit. If they alone would be too few, other machines fill it
+    /// up: marked ones last, and `old` members first. `None` if the live nodes cannot make enough copies.
+    #[must_use]
+    pub fn fill(
+        self,
+        live: &Members,
+        old: &Members,
+        is_marked: impl Fn(NodeId) -> bool,
+    ) -> Option<Members> {
+        if live.len() < self.needed(live) {
+            return None;
+        }
+        let is_spare = |(node, known): &(&NodeId, &Registration)| {
+            known.counted && !known.removed && !live.contains(**node)
+        };
+        let mut spare: Vec<_> = self.nodes.iter().filter(is_spare).map(|(node, _)| *node).collect();
+        spare.sort_by_key(|node| (is_marked(*node), !old.contains(*node)));
+        let mut members = live.clone();
+        for node in spare {
+            if self.allows(&members) {
+                break;
+            }
+            members = members.with(node);
+        }
+        assert!(self.allows(&members), "all machines together are enough members");
+        assert!(members.write_quorum() <= live.len(), "the live nodes are a write quorum");
+        Some(members)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machines(size: u32) -> Directory {
+        let known = |node: u32| Registration {
+            address: format!("host{node}:1"),
+            counted: true,
+            ..Registration::default()
+        };
+        (1..=size).map(|node| (NodeId(node), known(node))).collect()
+    }
+
+    fn first(count: u32) -> Members {
+        (1..=count).map(NodeId).collect()
+    }
+
+    #[test]
+    fn the_smallest_view_commits_on_half_of_the_machines() {
+        for (size, needed, members) in
+            [(1, 1, 1), (2, 1, 1), (3, 2, 2), (4, 2, 2), (5, 3, 4), (7, 4, 6)]
+        {
+            let nodes = machines(size);
+            let copies = Copies::new(&nodes, &Settings::default());
+            let fill = |live| copies.fill(&first(live), &first(size), |_| false);
+            assert_eq!(fill(needed), Some(first(members)), "{size} machines");
+            assert_eq!(fill(needed - 1), None, "{size} machines");
+        }
+    }
+
+    #[test]
+    fn any_majority_of_the_machines_can_take_over_from_any_view() {
+        for size in 1..=20 {
+            let nodes = machines(size);
+            let copies = Copies::new(&nodes, &Settings::default());
+            let lost = (size as usize - 1) / 2;
+            for view in (1..=size).map(first).filter(|view| copies.allows(view)) {
+                assert!(view.len() - lost >= view.takeover_quorum(), "{view} of {size}");
+                assert!(size as usize - lost >= copies.needed(&view), "{view} of {size}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_view_is_filled_with_marked_nodes_last() {
+        let nodes = machines(5);
+        let copies = Copies::new(&nodes, &Settings::default());
+        let filled = copies.fill(&first(3), &first(4), |node| node == NodeId(4));
+        assert_eq!(filled, Some(first(3).with(NodeId(5))));
+    }
+}

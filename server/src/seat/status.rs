@@ -1,0 +1,90 @@
+//! The calls that any server answers, and what it says about the other seats.
+
+use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, SERVERS_MAX, SeatStatus};
+use quorate_protocol::seeded::SeededRng;
+
+use super::record::Step;
+use super::{Place, Role, Seat};
+use crate::core::Core;
+
+impl Seat {
+    /// Answers a call that any server may answer, from its own state, however old.
+    pub(super) fn answer_as_known(&mut self, request: RegistryRequest) -> RegistryResponse {
+        let leading = match &mut self.role {
+            Role::Leader(lead) => lead.core.as_mut(),
+            _ => None,
+        };
+        let leads = leading.is_some();
+        let mut answer = match leading {
+            Some(core) => core.answer(request),
+            None => {
+                let state = self.start.record.state().unwrap_or(&self.start.new).clone();
+                Core::new(state, SeededRng::new(0), self.now).answer(request)
+            }
+        };
+        if let RegistryResponse::Status(status) = &mut answer {
+            status.leads = leads;
+            status.address.clone_from(&self.start.address);
+            status.servers = self.servers();
+            status.listed.clone_from(&self.start.servers);
+            status.applicants = self.applicants();
+            if !leads {
+                status.waiting_for = self.leader().is_none().then(|| self.why_no_leader());
+            }
+        }
+        answer
+    }
+
+    /// The servers that should have a seat.
+    fn servers(&self) -> Vec<SeatStatus> {
+        let is_heard = |address: &String| {
+            let mut there = self.peers.iter().filter(|(place, _)| place.address == *address);
+            *address == self.start.address
+                || there.any(|(_, peer)| peer.last_answer.is_some_and(|at| self.is_recent(at)))
+        };
+        let known = self.start.record.state().map(|state| &state.servers);
+        let configured = self.start.servers.iter().cloned().collect();
+        let status = |address: &String| {
+            let heard = is_heard(address);
+            SeatStatus { address: address.clone(), heard, votes: heard && self.votes(address) }
+        };
+        known.unwrap_or(&configured).iter().take(SERVERS_MAX).map(status).collect()
+    }
+
+    /// Whether the store that has the seat of this address is the one that answers there.
+    fn votes(&self, address: &String) -> bool {
+        let seats = self.start.record.seats().into_iter().flatten();
+        let mut there = seats.filter(|(store, at)| self.moved.get(store).unwrap_or(at) == address);
+        let Some((&store, _)) = there.next() else { return false };
+        let peer = self.peers.get(&Place { store, address: address.clone() });
+        match (&self.role, peer) {
+            _ if store == self.store() => true,
+            (_, None) => false,
+            (Role::Leader(_), Some(peer)) => {
+                peer.step != Step::default() && self.confirmed_lately(store)
+            }
+            (_, Some(peer)) => peer.seen.as_ref().is_some_and(|(_, seen)| seen.store == store),
+        }
+    }
+
+    /// Why there is no leader.
+    fn why_no_leader(&self) -> String {
+        let servers = self.servers();
+        let silent = servers.iter().filter(|it| !it.heard).map(|it| it.address.as_str());
+        let silent: Vec<_> = silent.collect();
+        match &self.start.record.accepted {
+            None if self.start.node_cluster.is_some() => {
+                "the servers of this cluster. If their disks are \
+                 lost, `quorate rebuild` makes a new registry from the nodes"
+                    .to_owned()
+            }
+            None => format!("every server to be there for the first start: {}", silent.join(", ")),
+            Some(_) if silent.is_empty() => "the servers to choose one that leads".to_owned(),
+            Some(_) => format!(
+                "a majority of the {} servers; not heard: {}",
+                servers.len(),
+                silent.join(", ")
+            ),
+        }
+    }
+}

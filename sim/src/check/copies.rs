@@ -1,0 +1,62 @@
+//! Whatever was acknowledged or applied is on the disks of at least half of the cluster's machines.
+//!
+//! This counts machines, not members, and counts them itself: a machine belongs to the cluster if it founded it or has
+//! been a member, until the operator removes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::version::Version;
+use quorate_server::core::state::State;
+
+use super::FirstViolation;
+use super::durable::Durable;
+use crate::host::host_of;
+
+#[derive(Debug, Default)]
+pub(crate) struct Copies {
+    pub(super) wrong: FirstViolation,
+    /// The setting `one_copy` gives up this promise.
+    pub(crate) is_enabled: bool,
+    /// The machines of the cluster.
+    pub(crate) machines: BTreeSet<u32>,
+    /// The machine of each node that ever ran.
+    pub(crate) hosts: BTreeMap<NodeId, u32>,
+    /// The newest state of the registry that a majority of its seats has; `None` while it is lost.
+    pub(crate) registry: Option<State>,
+}
+
+impl Copies {
+    /// The next registry has the machines that take part in the rebuild.
+    pub(super) fn registry_lost(&mut self) {
+        self.machines.clear();
+        self.registry = None;
+    }
+
+    /// A majority of the seats has this state on disk.
+    pub(crate) fn persisted(&mut self, state: &State) {
+        let (members, is_first) = (state.members(), self.registry.is_none());
+        for (node, known) in state.directory.iter() {
+            let Some(host) = host_of(&known.address) else { continue };
+            if known.removed {
+                self.machines.remove(&host);
+            } else if members.contains(*node) || (is_first && !known.marked) {
+                self.machines.insert(host);
+            }
+        }
+        let is_registered =
+            |host: &u32| state.directory.values().any(|it| host_of(&it.address) == Some(*host));
+        self.machines.retain(is_registered);
+        self.registry = Some(state.clone());
+    }
+
+    /// A client may learn of this entry now.
+    pub(crate) fn shown(&mut self, version: Version, durable: &Durable) {
+        let holders = self.hosts.iter().filter(|(node, _)| durable.held(**node, version));
+        let holders: BTreeSet<u32> = holders.map(|(_, host)| *host).collect();
+        let machines = &self.machines;
+        self.wrong.unless(!self.is_enabled || holders.len() * 2 >= machines.len(), || {
+            format!("{version} is shown, but of the machines {machines:?} only {holders:?} have it on disk")
+        });
+    }
+}

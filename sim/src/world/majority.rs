@@ -1,0 +1,105 @@
+//! The second phase of a run: the cluster must serve with a bare majority, whatever happened before.
+//!
+//! All faults end, but as many nodes and servers as the README allows stay down or cut off. Nodes that lost data and
+//! have not recovered count among them.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::time::Millis;
+
+use super::World;
+use crate::check::Violation;
+use crate::message::Endpoint;
+use crate::rng::RngExt;
+
+/// How long a majority may take to serve again. After many failed proposals, one activation timeout takes up to 96 s.
+const RECOVERY_MS: u64 = 120_000;
+
+impl World {
+    /// Takes a minority away, and waits until a new change is acknowledged.
+    pub(super) fn run_with_majority(&mut self) -> Option<Violation> {
+        if self.rebuilding.is_some() {
+            return None;
+        }
+        let minority: Vec<_> = [self.spare_hosts(), self.spare_seats()].concat();
+        for end in &minority {
+            self.take_away(*end);
+        }
+        let (begun, before) = (self.now, self.checks.durable.newest_written());
+        self.checks.trace.log(|| format!("{begun} without {minority:?}"));
+        let serves = |world: &Self| world.checks.durable.newest_acknowledged() > before;
+        if let Some(wrong) = self.run_until(begun + Millis(RECOVERY_MS), serves) {
+            return Some(wrong);
+        }
+        if !serves(self) {
+            let what =
+                format!("no change in {RECOVERY_MS} ms without {minority:?}: {}", self.describe());
+            return Some(Violation { checker: "majority", what });
+        }
+        if !minority.is_empty() {
+            self.figures.count("served with a bare majority");
+        }
+        if self.now > begun + Millis(10_000) {
+            self.figures.count("a majority took over 10 s");
+        }
+        self.kept_down.clear();
+        None
+    }
+
+    fn take_away(&mut self, end: Endpoint) {
+        if self.rng.percent(50) {
+            return self.isolate(end);
+        }
+        self.kept_down.insert(end);
+        match end {
+            Endpoint::Host(host) => drop(self.kill_for(host, false, 1)),
+            Endpoint::Seat(seat) => drop(self.kill_server(seat, 1)),
+            Endpoint::Client(_) => {}
+        }
+    }
+
+    /// Random machines, so that the nodes of the others are a bare majority.
+    fn spare_hosts(&mut self) -> Vec<Endpoint> {
+        let copies = &self.checks.copies;
+        let Some(state) = copies.registry.as_ref() else { return Vec::new() };
+        // With `one_copy` the promise is about members. A first view needs the node with the most data.
+        if !copies.is_enabled || state.active.is_none() || !self.removed.is_empty() {
+            return Vec::new();
+        }
+        let is_sound = |host: &u32| {
+            let Some(process) = &self.hosts[host].process else { return false };
+            let (node, replica) = (process.driver.node(), process.driver.node().replica());
+            let known = node.node().and_then(|node| state.directory.get(&node));
+            let is_member = node.node().is_some_and(|node| state.members().contains(node));
+            let has_recovered = self.damaged.is_none_or(|at| {
+                is_member && replica.durable_applied() >= at && replica.has_state()
+            });
+            known.is_some_and(|known| !known.marked)
+                && !replica.marked()
+                && replica.history() == state.history
+                && has_recovered
+        };
+        let sound: Vec<_> = copies.machines.iter().copied().filter(is_sound).collect();
+        let spare = sound.len().saturating_sub(copies.machines.len() / 2 + 1);
+        self.some_of(sound.into_iter().map(Endpoint::Host).collect(), spare)
+    }
+
+    /// Random servers, so that the others are a bare majority. None while the seats change.
+    fn spare_seats(&mut self) -> Vec<Endpoint> {
+        let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().store).collect();
+        let is_settled = self.servers.values().all(|server| {
+            server.disk().seats().is_some_and(|seats| seats.keys().eq(stores.iter()))
+        });
+        let seats: Vec<_> = self.servers.keys().copied().map(Endpoint::Seat).collect();
+        let spare = if is_settled && self.removed_seats == 0 { seats.len() / 2 } else { 0 };
+        self.some_of(seats, spare)
+    }
+
+    fn some_of(&mut self, mut ends: Vec<Endpoint>, count: usize) -> Vec<Endpoint> {
+        while ends.len() > count {
+            let stays = self.rng.one_of(&ends);
+            ends.retain(|end| *end != stays);
+        }
+        ends
+    }
+}

@@ -1,0 +1,98 @@
+//! The promises of the README, tried with the client library. These scenarios are part of the gate.
+
+use std::time::Duration;
+
+use quorate_client::ChangeOptions;
+use rustix::process::Signal;
+
+use crate::hosts::{HUB, Host};
+use crate::scenarios::{Scene, Skipped, hold_fault};
+use crate::users::Users;
+
+/// The longest pause of any kind of request while one of three machines is away.
+const PAUSE_MAX: Duration = Duration::from_millis(2_500);
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Killed,
+    /// SIGTERM.
+    Stopped,
+    /// SIGSTOP.
+    Hangs,
+    /// It reaches the clients, but no other machine.
+    CutFromMachines,
+    CutFromAll,
+}
+
+pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
+    scene: &mut Scene,
+) -> Result<(), Skipped> {
+    let users = Users::start(&scene.cluster).await;
+    for fault in
+        [Fault::Killed, Fault::Stopped, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll]
+    {
+        // Each machine in turn, because every client stays with one of them. The coordinator comes first.
+        let coordinator = scene.cluster.coordinator().await;
+        for host in [vec![coordinator], scene.cluster.followers().await].concat() {
+            users.forget_pauses();
+            inject(scene, fault, host).await;
+            hold_fault(PAUSE_MAX).await;
+            users.progress().await;
+            match fault {
+                Fault::Killed | Fault::Stopped => scene.cluster.restart(host).await,
+                Fault::Hangs => scene.cluster.process(host).signal(Signal::CONT),
+                Fault::CutFromMachines | Fault::CutFromAll => {}
+            }
+            scene.healed().await;
+            users.progress().await;
+            let pauses = users.pauses();
+            eprintln!("  {fault:?} {host:?}: {pauses:.2?}");
+            assert!(pauses.values().all(|pause| *pause <= PAUSE_MAX), "a pause is too long");
+        }
+    }
+    users.finish();
+    Ok(())
+}
+
+async fn inject(scene: &mut Scene, fault: Fault, host: Host) {
+    match fault {
+        Fault::Killed => {
+            scene.cluster.kill(host);
+            scene.kills += 1;
+        }
+        Fault::Stopped => scene.cluster.stop(host).await,
+        Fault::Hangs => scene.cluster.process(host).pause().await,
+        Fault::CutFromMachines => isolate(scene, host),
+        Fault::CutFromAll => {
+            isolate(scene, host);
+            scene.cluster.network.cut(host, HUB);
+        }
+    }
+}
+
+fn isolate(scene: &Scene, host: Host) {
+    for other in scene.cluster.all().into_iter().filter(|other| *other != host) {
+        scene.cluster.network.cut_both(host, other);
+    }
+}
+
+/// The servers stay in contact, so that they could vote out one node after the other.
+pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
+    scene: &mut Scene,
+) -> Result<(), Skipped> {
+    let client = scene.cluster.client().await;
+    let followers = scene.cluster.followers().await;
+    for host in &followers {
+        client.write("before", "yes").await.unwrap();
+        scene.cluster.block_node(*host);
+        hold_fault(Duration::from_secs(3)).await;
+    }
+    let options = ChangeOptions::default().timeout(Duration::from_secs(3));
+    let written = client.write_with("alone", "yes", options).await;
+    assert!(written.is_err(), "one machine of three acknowledged a write");
+    // Any second machine will do, also the one that was voted out and lacks the newest writes.
+    scene.cluster.network.unblock(followers[0]);
+    client.write("again", "yes").await.unwrap();
+    scene.cluster.network.unblock(followers[1]);
+    Ok(())
+}

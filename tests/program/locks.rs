@@ -1,0 +1,114 @@
+//! A lock has one holder, whatever happens to the keys of its queue.
+
+use std::path::Path;
+use std::process::Child;
+
+use quorate_client::Client;
+
+use crate::common::{is_alive, stderr, wait_until};
+use crate::fleet::Fleet;
+
+/// A process that runs a command under the lock or election `x`. Killed when dropped.
+struct Holder {
+    child: Child,
+    name: &'static str,
+}
+
+impl Holder {
+    /// Starts it, and waits until it is in the queue. Its command notes in the file `events` when it begins, and when it
+    /// has ended after SIGTERM, which takes a while.
+    fn queue(fleet: &Fleet, kind: &str, name: &'static str) -> Self {
+        let before = queue(fleet).len();
+        let script = format!(
+            "trap 'sleep 0.3; echo {name} ends >>events; exit' TERM; echo $$ >{name}.pid; \
+             echo {name} begins >>events; while :; do sleep 0.05; done"
+        );
+        let child = fleet.command(&[kind, "x", "--", "sh", "-c", &script]).spawn().unwrap();
+        wait_until("it is in the queue", || queue(fleet).len() > before);
+        Self { child, name }
+    }
+
+    fn wait_holds(&self, fleet: &Fleet) {
+        wait_until("it begins", || events(fleet.dir()).contains(&format!("{} begins", self.name)));
+    }
+
+    /// Waits until it has ended by itself, and returns its exit code.
+    fn wait_ended(&mut self) -> Option<i32> {
+        wait_until("it ends", || self.child.try_wait().unwrap().is_some());
+        self.child.wait().unwrap().code()
+    }
+}
+
+impl Drop for Holder {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+fn queue(fleet: &Fleet) -> Vec<String> {
+    fleet.run_ok(&["list", "--keys"]).lines().map(str::to_owned).collect()
+}
+
+fn events(dir: &Path) -> String {
+    std::fs::read_to_string(dir.join("events")).unwrap_or_default()
+}
+
+#[tokio::test]
+async fn a_waiter_that_lost_its_place_never_gets_the_lock() {
+    let fleet = Fleet::founded(1);
+    let client = Client::connect(&fleet.addresses).await.unwrap();
+    let first = client.lock("locks/x", std::time::Duration::from_secs(600)).await.unwrap();
+    let mut waiters =
+        ["revoked", "deleted", "next"].map(|name| Holder::queue(&fleet, "lock", name));
+    let (keys, _) = client.lock_queue(b"locks/x").await.unwrap();
+    client.revoke(keys[1].lease).await.unwrap();
+    client.delete(keys[2].key.clone()).await.unwrap();
+    first.unlock().await.unwrap();
+    waiters[2].wait_holds(&fleet);
+    assert_eq!([waiters[0].wait_ended(), waiters[1].wait_ended()], [Some(5); 2]);
+    assert_eq!(events(fleet.dir()), "next begins\n");
+}
+
+#[test]
+fn the_command_of_a_holder_whose_key_is_deleted_is_killed() {
+    let fleet = Fleet::founded(1);
+    let mut first = Holder::queue(&fleet, "lock", "first");
+    first.wait_holds(&fleet);
+    fleet.run_ok(&["delete", &queue(&fleet)[0]]);
+    assert_eq!(first.wait_ended(), Some(5));
+    let pid = std::fs::read_to_string(fleet.dir().join("first.pid")).unwrap();
+    assert!(!is_alive(pid.trim().parse().unwrap()));
+}
+
+#[test]
+fn a_lock_that_is_broken_passes_on_only_when_its_command_has_ended() {
+    for (kind, flag) in [("lock", "--break"), ("elect", "--resign")] {
+        let fleet = Fleet::founded(1);
+        assert_eq!(fleet.run(&[kind, flag, "x"]).status.code(), Some(6), "nobody has it");
+        let [mut first, mut second] =
+            ["first", "second"].map(|name| Holder::queue(&fleet, kind, name));
+        first.wait_holds(&fleet);
+        assert!(fleet.run_ok(&[kind, flag, "x", "--json"]).contains("\"forced\":false"));
+        second.wait_holds(&fleet);
+        assert_eq!(events(fleet.dir()), "first begins\nfirst ends\nsecond begins\n");
+        assert_eq!(first.wait_ended(), Some(5));
+
+        // A dead holder cannot let go.
+        second.child.kill().unwrap();
+        second.wait_ended();
+        let forced = fleet.run(&[kind, flag, "x", "--wait", "0"]);
+        assert!(forced.status.success() && stderr(&forced).contains("by force"));
+        assert!(queue(&fleet).is_empty());
+    }
+}
+
+#[test]
+fn register_puts_back_a_key_that_was_deleted() {
+    let fleet = Fleet::founded(1);
+    let child = fleet.command(&["register", "web", "here", "--", "sleep", "600"]).spawn().unwrap();
+    let _register = Holder { child, name: "web" };
+    for _ in 0..3 {
+        wait_until("the key is there", || fleet.run(&["delete", "web"]).status.success());
+    }
+}

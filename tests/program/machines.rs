@@ -1,0 +1,187 @@
+//! What the README promises about losing machines, and `quorate machine`.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::JoinHandle;
+
+use quorate_client::Client;
+
+use crate::common::{stderr, stdout, wait_until};
+use crate::fleet::Fleet;
+
+/// A client that writes one new key after the other. Every write must succeed.
+struct Writer {
+    written: Arc<AtomicUsize>,
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<()>,
+}
+
+impl Writer {
+    fn start(fleet: &Fleet) -> Self {
+        let (written, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let (count, stopped, addresses) = (written.clone(), stop.clone(), fleet.addresses.clone());
+        let write = async move {
+            let client = Client::connect(addresses).await.unwrap();
+            while !stopped.load(Ordering::Relaxed) {
+                client.write(format!("load/{}", count.load(Ordering::Relaxed)), "x").await.unwrap();
+                count.fetch_add(1, Ordering::Relaxed);
+                tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+            }
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        Self { written, stop, thread: std::thread::spawn(move || runtime.block_on(write)) }
+    }
+
+    #[track_caller]
+    fn progress(&self) {
+        let wanted = self.written.load(Ordering::Relaxed) + 10;
+        wait_until("writes go on", || {
+            assert!(!self.thread.is_finished(), "a write has failed");
+            self.written.load(Ordering::Relaxed) >= wanted
+        });
+    }
+
+    /// Stops, and checks that the cluster has every acknowledged write.
+    fn finish(self, fleet: &Fleet) {
+        self.progress();
+        self.stop.store(true, Ordering::Relaxed);
+        self.thread.join().unwrap();
+        let written = self.written.load(Ordering::Relaxed);
+        assert_eq!(fleet.run_ok(&["list", "load/", "--count"]), format!("{written}\n"));
+    }
+}
+
+#[test]
+fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
+    let mut fleet = Fleet::new(5);
+    let all = fleet.addresses.clone();
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    let writer = Writer::start(&fleet);
+    for size in [3, 5] {
+        fleet.start(size - 2, size, &[]);
+        fleet.start(size - 1, size, &[]);
+        wait_until("the seats are missed", || {
+            stdout(&fleet.run(&["status"])).contains("--cluster names machines without a seat")
+        });
+        assert!(stdout(&fleet.run(&["doctor"])).contains("quorate machine add"));
+        fleet.run_ok(&["machine", "add", &all[size - 2], &all[size - 1]]);
+        fleet.wait_whole(size);
+        writer.progress();
+    }
+    assert!(fleet.run_ok(&["status"]).contains("5 machines, of which any 2 may be lost now"));
+
+    // Every pair, with their disks. The first machine leads and coordinates, until it is lost.
+    for (one, other) in (0..5).flat_map(|one| (one + 1..5).map(move |other| (one, other))) {
+        fleet.kill(one);
+        fleet.kill(other);
+        writer.progress();
+        assert_eq!(fleet.run(&["status"]).status.code(), Some(7));
+        for machine in [one, other] {
+            fleet.wipe(machine);
+            fleet.start(machine, 5, &[]);
+        }
+        fleet.wait_whole(5);
+    }
+
+    for size in [3, 1] {
+        let runs: Vec<_> = (0..5).filter(|machine| !fleet.has_ended(*machine)).collect();
+        let first = fleet.coordinator();
+        let second = runs.into_iter().find(|machine| *machine != first).unwrap();
+        fleet.run_ok(&["machine", "remove", &all[first], &all[second]]);
+        fleet.wait_whole(size);
+        wait_until("the removed machines end", || {
+            fleet.has_ended(first) && fleet.has_ended(second)
+        });
+        assert!(fleet.log(first).contains("it was removed"));
+        writer.progress();
+    }
+    let last = &all[fleet.coordinator()];
+    let refused = fleet.run(&["machine", "remove", last, "--timeout", "1s"]);
+    assert!(stderr(&refused).contains("add another machine first"), "{}", stderr(&refused));
+    writer.finish(&fleet);
+}
+
+#[test]
+fn a_script_may_wipe_the_next_machine_as_soon_as_status_succeeds() {
+    let mut fleet = Fleet::founded(3);
+    let writer = Writer::start(&fleet);
+    for machine in (0..3).cycle().take(6) {
+        fleet.kill(machine);
+        fleet.wipe(machine);
+        fleet.start(machine, 3, &[]);
+        wait_until("status succeeds", || fleet.run(&["status"]).status.success());
+    }
+    writer.finish(&fleet);
+}
+
+#[test]
+fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease() {
+    let mut fleet = Fleet::founded(3);
+    let coordinator = fleet.coordinator();
+    let followers: Vec<_> = (0..3).filter(|machine| *machine != coordinator).collect();
+    fleet.run_ok(&["write", "short", "lived", "--ttl", "3s"]);
+    let begun = std::time::Instant::now();
+    // If each eviction doubled the wait, the last ones would take half a minute.
+    for (crashes, follower) in followers.iter().cycle().enumerate() {
+        if crashes >= 16 && fleet.run(&["read", "short"]).status.code() == Some(1) {
+            break;
+        }
+        fleet.kill(*follower);
+        wait_until("it is evicted", || fleet.status()["members"].as_array().unwrap().len() == 2);
+        fleet.start(*follower, 3, &[]);
+        fleet.wait_whole(3);
+        assert!(begun.elapsed() < crate::common::TIMEOUT, "after {crashes} crashes");
+    }
+    let log = fleet.log(followers[0]);
+    assert!(!log.contains("ERROR") && !log.contains("keys=0"), "{log}");
+}
+
+#[test]
+fn a_witness_holds_a_seat_and_no_data() {
+    let mut fleet = Fleet::new(3);
+    fleet.start(0, 3, &[]);
+    fleet.start(1, 3, &["--witness"]);
+    fleet.start(2, 3, &[]);
+    wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
+    let status = fleet.run_ok(&["status"]);
+    assert!(status.contains("2 with data and 1 with only a seat"), "{status}");
+    assert!(status.contains("writes are on one disk only"), "{status}");
+    assert!(!fleet.dir().join("data-1/node").exists());
+    let writer = Writer::start(&fleet);
+    for machine in 0..3 {
+        fleet.kill(machine);
+        writer.progress();
+        fleet.start(machine, 3, if machine == 1 { &["--witness"] } else { &[] });
+        wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
+    }
+    writer.finish(&fleet);
+
+    fleet.kill(0);
+    fleet.start(0, 3, &["--witness"]);
+    wait_until("it ends", || fleet.has_ended(0));
+    assert!(fleet.log(0).contains("has the data of a node"));
+}
+
+#[test]
+fn a_full_store_says_so_and_takes_writes_again_after_a_delete() {
+    let fleet = Fleet::founded(1);
+    std::fs::write(fleet.dir().join("value"), vec![b'x'; 1 << 20]).unwrap();
+    fleet.run_ok(&["settings", "set", "state_bytes_max", "4MiB"]);
+    let mut keys = (0..).map(|number| format!("big/{number}"));
+    wait_until("it is full", || {
+        stderr(&fleet.run(&["write", &keys.next().unwrap(), "@value"]))
+            .contains("the limit is 4 MiB")
+    });
+    for command in ["status", "doctor"] {
+        let output = fleet.run(&[command]);
+        assert_eq!(output.status.code(), Some(7));
+        assert!(stdout(&output).contains("the store is full"), "{}", stdout(&output));
+    }
+    fleet.run_ok(&["delete", "--prefix", "big/"]);
+    fleet.run_ok(&["write", "big/again", "@value"]);
+    fleet.run_ok(&["status"]);
+    wait_until("the history is dropped", || {
+        fleet.status()["nodes"][0]["state_bytes"].as_u64().unwrap() <= 4 << 20
+    });
+}
