@@ -12,6 +12,7 @@ use quorate_client::{Client, DEFAULT_PORT, parse_address};
 use quorate_node::OpenFailed;
 use quorate_protocol::access::Peer;
 use quorate_protocol::ids::ClusterId;
+use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::transport::{Credentials, KnownCluster, Tls, trace_context};
 use rustix::process::Signal;
@@ -104,12 +105,18 @@ pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
     let mut seats: Vec<String> = seats.collect::<Result<_, _>>()?;
     seats.sort();
     seats.dedup();
-    if !seats.is_empty() && (seats.len().is_multiple_of(2) || seats.len() > 5) {
+    if seats.len() > SERVERS_MAX {
         return Err(Failure::usage(format!(
-            "--cluster names {} machines; name one, three or five. An even number survives no more \
-             losses than one machine fewer. A further machine needs only some of the others in its list",
+            "--cluster names {} machines, and at most {SERVERS_MAX} can have a seat; name three or five. A \
+             further machine needs only some of the others in its list",
             seats.len()
         )));
+    }
+    if !seats.is_empty() && seats.len().is_multiple_of(2) {
+        print_message(&format!(
+            "warning: --cluster names {} machines, which survive no more losses than one fewer",
+            seats.len()
+        ));
     }
     Ok(seats)
 }

@@ -3,8 +3,9 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_client::{Client, ClusterStatus, ConnectError};
+use quorate_client::{Client, ClusterStatus, ConnectError, NodeReport};
 use quorate_protocol::metrics::{Metrics, now_ms};
+use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::rpc::store::NodeStatus;
 use quorate_protocol::settings::Settings;
 
@@ -54,8 +55,6 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
         ));
         Settings::default()
     });
-    // `replace` needs a server that leads.
-    let can_replace = snapshot.server().is_some_and(|server| !server.is_leaderless());
     let mut versions = Vec::new();
     for node in &snapshot.found.nodes {
         let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
@@ -67,16 +66,10 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
             Err(why) => Err(why.clone()),
         };
         match answer {
-            Err(why) => findings.push(bad(
-                format!("{name} does not answer: {why}"),
-                match can_replace {
-                    true => {
-                        "start it (on one machine with `quorate up restart`), or give its place to \
-                         another machine with `quorate machine replace`"
-                    }
-                    false => "start it",
-                },
-            )),
+            Err(why) => {
+                let remedy = remedy_for_silence(&snapshot, node);
+                findings.push(bad(format!("{name} does not answer: {why}"), remedy));
+            }
             Ok((status, (metrics, clock_ms))) => {
                 findings.extend(node_findings(&name, status, &metrics, clock_ms, &settings));
                 if has_reported(&metrics) {
@@ -116,6 +109,20 @@ pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
         None if troubles == 0 => Code::Done,
         None => Code::Degraded,
     })
+}
+
+fn remedy_for_silence(snapshot: &Snapshot, node: &NodeReport) -> &'static str {
+    // Only a server that leads knows all machines, and can change them.
+    if snapshot.server().is_none_or(ServerStatus::is_leaderless) {
+        return "start it";
+    }
+    match node.node {
+        None => "it is no machine of this cluster: take it out of --server",
+        Some(_) => {
+            "start it (on one machine with `quorate up restart`); if it is gone for good, use `quorate \
+             machine replace` or `quorate machine remove`"
+        }
+    }
 }
 
 /// Whether all servers and nodes are on this machine, where connections need no encryption.
@@ -181,12 +188,17 @@ fn cluster_findings(snapshot: &Snapshot) -> Vec<Finding> {
     let mut findings = Vec::new();
     if snapshot.outage().is_none() && snapshot.server().is_some() {
         findings.push(match snapshot.degraded() {
-            Some(why) => bad(why, "start what is missing, or wait until it has caught up"),
+            Some(why) => {
+                bad(why, "start what is missing, check the network, or wait until it has caught up")
+            }
             None => good(format!("the cluster has {}", snapshot.tolerance())),
         });
     }
-    findings.extend(snapshot.one_copy_risk().map(good));
-    findings.extend(snapshot.seatless().map(|it| bad(it.what, &it.remedy)));
+    findings.extend(snapshot.one_copy_risk().map(|risk| match snapshot.has_one_copy() {
+        true => bad(risk, "start another machine with data"),
+        false => good(risk),
+    }));
+    findings.extend(snapshot.list_warnings().map(|it| bad(it.what, &it.remedy)));
     findings.extend(snapshot.full().map(|what| bad(what, MAKE_ROOM)));
     findings
 }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
 use hyper::{Request, Response, StatusCode, Uri};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_client::command::{Get, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
@@ -29,6 +29,7 @@ use quorate_protocol::rpc::store::Role;
 use quorate_protocol::transport::KnownCluster;
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
 use self::events::Events;
@@ -49,11 +50,14 @@ const CONNECTIONS_MAX: usize = 64;
 /// How many requests one connection may have in flight.
 const STREAMS_MAX: u32 = 16;
 
-/// Connections are closed after this time, so that idle ones do not use up the limit.
+/// Connections are closed after this time, so that busy ones do not use up the limit.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long the headers of a request may take to arrive.
-const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// A connection is closed if no request arrives for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many requests may read values at once. Each may hold megabytes.
+const READERS_MAX: usize = 4;
 
 /// How many logged-in users are cached, each with a client.
 const USERS_MAX: usize = 32;
@@ -77,7 +81,8 @@ pub(crate) fn start(listen: &str, node: &quorate_node::Config) -> Result<(), Fai
     daemon::spawn_thread("http", async move {
         let client = Client::connect_lazily(&servers, cluster.credentials().clone())?;
         let (users, events) = Default::default();
-        let state = HttpState { client, servers, node, cluster, users, events };
+        let readers = Semaphore::new(READERS_MAX);
+        let state = HttpState { client, servers, node, cluster, users, events, readers };
         answer(TcpListener::from_std(listener)?, Arc::new(state)).await
     })
 }
@@ -95,21 +100,26 @@ async fn answer(
         // Without TLS there are no certificates to ask for.
         let is_trusted = !has_tls || who != Peer::Unknown;
         let state = state.clone();
+        let asked = Arc::new(Notify::new());
+        let asks = asked.clone();
         let service = hyper::service::service_fn(move |request| {
+            asks.notify_one();
             let state = state.clone();
             async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
         });
         async move {
             // TLS offers both versions of HTTP, and most clients then choose the second.
             let mut server = auto::Builder::new(TokioExecutor::new());
-            server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
             server.http2().max_concurrent_streams(STREAMS_MAX);
             let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
-            if timeout(CONNECTION_TIMEOUT, serving.as_mut()).await.is_err() {
-                // Answer the request in flight first.
-                serving.as_mut().graceful_shutdown();
-                let _ = timeout(HEADER_TIMEOUT, serving).await;
+            let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
+            tokio::select! {
+                _ = serving.as_mut() => return,
+                _ = timeout(CONNECTION_TIMEOUT, idle) => {}
             }
+            // Answer the requests in flight first.
+            serving.as_mut().graceful_shutdown();
+            let _ = timeout(CLUSTER_TIMEOUT * 2, serving).await;
         }
     })
     .await
@@ -134,6 +144,7 @@ struct HttpState {
     /// The clients of logged-in users, by the credentials in their `Authorization` header.
     users: Mutex<BTreeMap<String, Client>>,
     events: Mutex<Events>,
+    readers: Semaphore,
 }
 
 impl HttpState {
@@ -151,6 +162,10 @@ impl HttpState {
                     Err(answer) => return answer,
                 };
                 let uri = request.uri();
+                let _turn = match path {
+                    "/api/cluster" => None,
+                    _ => Some(self.readers.acquire().await),
+                };
                 let found = match path {
                     "/api/cluster" => Ok(self.cluster(&client).await),
                     "/api/keys" => keys(&client, &parameter(uri, "prefix")).await,
@@ -256,17 +271,19 @@ async fn keys(client: &Client, prefix: &str) -> Result<Json, Error> {
     let range = Range::prefix(&Key::from(prefix));
     let get = Get { limit: Some(SHOWN_MAX), ..Get::of(range) };
     let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
-    let items = client.list(get, options).next().await?.unwrap_or_default();
-    let items = items.iter().map(|item| {
-        json!({
-            "key": item.key.to_string(),
-            "value": shown(&item.value.to_string()),
-            "revision": item.modified.0,
-            "changes": item.changes,
-            "expires": item.lease != quorate_client::LeaseId::NONE,
-        })
-    });
-    Ok(items.collect())
+    let (mut listing, mut rows) = (client.list(get, options), Vec::new());
+    while let Some(items) = listing.next().await? {
+        rows.extend(items.iter().map(|item| {
+            json!({
+                "key": item.key.to_string(),
+                "value": shown(&item.value.to_string()),
+                "revision": item.modified.0,
+                "changes": item.changes,
+                "expires": item.lease != quorate_client::LeaseId::NONE,
+            })
+        }));
+    }
+    Ok(rows.into())
 }
 
 /// The last changes of a key, newest first.
@@ -274,16 +291,15 @@ async fn history(client: &Client, key: &str) -> Result<Json, Error> {
     let now = client.query(Txn::get(key), ReadOptions::default()).await?.outcome;
     let mut last = VecDeque::new();
     watch::past(client, key, &now, |changes| {
-        last.extend(changes);
+        last.extend(changes.into_iter().map(|change| {
+            let value = change.item.as_ref().map(|item| shown(&item.value.to_string()));
+            json!({ "revision": change.revision.0, "value": value })
+        }));
         last.drain(..last.len().saturating_sub(SHOWN_MAX as usize));
         Ok::<_, Error>(())
     })
     .await?;
-    let changes = last.iter().rev().map(|change| {
-        let value = change.item.as_ref().map(|item| shown(&item.value.to_string()));
-        json!({ "revision": change.revision.0, "value": value })
-    });
-    Ok(changes.collect())
+    Ok(last.into_iter().rev().collect())
 }
 
 fn shown(value: &str) -> String {

@@ -6,12 +6,13 @@ use std::pin::pin;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use quorate_client::command::{Get, Operation, Put, Txn};
+use quorate_client::command::{Get, Item, Operation, Put, Txn};
 use quorate_client::{
-    Broken, ChangeOptions, Client, Key, Lease, Lock, Loss, ReadOptions, Value, is_in_queue,
+    Broken, ChangeOptions, Client, Key, Lease, LeaseId, Lock, Loss, ReadOptions, Value, is_in_queue,
 };
 use rustix::process::{
-    Pid, Signal, kill_process, kill_process_group, set_parent_process_death_signal,
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
+    set_parent_process_death_signal, waitpgid,
 };
 use rustix::system::uname;
 use serde_json::json;
@@ -209,16 +210,19 @@ async fn write_leased(
     }
 }
 
-/// Writes the key again whenever it is deleted, with a new lease if that was lost. Never returns.
+/// Writes the key again whenever it is deleted or no longer expires, with a new lease if that was lost. Never returns.
 async fn replace_lost(client: &Client, typed: &args::Register, value: &Value, lease: &mut Lease) {
     let key = Key::from(typed.key.as_str());
+    // Another lease means another process that registers it, and the two must not take turns for ever.
+    let is_lost =
+        |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
     let mut is_written = true;
     loop {
         if is_written {
             tokio::select! {
                 () = lease.ended() => {}
                 // A user who may only write the key cannot watch it.
-                Ok(()) = client.wait_for_key(&key, |item| item.is_none().then_some(())) => {
+                Ok(()) = client.wait_for_key(&key, is_lost) => {
                     is_written = false;
                 }
             }
@@ -256,6 +260,8 @@ struct RunningCommand {
     /// Whether the command has its own process group, so that signals reach its children too. Not on a terminal, which
     /// only the foreground group may read.
     has_group: bool,
+    /// It was sent a signal. From then on it has ended only when its whole group has.
+    is_signalled: bool,
 }
 
 impl RunningCommand {
@@ -283,28 +289,43 @@ impl RunningCommand {
             // Without /proc, it is not the command that is missing.
             Failure::cannot_run(&format!("{} through /proc/self/exe", command[0]), &error)
         })?;
-        Ok(Self { child, has_group })
+        Ok(Self { child, has_group, is_signalled: false })
     }
 
     /// Waits until the command has ended. If it fails, so does this process.
     async fn wait(&mut self) -> Result<(), Failure> {
         loop {
             match self.child.try_wait().map_err(Failure::cannot("wait for the command"))? {
+                Some(_) if self.is_signalled && self.reap_group() => {}
                 Some(status) if status.success() => return Ok(()),
                 Some(status) => return Err(Failure::command_failed(status)),
-                None => tokio::time::sleep(POLL_INTERVAL).await,
+                None => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Collects the command's children that have ended after it. Returns whether others still run.
+    fn reap_group(&self) -> bool {
+        loop {
+            match waitpgid(Pid::from_child(&self.child), WaitOptions::NOHANG) {
+                Ok(Some(_)) => {}
+                Ok(None) => return true,
+                Err(_) => return false,
             }
         }
     }
 
-    fn forward(&self, signal: Signal) {
+    fn forward(&mut self, signal: Signal) {
         // On a terminal, Ctrl-C has reached the command already.
         if self.has_group || signal != Signal::INT {
             self.send(signal);
         }
     }
 
-    fn send(&self, signal: Signal) {
+    fn send(&mut self, signal: Signal) {
+        // A shell ends at once. Its children then become ours, so that we can wait for them.
+        self.is_signalled = self.has_group && set_child_subreaper(Some(getpid())).is_ok();
         let id = Pid::from_child(&self.child);
         // It fails if the command has ended.
         let _ =

@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, OperatorError};
-use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
+use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
 
 use crate::args::{Machine, MachineCommand, OperatorArgs};
@@ -39,19 +39,24 @@ pub(crate) async fn machine(
             let status = registry.status().await?;
             // All are looked up first, so that a typing error removes none.
             let found = machines.iter().map(|machine| Parts::of(machine, &status));
-            for parts in found.collect::<Result<Vec<_>, _>>()? {
+            let found = found.collect::<Result<Vec<_>, _>>()?;
+            let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
+            if status.servers.iter().all(is_named) {
+                let why = "no machine with a seat would be left; add another machine first";
+                return Err(Failure::refused(why.to_owned()));
+            }
+            for parts in found {
                 registry.remove(parts).await?;
             }
         }
         MachineCommand::Replace { old, new } => {
-            registry.replace(server_address(&old)?, server_address(&new)?).await?;
+            registry.replace(old, server_address(&new)?).await?;
         }
     }
     let snapshot = Snapshot::take(&registry.client, STATUS_TIMEOUT).await;
     print_message(&format!("the cluster has {}", snapshot.tolerance()));
     if let Some(server) = snapshot.server() {
         let servers: Vec<_> = server.servers.iter().map(|seat| seat.address.as_str()).collect();
-        // A machine that has only itself in its list founds a new cluster if it loses its disk.
         print_message(&format!(
             "the seats are {}; update --cluster of each machine for its next start, and --server of the clients",
             servers.join(",")
@@ -72,7 +77,7 @@ impl Parts {
     fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, Failure> {
         let unknown = |name: &dyn std::fmt::Display| {
             Failure::usage(format!(
-                "the cluster has no machine {name}; `quorate status` lists them"
+                "the cluster has no machine {name}; if it is removed already, leave it out"
             ))
         };
         let node_address = match machine {
@@ -95,6 +100,10 @@ impl Parts {
             }
             _ => Ok(parts),
         }
+    }
+
+    fn has_server(&self, address: &str) -> bool {
+        self.server.as_deref() == Some(address)
     }
 
     fn name(&self) -> String {
@@ -187,12 +196,26 @@ impl Registry {
         Ok(())
     }
 
-    async fn replace(&self, old: String, new: String) -> Result<(), Failure> {
+    async fn replace(&self, old: Machine, new: String) -> Result<(), Failure> {
+        let old = match old {
+            // It may be replaced already, if the command is repeated.
+            Machine::Address(address) => address,
+            Machine::Node(node) => {
+                Parts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
+                    Failure::usage(format!("{node} has no seat; use `quorate machine remove`"))
+                })?
+            }
+        };
         self.command(AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() }).await?;
         print_message(&match self.wait_until(|status| votes(status, &new)).await {
             true => format!("{new} has taken the place of {old}"),
             false => format!("{new} takes the place of {old} as soon as it runs `quorate serve`"),
         });
+        if !self.wait_until(|status| status.nodes.beside(&old).is_empty()).await {
+            print_message(&format!(
+                "the data of {old} may still be needed: keep its disk until `quorate status` no longer lists it"
+            ));
+        }
         Ok(())
     }
 

@@ -171,8 +171,8 @@ impl Snapshot {
 
     /// Everything that an operator should know, although the cluster may serve.
     fn warnings(&self) -> Vec<String> {
-        let seatless = self.seatless().map(|it| format!("{}; {}", it.what, it.remedy));
-        [self.degraded(), self.full(), seatless].into_iter().flatten().collect()
+        let lists = self.list_warnings().map(|it| format!("{}; {}", it.what, it.remedy));
+        [self.degraded(), self.full()].into_iter().flatten().chain(lists).collect()
     }
 
     /// Everything as JSON.

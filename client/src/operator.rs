@@ -30,6 +30,8 @@ pub struct ClusterStatus {
     /// The address and status of a server, preferably the leader; or why there is none. Its `listed` has the lists of
     /// all servers that answered.
     pub server: Result<(String, ServerStatus), ConnectError>,
+    /// The servers that answered and whose list names no other.
+    pub alone_in_list: Vec<String>,
     /// Every known node: given by the user, or named by another process.
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
@@ -89,6 +91,9 @@ impl Client {
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
         statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
 
+        let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
+        let alone = servers.iter().map(|(_, status)| status).filter(is_alone);
+        let alone_in_list = alone.map(|status| status.address.clone()).collect();
         let server = merge(servers, &silent).ok_or_else(|| match silent.is_empty() {
             true => ConnectError::OnlyNodes,
             false => explain_all(&silent),
@@ -98,7 +103,7 @@ impl Client {
             Ok((_, status)) => Some(status.cluster),
             Err(_) => statuses.values().flatten().find_map(|status| status.cluster),
         };
-        ClusterStatus { cluster, server, nodes: report(statuses, &named), silent }
+        ClusterStatus { cluster, server, alone_in_list, nodes: report(statuses, &named), silent }
     }
 
     /// The addresses at which this client reaches the nodes.

@@ -10,7 +10,7 @@ groups:
           summary: "The machine {{ $labels.instance }} does not answer."
           action: "Start it again. If it is gone for good, start a new one and run `quorate machine replace OLD NEW`."
       - alert: QuorateNotServing
-        expr: sum(quorate_coordinates) == 0 or absent(quorate_coordinates)
+        expr: max(quorate_serves) == 0 or absent(quorate_serves)
         for: 10s
         labels: { severity: critical }
         annotations:

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Mutex, PoisonError};
 
-use argon2::{Algorithm, Argon2, Params, Version};
+use argon2::{Algorithm, Argon2, Block, Params, Version};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Operation, Range, Txn};
@@ -69,13 +69,16 @@ impl PasswordKey {
         let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
         let params = params.expect("the parameters are constants in their bounds");
         // One at a time: each takes 19 MiB, and anybody who reaches a node's etcd port can start one.
-        static ONE: Mutex<()> = Mutex::new(());
-        let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        // The memory is kept, because the allocator does not use such a block again once it is freed.
+        static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
+        let mut memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
+        memory.resize(params.block_count(), Block::default());
         let salt = [&cluster.0.to_le_bytes()[..], user.as_bytes()].concat();
         let mut key = [0; 32];
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
-            .hash_password_into(password.as_bytes(), &salt, &mut key)
+            .hash_password_into_with_memory(password.as_bytes(), &salt, &mut key, &mut memory[..])
             .expect("salt and key have a length that Argon2 takes");
+        memory.fill(Block::default());
         Self(key)
     }
 

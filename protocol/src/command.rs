@@ -525,7 +525,9 @@ pub enum Failure {
         scanned = SCANNED_BYTES_MAX >> 20
     )]
     TooLarge,
-    #[error("revision {oldest} is the oldest that is kept; see the setting history_keep")]
+    #[error(
+        "revision {oldest} is the oldest that is kept; see the settings history_keep and history_bytes"
+    )]
     Compacted { oldest: Revision },
     #[error("the newest revision is {newest}")]
     Future { newest: Revision },

@@ -92,16 +92,19 @@ pub(crate) enum MachineCommand {
     },
     /// Take machines out of the cluster for good, whether they run or not
     ///
-    /// A running one hands over its roles and then ends. To add it again later, empty its data directory.
+    /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again later, empty its data directory.
     Remove {
         /// Their addresses, or the numbers of their nodes as `quorate status` shows them
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
         machines: Vec<Machine>,
     },
     /// Give the place of a machine that is gone for good to a new one
+    ///
+    /// The new one must keep data if the old one did. For a witness in its place, use `remove` and `add`.
     Replace {
-        /// The address of the lost machine, as in --cluster
-        old: String,
+        /// The address of the lost machine, or the number of its node as `quorate status` shows it
+        #[arg(value_parser = parse_machine)]
+        old: Machine,
         /// The address of its replacement
         new: String,
     },

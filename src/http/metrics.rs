@@ -22,6 +22,9 @@ pub(super) fn render(
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
     let view = server.and_then(|server| server.active.as_ref());
     gauge("up", "Whether the node of this machine answers.", u64::from(node.is_some()));
+    let snapshot = Snapshot::of(cluster.clone());
+    let serves = u64::from(snapshot.outage().is_none());
+    gauge("serves", "Whether the cluster serves, as far as this machine sees.", serves);
     if let Some(view) = view {
         gauge("epoch", "The epoch of the active view. It rises with every change.", view.epoch.0);
         gauge("members", "How many members the active view has.", view.members.len() as u64);
@@ -29,8 +32,7 @@ pub(super) fn render(
     if let Some(server) = server {
         let silent = server.servers.iter().filter(|seat| !seat.heard).count();
         gauge("servers_silent", "How many servers of the registry do not answer.", silent as u64);
-        let may_lose = Snapshot::of(cluster.clone()).may_lose();
-        gauge("may_lose", "How many machines may be lost right now.", may_lose as u64);
+        gauge("may_lose", "How many machines may be lost right now.", snapshot.may_lose() as u64);
         gauge("machines", "How many machines with data the cluster has.", server.size.into());
         gauge("nodes", "How many nodes are registered.", server.nodes.len() as u64);
     }

@@ -62,7 +62,11 @@ impl Snapshot {
         let few_seats = !seats.is_empty() && self.spare_seats() == 0;
         let few_nodes = !nodes.is_empty() && self.spare_nodes(view) == 0;
         if !few_seats && !few_nodes {
-            return None;
+            let (one, other) =
+                self.broken_links(view).pop().filter(|_| self.spare_nodes(view) == 0)?;
+            return Some(format!(
+                "{one} and {other} do not reach each other: until that is fixed, no machine may be lost"
+            ));
         }
         let missing: Vec<_> =
             seats.into_iter().chain(nodes.iter().map(ToString::to_string)).collect();
@@ -86,24 +90,57 @@ impl Snapshot {
     /// Says what may be lost, if the cluster has several machines and acknowledges writes that only one has.
     pub(crate) fn one_copy_risk(&self) -> Option<String> {
         let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
-        let when = match self.view.as_ref()?.members.len() {
-            1 => "writes are on one disk only now",
-            _ => "if all but one of the machines with data are away, writes are on one disk only",
+        let when = match self.has_one_copy() {
+            true => "writes are on one disk only now",
+            false => {
+                "if all but one of the machines with data are away, writes are on one disk only"
+            }
         };
         let why = if server.size > 2 { " (one_copy is on)" } else { "" };
         Some(format!("{when}, and are lost if that disk is{why}"))
     }
 
+    /// Whether the view has a single member.
+    pub(crate) fn has_one_copy(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.members.len() == 1)
+    }
+
+    /// Where the seats and the `--cluster` lists do not agree.
+    pub(crate) fn list_warnings(&self) -> impl Iterator<Item = Warning> {
+        self.alone_in_list().into_iter().chain(self.seatless())
+    }
+
+    /// The machines that could found a second cluster.
+    fn alone_in_list(&self) -> Option<Warning> {
+        let alone = self.found.alone_in_list.join(" and ");
+        let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
+        (seats.len() > 1 && !alone.is_empty()).then(|| Warning {
+            what: format!(
+                "{alone} has no other machine in --cluster, and founds a second cluster if it starts \
+                 with an empty disk while the others are away"
+            ),
+            remedy: format!("restart it with --cluster {}", seats.join(",")),
+        })
+    }
+
     /// The machines that should have a seat and have none.
-    pub(crate) fn seatless(&self) -> Option<Warning> {
+    fn seatless(&self) -> Option<Warning> {
         let server = self.server().filter(|server| !server.is_leaderless())?;
         let has_seat = |address: &String| self.seats().iter().any(|seat| seat.address == *address);
-        let listed: Vec<_> = server.listed.iter().filter(|it| !has_seat(it)).cloned().collect();
+        let listed = server.listed.iter().filter(|it| !has_seat(it)).map(String::as_str);
+        let listed: Vec<_> = listed.collect();
         if !listed.is_empty() {
+            let run = listed.iter().any(|at| server.applicants.iter().any(|it| it == at));
+            let remedy = match run {
+                true => "give them seats with `quorate machine add`, or take them out of the list",
+                false => {
+                    "take them out of the list at the next restart; if they are new, start them and \
+                     run `quorate machine add`"
+                }
+            };
             return Some(Warning {
                 what: format!("--cluster names machines without a seat: {}", listed.join(" ")),
-                remedy: "give them seats with `quorate machine add`, or take them out of the list"
-                    .to_owned(),
+                remedy: remedy.to_owned(),
             });
         }
         // More than five seats are rarely worth their cost.
@@ -132,7 +169,19 @@ impl Snapshot {
     /// How many more members are present than an election needs.
     fn spare_nodes(&self, view: &View) -> usize {
         let copies = self.server().map_or(0, |server| server.copies as usize);
-        self.present(view).len().saturating_sub(view.members.takeover_quorum().max(copies))
+        let needed = view.members.takeover_quorum().max(copies);
+        // In a later majority, two that do not reach each other may count as one.
+        self.present(view).len().saturating_sub(needed + self.broken_links(view).len())
+    }
+
+    /// The pairs of present members of which one does not hear the other.
+    fn broken_links(&self, view: &View) -> Vec<(NodeId, NodeId)> {
+        let present = self.present(view);
+        let suspects =
+            |one, other| self.status_of(one).is_some_and(|it| it.suspects.contains(&other));
+        let pairs = present.iter().flat_map(|one| present.iter().map(move |other| (one, other)));
+        let pairs = pairs.filter(|(one, other)| one < other);
+        pairs.filter(|&(one, other)| suspects(one, other) || suspects(other, one)).collect()
     }
 
     /// The members that answer, count for writes, and have a state.

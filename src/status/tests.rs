@@ -36,7 +36,13 @@ fn snapshot(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>
     };
     let cluster = Some(server.cluster);
     let server = Ok(("127.0.0.1:4747".to_owned(), server));
-    let found = ClusterStatus { cluster, server, nodes, silent: Default::default() };
+    let found = ClusterStatus {
+        cluster,
+        server,
+        alone_in_list: Vec::new(),
+        nodes,
+        silent: Default::default(),
+    };
     Snapshot { found, view: active }
 }
 
@@ -80,7 +86,8 @@ fn every_member_is_listed_and_a_returning_one_is_joining() {
     let nodes = vec![joining, node(2, Role::Member, Some(view(3, 1)), 9)];
     let server = Err(ConnectError::Unavailable { why: "nobody listens".to_owned() });
     let (cluster, silent) = (None, Default::default());
-    let snapshot = Snapshot::of(ClusterStatus { cluster, server, nodes, silent });
+    let snapshot =
+        Snapshot::of(ClusterStatus { cluster, server, alone_in_list: Vec::new(), nodes, silent });
     let json = snapshot.json();
     let shown: Vec<_> =
         json["nodes"].as_array().unwrap().iter().map(|n| (&n["id"], &n["role"])).collect();
@@ -159,6 +166,12 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     assert!(degraded([true, true, false], all).unwrap().contains("the server at s3"));
     assert!(degraded(all, [true, true, false]).unwrap().contains("n3"));
     assert!(degraded(all, [true, false, false]).is_some(), "the coordinator hears them");
+
+    let roles = [(1, Role::Coordinator), (2, Role::Member), (3, Role::Member)];
+    let mut nodes = roles.map(|(id, role)| node(id, role, None, 9));
+    nodes[1].status.as_mut().unwrap().suspects = vec![NodeId(3)];
+    let cut = snapshot(Some(view(3, 1)), None, nodes.to_vec());
+    assert!(cut.degraded().unwrap().contains("n2 and n3 do not reach each other"));
 
     // Right after `rebuild`, there is one member, and the others copy its data.
     let alone = View { members: [NodeId(1)].into_iter().collect(), ..view(3, 1) };

@@ -67,7 +67,7 @@ fn usage_errors_exit_with_2() {
         (&["bench", "--clients", "4", "--connections", "5"], "--clients 5"),
         // A script with an unset variable must not write to another cluster.
         (&["read", "k", "--server", ""], "is empty"),
-        (&["serve", "--cluster", "a,b"], "one, three or five"),
+        (&["serve", "--cluster", "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p,q"], "three or five"),
         (&["serve", "--cluster", "127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004"], "leave a gap"),
         (&["write", "k", "@/dev/zero"], "too long"),
         (&["certs", "issue", ""], "not a valid name"),

@@ -50,6 +50,10 @@ impl Fleet {
         child.wait().unwrap();
     }
 
+    pub(crate) fn pid(&self, machine: usize) -> u32 {
+        self.children[machine].as_ref().expect("it runs").id()
+    }
+
     pub(crate) fn has_ended(&mut self, machine: usize) -> bool {
         self.children[machine].take_if(|child| child.try_wait().unwrap().is_some());
         self.children[machine].is_none()

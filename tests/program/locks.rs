@@ -1,9 +1,10 @@
 //! A lock has one holder, whatever happens to the keys of its queue.
 
 use std::path::Path;
-use std::process::Child;
+use std::process::{Child, Stdio};
 
 use quorate_client::Client;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::common::{is_alive, stderr, wait_until};
 use crate::fleet::Fleet;
@@ -21,9 +22,11 @@ impl Holder {
         let before = queue(fleet).len();
         let script = format!(
             "trap 'sleep 0.3; echo {name} ends >>events; exit' TERM; echo $$ >{name}.pid; \
-             echo {name} begins >>events; while :; do sleep 0.05; done"
+             echo {name} begins >>events; while kill -0 $PPID; do sleep 0.05; done"
         );
-        let child = fleet.command(&[kind, "x", "--", "sh", "-c", &script]).spawn().unwrap();
+        // The outer shell ends at once on a signal.
+        let command = [kind, "x", "--", "sh", "-c", "sh -c \"$0\"; true", &script];
+        let child = fleet.command(&command).stdin(Stdio::null()).spawn().unwrap();
         wait_until("it is in the queue", || queue(fleet).len() > before);
         Self { child, name }
     }
@@ -78,7 +81,7 @@ fn the_command_of_a_holder_whose_key_is_deleted_is_killed() {
     fleet.run_ok(&["delete", &queue(&fleet)[0]]);
     assert_eq!(first.wait_ended(), Some(5));
     let pid = std::fs::read_to_string(fleet.dir().join("first.pid")).unwrap();
-    assert!(!is_alive(pid.trim().parse().unwrap()));
+    wait_until("it is dead", || !is_alive(pid.trim().parse().unwrap()));
 }
 
 #[test]
@@ -111,4 +114,18 @@ fn register_puts_back_a_key_that_was_deleted() {
     for _ in 0..3 {
         wait_until("the key is there", || fleet.run(&["delete", "web"]).status.success());
     }
+    fleet.run_ok(&["write", "web", "for ever"]);
+    wait_until("it is put back", || fleet.run_ok(&["read", "web"]) == "here\n");
+}
+
+#[test]
+fn after_a_signal_the_lock_is_held_until_the_children_of_the_command_have_ended() {
+    let fleet = Fleet::founded(1);
+    let mut first = Holder::queue(&fleet, "lock", "first");
+    first.wait_holds(&fleet);
+    let second = Holder::queue(&fleet, "lock", "second");
+    kill_process(Pid::from_child(&first.child), Signal::TERM).unwrap();
+    second.wait_holds(&fleet);
+    assert_eq!(events(fleet.dir()), "first begins\nfirst ends\nsecond begins\n");
+    first.wait_ended();
 }

@@ -69,9 +69,17 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         fleet.wait_whole(size);
         writer.progress();
     }
-    assert!(fleet.run_ok(&["status"]).contains("5 machines, of which any 2 may be lost now"));
+    let status = fleet.run_ok(&["status"]);
+    assert!(status.contains("5 machines, of which any 2 may be lost now"), "{status}");
+    assert!(status.contains(&format!("{} has no other machine in --cluster", all[0])), "{status}");
+    // With its first list and an empty disk, the founder still finds the others.
+    fleet.kill(0);
+    writer.progress();
+    fleet.wipe(0);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(5);
 
-    // Every pair, with their disks. The first machine leads and coordinates, until it is lost.
+    // Every pair, with their disks.
     for (one, other) in (0..5).flat_map(|one| (one + 1..5).map(move |other| (one, other))) {
         fleet.kill(one);
         fleet.kill(other);

@@ -20,6 +20,7 @@ mod cli;
 mod dashboard;
 mod data;
 mod etcd;
+mod http;
 mod locks;
 mod machines;
 mod recipes;

@@ -86,7 +86,9 @@ impl Machine {
         ] {
             self.run_ok("machine", args);
         }
-        wait_until("the node knows", || self.run("alice", &["read", "k"]).status.code() == Some(3));
+        let exits = |key, code| self.run("alice", &["read", key]).status.code() == Some(code);
+        wait_until("the node knows the users", || exits("k", 3));
+        wait_until("the node knows the grant", || exits("app/missing", 1));
     }
 
     fn credentials(&self, who: &str) -> Credentials {

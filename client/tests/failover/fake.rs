@@ -160,8 +160,12 @@ pub(crate) fn refused(refused: Refused) -> Do<StoreResponse> {
 
 /// The answer that a key does not exist.
 pub(crate) fn found(by: u32) -> Do<StoreResponse> {
-    let results =
-        vec![OperationResult::Got(Got { items: Vec::new(), more: false, count: None, next: None })];
+    page(by, Got::default())
+}
+
+/// The answer to a read, at revision 3.
+pub(crate) fn page(by: u32, got: Got) -> Do<StoreResponse> {
+    let results = vec![OperationResult::Got(got)];
     Do::Answer(StoreResponse::Read(ReadReply::Found {
         answer: Answer::Txn(Outcome { revision: Revision(3), held: true, results }),
         applied: Version::new(1, 3),

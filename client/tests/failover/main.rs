@@ -7,12 +7,13 @@ mod fake;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use fake::{Do, Seen, applied, coordinates, electing, found, refused, usual};
+use fake::{Do, Seen, applied, coordinates, electing, found, page, refused, usual};
 use quorate_client::{
     ChangeOptions, Client, ConnectError, Error, Level, ReadOptions, Refused, Version,
 };
-use quorate_protocol::command::Answer;
-use quorate_protocol::ids::{Index, NodeId};
+use quorate_protocol::command::{Answer, Get, Got, Operation, Range};
+use quorate_protocol::ids::{Index, NodeId, Revision};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::store::{ChangeReply, StoreRequest, StoreResponse};
 
@@ -272,6 +273,32 @@ async fn a_weak_read_finds_a_live_node() {
         let reading = client.read_with("k", ReadOptions::default().level(Level::Weak)).await;
         assert_eq!(reading.unwrap().by, NodeId(1));
     }
+}
+
+#[tokio::test]
+async fn a_list_goes_on_after_an_empty_page_at_the_key_that_it_names() {
+    let known = known();
+    let said = known.clone();
+    let node = fake::node(move |request| {
+        let StoreRequest::Read { read } = &request else {
+            return usual(&request, &said.lock().unwrap()).unwrap();
+        };
+        let [Operation::Get(get)] = &read.txn.then[..] else { panic!("{read:?}") };
+        let rest = Range::Span(Key::from("m"), None);
+        match get.at {
+            None => page(1, Got { count: Some(2), next: Some(Key::from("m")), ..Got::default() }),
+            Some(Revision(3)) if get.range == rest => {
+                page(1, Got { count: Some(5), ..Got::default() })
+            }
+            Some(_) => panic!("{get:?}"),
+        }
+    })
+    .await;
+    let (client, _server) = connect(&known, coordinates(1, &node.address, 1)).await;
+    let mut listing =
+        client.list(Get { count: true, ..Get::of(Range::all()) }, ReadOptions::default());
+    while listing.next().await.unwrap().is_some() {}
+    assert_eq!(listing.count(), Some(7));
 }
 
 #[tokio::test]

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use super::Message;
@@ -207,6 +208,10 @@ pub async fn connect<Req: Message, Resp: Message>(
     Err(error)
 }
 
+/// Limits the passwords that are handed over for hashing. The ports for HTTP and etcd log in with whatever strangers
+/// send, and those who hang up must leave no work behind.
+static HASHES: Semaphore = Semaphore::const_new(2);
+
 async fn try_target<Req: Message, Resp: Message>(
     address: &str,
     target: SocketAddr,
@@ -234,7 +239,13 @@ async fn try_target<Req: Message, Resp: Message>(
     let peer = greet(address, &mut stream, hello).await?;
     if let Some(login) = credentials.login.clone() {
         let user = login.user().to_owned();
-        let key = tokio::task::spawn_blocking(move || login.key(peer.cluster)).await;
+        let turn = HASHES.acquire().await;
+        let key = tokio::task::spawn_blocking(move || {
+            // Held here, because the hashing goes on if the caller gives up.
+            let _turn = turn;
+            login.key(peer.cluster)
+        });
+        let key = key.await;
         let key = key.map_err(|error| failed(io::Error::other(error)))?;
         let status = hello::log_in(&mut stream, &user, key).await.map_err(failed)?;
         match Status::from_byte(status) {

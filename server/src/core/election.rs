@@ -29,6 +29,9 @@ use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 /// After so many failures, a first coordinator with less data may start.
 const PATIENT_FAILURES: u32 = 3;
 
+/// An election that lacks answers for this many times `suspect_after` may lack them by the server's own fault.
+const STUCK_AFTER_SUSPECTS: u64 = 4;
+
 /// One election, until its winner has accepted.
 #[derive(Debug)]
 pub(super) struct Election {
@@ -141,6 +144,17 @@ impl Core {
         self.reports = None;
         self.election = Some(election);
         self.survey();
+    }
+
+    /// Whether an election has long had too few answers, from nodes that may well run.
+    #[must_use]
+    pub fn reaches_too_few_nodes(&self) -> bool {
+        let Some(election) = &self.election else { return false };
+        let patience = self.state.settings.suspect_after_ms.times(STUCK_AFTER_SUSPECTS);
+        let timed_out = election.answered(|it| it == Standing::Silent(Silence::Timeout));
+        let silent = timed_out.union(&election.unanswered());
+        let has_failed = matches!(election.phase, Phase::Resting { .. });
+        has_failed && !silent.is_empty() && self.now >= election.since + patience
     }
 
     /// Looks for a first coordinator: another node than `failed`, if there is one.

@@ -68,9 +68,13 @@ impl Core {
         };
         let counted = self.state.directory.iter().filter(|(_, it)| it.counted && !it.removed);
         let machines = members.union(&counted.map(|(node, _)| *node).collect());
+        let counts =
+            |node| election.answers.get(&node).copied().flatten().is_some_and(Standing::counts);
+        let has_enough =
+            members.filter(counts).len() >= needed && machines.filter(counts).len() >= copies;
+        let way_out = if has_enough { String::new() } else { Self::way_out(&machines, is_there) };
         format!(
-            "an election, which needs answers from {needed} of {members}{in_all}: {answers}{}",
-            Self::way_out(&machines, is_there)
+            "an election, which needs answers from {needed} of {members}{in_all}: {answers}{way_out}"
         )
     }
 

@@ -16,6 +16,9 @@ use super::{POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, Place, Role, Seat};
 /// How much later each seat campaigns than the one before it.
 const STAGGER: Millis = Millis(40);
 
+/// For so long after it has stepped aside, a seat campaigns after all others.
+const ASIDE_FOR: Millis = Millis(15_000);
+
 /// The shortest timeout of an attempt to lead. It doubles with each failure.
 const CAMPAIGN_TIMEOUT_MIN: Millis = Millis(500);
 
@@ -79,7 +82,9 @@ impl Seat {
         };
         let quiet: Vec<_> = self.places(seats).into_iter().filter(hears_none).collect();
         let before = quiet.iter().filter(|place| place.store < me).count();
-        let turn = since + Millis(STAGGER.0 * before as u64);
+        let lets_others = self.stepped_aside.is_some_and(|at| self.now < at + ASIDE_FOR);
+        let place = if lets_others { before + seats.len() } else { before };
+        let turn = since + Millis(STAGGER.0 * place as u64);
         if is_majority(quiet.len() + 1, seats) && self.now >= turn {
             let best = Box::new(known.clone());
             self.start_campaign(best);
@@ -180,18 +185,21 @@ impl Seat {
     /// Stops leading, and leaves the others time to choose one of them.
     pub(super) fn step_aside(&mut self) {
         self.last_leader = None;
+        self.stepped_aside = Some(self.now);
         self.become_follower();
         self.leaderless_since = Some(self.now + self.campaign_timeout().times(4));
     }
 
-    /// Polls a seat. If that seat leads a registry in which this one has no seat, asks to join instead. Also returns
-    /// when to ask again.
+    /// Polls a seat. If that seat leads a registry in which this one has no seat, or one at another address, asks to join
+    /// instead. Also returns when to ask again.
     pub(super) fn poll(&self, place: &Place, peer: &Peer) -> (PeerRequest, Millis) {
-        let has_no_seat = |seen: &PeerStatus| {
+        let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.store()));
+        let has_moved = known_at.is_some_and(|at| *at != self.start.address);
+        let must_be_told = |seen: &PeerStatus| {
             let leads = seen.leader.as_ref().is_some_and(|(leader, _)| leader.seat == seen.store);
-            leads && !seen.has_seat
+            leads && (has_moved || !seen.has_seat)
         };
-        if peer.seen.as_ref().is_some_and(|(_, seen)| has_no_seat(seen)) && !peer.asked_to_join {
+        if peer.seen.as_ref().is_some_and(|(_, seen)| must_be_told(seen)) && !peer.asked_to_join {
             let (store, address) = (self.store(), self.start.address.clone());
             return (PeerRequest::Join(store, address), POLL_INTERVAL);
         }

@@ -9,11 +9,17 @@ use std::collections::BTreeSet;
 use quorate_protocol::ids::StoreId;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
+use quorate_protocol::time::Millis;
 
 use super::record::{Accepted, Seats, Step};
 use super::{Peer, Place, Role, Seat};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
+use crate::core::state::State;
+
+/// How long a server with no other in its list waits before it founds a registry. Its cluster may have grown since the
+/// list was written, and its disk been lost: then a leader calls within this time.
+const LISTEN_FIRST: Millis = Millis(300);
 
 /// What the leader makes of a command that changes the seats.
 pub(super) enum SeatChange {
@@ -39,6 +45,10 @@ impl Seat {
         if start.node_cluster.is_some() || start.servers.iter().min() != Some(&start.address) {
             return;
         }
+        let listens = start.servers.len() == 1 && self.now < self.started + LISTEN_FIRST;
+        if listens || !self.found_servers.is_empty() {
+            return;
+        }
         let mut seats = Seats::from([(start.record.store, start.address.clone())]);
         let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
         for address in start.servers.iter().filter(|at| **at != start.address) {
@@ -58,6 +68,15 @@ impl Seat {
         }
     }
 
+    /// A leader has sent `state` to the store that was at this address before. An empty server then looks for the servers
+    /// that it names, and founds nothing.
+    pub(super) fn learn_servers(&mut self, state: &State) {
+        let is_empty = self.start.record.accepted.is_none();
+        if is_empty && self.start.servers.len() == 1 {
+            self.found_servers = state.servers.iter().cloned().collect();
+        }
+    }
+
     /// Stops if another server was configured to found a registry with different servers.
     pub(super) fn check_servers(&mut self, theirs: &[String]) {
         let mine = &self.start.servers;
@@ -71,15 +90,21 @@ impl Seat {
     }
 
     /// A server without a seat asks to join. Its address must be one of `servers`. If another store
-    /// has the seat of that address, that store must be gone.
+    /// has the seat of that address, that store must be gone. A server that has a seat asks if its address has changed.
     pub(super) fn admit(&mut self, store: StoreId, address: String) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
         let (me, mut seats) = (self.store(), state.seats.clone());
+        if seats.contains_key(&store) {
+            if store != me && !self.confirmed_lately(store) {
+                self.moved.insert(store, address);
+            }
+            return;
+        }
         if !state.servers.contains(&address) {
             return self.note_applicant(address);
         }
-        if !lead.is_idle() || seats.contains_key(&store) {
+        if !lead.is_idle() {
             return;
         }
         let old = seats.iter().find(|(_, at)| **at == address).map(|(old, _)| *old);
@@ -161,8 +186,8 @@ impl Seat {
             false => format!("; these ask for one: {}", applicants.join(", ")),
         };
         Err(format!(
-            "no server at {address} asks for a seat; start `quorate serve` there first, with a machine \
-             of this cluster in --cluster{others}"
+            "no server at {address} asks for a seat; start `quorate serve` there first, with an empty \
+             directory and a machine of this cluster in --cluster{others}"
         ))
     }
 

@@ -92,7 +92,8 @@ impl Seat {
         self.save();
     }
 
-    /// Completes what a majority has written or confirmed. Steps down if no majority answers.
+    /// Completes what a majority has written or confirmed. Steps down if no majority answers, or if another seat may reach
+    /// more nodes.
     pub(super) fn continue_leading(&mut self) {
         while self.is_written() {
             self.finish_write();
@@ -110,6 +111,8 @@ impl Seat {
         if !may_lead && !mutant::is_on(Mutant::LeadDeposed) {
             self.last_leader = None;
             self.become_follower();
+        } else if lead.seats.len() > 1 && self.core().is_some_and(Core::reaches_too_few_nodes) {
+            self.step_aside();
         }
     }
 

@@ -163,8 +163,11 @@ pub struct Start {
 pub struct Seat {
     start: Start,
     rng: SeededRng,
+    started: Moment,
     now: Moment,
     role: Role,
+    /// The servers of a registry that has called, if this one is empty and its own list names no other.
+    found_servers: Vec<String>,
     /// The current addresses of seats that moved since the state was written.
     moved: Seats,
     /// The highest ballot seen so far.
@@ -173,6 +176,8 @@ pub struct Seat {
     last_leader: Option<(Ballot, Moment)>,
     /// Since when there is no leader in contact.
     leaderless_since: Option<Moment>,
+    /// When it last left the lead to the others.
+    stepped_aside: Option<Moment>,
     /// Consecutive failed attempts to lead.
     failures: u32,
     /// Whether this seat was removed in a newer state than its own.
@@ -198,10 +203,13 @@ impl Seat {
             moved: Seats::from([(start.record.store, start.address.clone())]),
             start,
             rng,
+            started: now,
             now,
             role: Role::Follower,
+            found_servers: Vec::new(),
             last_leader: None,
             leaderless_since: None,
+            stepped_aside: None,
             failures: 0,
             is_removed: false,
             peers: BTreeMap::new(),
@@ -360,6 +368,9 @@ impl Seat {
     fn answer_peer(&mut self, to: StoreId, question: PeerRequest) -> PeerResponse {
         let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
         if !is_open && to != self.store() && !mutant::is_on(Mutant::EmptiedSeatVotes) {
+            if let PeerRequest::Accept(_, Some(state)) = &question {
+                self.learn_servers(state);
+            }
             return PeerResponse::OtherStore;
         }
         match question {
@@ -477,7 +488,7 @@ impl Seat {
         let mut places = best.map(|seats| self.places(seats)).unwrap_or_default();
         // The leader may be a seat that this state does not name yet.
         let leader = self.leader_address();
-        for address in self.start.servers.iter().chain(&leader) {
+        for address in self.start.servers.iter().chain(&self.found_servers).chain(&leader) {
             let is_new = !places.iter().any(|place| place.address == *address);
             if is_new && *address != self.start.address {
                 places.push(Place { store: StoreId::default(), address: address.clone() });

@@ -78,6 +78,9 @@ impl Seat {
                  lost, `quorate rebuild` makes a new registry from the nodes"
                     .to_owned()
             }
+            None if silent.is_empty() => "the servers to make a registry; if other machines have \
+                 data of a cluster, that takes `quorate rebuild`"
+                .to_owned(),
             None => format!("every server to be there for the first start: {}", silent.join(", ")),
             Some(_) if silent.is_empty() => "the servers to choose one that leads".to_owned(),
             Some(_) => format!(

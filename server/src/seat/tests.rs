@@ -175,7 +175,8 @@ fn a_repeated_rebuild_is_done_already() {
     };
     let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));
     assert!(is_done(world.call(1, rebuild(5))));
-    world.wait(LONG);
+    // Not for longer: no node answers here, so the leader would step aside.
+    world.wait(Millis(1_000));
     let [leader] = world.leaders()[..] else { panic!("one leads") };
     assert!(is_done(world.call(leader, rebuild(5))));
     // The nodes have followed this registry since.
@@ -440,4 +441,49 @@ fn an_emptied_server_is_not_shown_as_voting_before_it_does() {
     assert_eq!((world.named(), world.votes()), (vec![1, 2, 3], vec![true, true, false]));
     world.wait(LONG);
     assert_eq!((world.named(), world.votes()), (vec![1, 2, 33], vec![true; 3]));
+}
+
+#[test]
+fn an_emptied_server_that_is_alone_in_its_list_joins_the_registry_that_calls_it() {
+    let mut world = World::new(3);
+    world.wait(LONG);
+    world.seats.remove(&1);
+    world.wait(LONG);
+    world.disks.insert(1, Record::empty(StoreId(11)));
+    world.start(1, 1);
+    world.wait(LONG);
+    assert_eq!(world.leaders().len(), 1);
+    assert_eq!(world.named(), [2, 3, 11]);
+}
+
+#[test]
+fn a_follower_that_moved_tells_the_leader() {
+    let mut world = World::new(3);
+    world.wait(LONG);
+    world.seats.remove(&3);
+    world.disks.insert(4, world.disks[&3].clone());
+    world.start(4, 2);
+    world.wait(LONG);
+    assert_eq!(world.leaders(), [1]);
+    assert_eq!(world.disks[&1].seats().unwrap()[&StoreId(3)], address(4));
+    assert_eq!(world.votes(), [true; 3]);
+}
+
+#[test]
+fn a_leader_that_reaches_no_nodes_lets_each_of_the_others_try() {
+    let mut world = World::new(5);
+    world.wait(LONG);
+    let registering = RegisterRequest {
+        address: "n:1".to_owned(),
+        store: StoreId(1),
+        process: ProcessId(1),
+        ..RegisterRequest::default()
+    };
+    world.call(1, RegistryRequest::Register { registering });
+    let mut have_led = BTreeSet::new();
+    for _ in 0..15 {
+        world.wait(Millis(1_000));
+        have_led.extend(world.leaders());
+    }
+    assert_eq!(have_led.len(), 5);
 }

@@ -41,6 +41,7 @@ impl Replica {
         let Some((prev, mut fresh)) = self.missing_entries(frames) else {
             return effects.push(gap);
         };
+        let room = room || self.has_older_tail(append);
         if !room && !fresh.is_empty() {
             // Still acknowledge what the log holds.
             last = prev;
@@ -64,6 +65,13 @@ impl Replica {
                 self.reply_durably(call, ReplicaResponse::Append(held), effects);
             }
         }
+    }
+
+    /// Whether entries of an earlier coordinator follow `append.prev`. They may be what fills the log, and they are
+    /// neither applied nor cut until this coordinator sends its own.
+    fn has_older_tail(&self, append: &Append) -> bool {
+        let last = self.log.shape.last();
+        last.index > append.prev.index && last.epoch < append.promise.epoch
     }
 
     /// Queues a round if the log holds the entry that it asks about. Otherwise answers with a gap, which confirms

@@ -1,0 +1,74 @@
+//! The port of `--http`, under clients that mean no good, and during an outage.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use crate::common::{TIMEOUT, free_pair, run_ok, wait_until};
+use crate::fleet::Fleet;
+
+/// Sends these bytes on a new connection.
+fn send(address: &str, bytes: &[u8]) -> TcpStream {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(bytes).unwrap();
+    stream
+}
+
+fn request(address: &str, path: &str, headers: &str) -> TcpStream {
+    send(address, format!("GET {path} HTTP/1.0\r\n{headers}\r\n").as_bytes())
+}
+
+fn get(address: &str, path: &str) -> String {
+    std::io::read_to_string(request(address, path, "")).unwrap()
+}
+
+/// Starts all machines of a fleet. Returns the address of the first one's `--http`.
+fn start(fleet: &mut Fleet, more: &[&str]) -> String {
+    let (http, machines) = (format!("127.0.0.1:{}", free_pair()), fleet.addresses.len());
+    fleet.start(0, machines, &[&["--http", &http], more].concat());
+    for machine in 1..machines {
+        fleet.start(machine, machines, more);
+    }
+    wait_until("it listens", || TcpStream::connect(&http).is_ok());
+    wait_until("it serves", || get(&http, "/metrics").contains("\nquorate_serves 1\n"));
+    http
+}
+
+#[test]
+fn the_metrics_of_the_last_machine_say_that_the_cluster_does_not_serve() {
+    let mut fleet = Fleet::new(3);
+    let http = start(&mut fleet, &[]);
+    fleet.kill(1);
+    fleet.kill(2);
+    wait_until("it says so", || get(&http, "/metrics").contains("\nquorate_serves 0\n"));
+}
+
+#[test]
+fn an_idle_connection_of_http_2_is_closed() {
+    let mut fleet = Fleet::new(1);
+    let http = start(&mut fleet, &[]);
+    let preface_and_settings = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+    send(&http, preface_and_settings).read_to_end(&mut Vec::new()).unwrap();
+}
+
+#[test]
+fn many_wrong_passwords_at_once_take_little_memory() {
+    let mut fleet = Fleet::new(1);
+    run_ok(fleet.dir(), &["certs", "init"]);
+    run_ok(fleet.dir(), &["certs", "issue", "machine"]);
+    let tls = ["--tls", "quorate-certs/machine"];
+    let http = start(&mut fleet, &tls);
+    let mut add = fleet.command(&[&["user", "add", "root"][..], &tls].concat());
+    assert!(add.env("QUORATE_NEW_PASSWORD", "right").status().unwrap().success());
+    wait_until("it asks for a login", || get(&http, "/api/cluster").contains("log in"));
+
+    let as_root = "Authorization: Basic cm9vdDpiYWQ=\r\n";
+    let attempts: Vec<_> = (0..48).map(|_| request(&http, "/api/cluster", as_root)).collect();
+    for attempt in attempts {
+        assert!(!std::io::read_to_string(attempt).unwrap().contains("200 OK"));
+    }
+    let status = std::fs::read_to_string(format!("/proc/{}/status", fleet.pid(0))).unwrap();
+    let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+    let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
+    assert!(peak_kib < 300 << 10, "{peak}");
+}
