@@ -149,6 +149,10 @@ impl Client {
         let now = env.now;
         if let Some(pending) = &mut self.pending {
             pending.abandon_attempt();
+            // A coordinator that is cut off refuses only late, when the attempt is forgotten.
+            if env.rng.percent(10) {
+                self.coordinator = None;
+            }
             if now >= pending.deadline && !matches!(pending.task, Task::Born) {
                 self.give_up(env);
             }

@@ -38,8 +38,8 @@ impl World {
         let Some(ask) = self.with_client(client, Client::act) else {
             return self.wake(client, 50);
         };
-        // Sometimes it retries before an answer can have arrived. Otherwise it sees its call time out first.
-        let retry_ms = if self.rng.percent(15) { 40 } else { CLIENT_TIMEOUT_MS + 1 };
+        // Sometimes it retries before an answer can have arrived.
+        let retry_ms = if self.rng.percent(15) { 40 } else { CLIENT_TIMEOUT_MS };
         self.wake(client, retry_ms);
         let caller = Caller { end: Endpoint::Client(client), life: 0 };
         let then = Purpose::Client(ask.attempt);
