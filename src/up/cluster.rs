@@ -81,7 +81,10 @@ impl Cluster {
                 Err(failure) => return Err(failure),
             }
         }
-        self.report_failed(std::mem::take(&mut failed))?;
+        // Otherwise not yet: a machine that has ended since its start must stay known until its cause is read.
+        if self.started.is_empty() {
+            self.report_failed(std::mem::take(&mut failed))?;
+        }
         let client = Client::connect_lazily(self.runtime.addresses(), Credentials::default())?;
         for slot in self.runtime.nodes.iter().map(|node| node.slot).collect::<Vec<_>>() {
             if let Err(failure) = self.wait_registered(&client, slot).await {

@@ -58,9 +58,8 @@ fn garbage_on_a_port_disturbs_nobody() {
         }
         // Half a hello, and then nothing: the connection times out.
         let half = &hello(PROTOCOL_VERSION, 6)[..HELLO_BYTES / 2];
-        for address in &addresses {
-            expect_close(address, "half a hello", half).await;
-        }
+        let closing = addresses.iter().map(|address| expect_close(address, "half a hello", half));
+        futures::future::join_all(closing).await;
         load.progress(SOME).await;
         cluster.settled(&cluster.up()).await;
         load.finish_without_error().await;

@@ -318,6 +318,7 @@ fn up_starts_without_a_damaged_node() {
     assert_eq!(output.status.code(), Some(0), "{}", stderr(&output));
     assert_eq!(stdout(&output), "v\n");
     assert!(stderr(&output).contains("starts without it"), "{}", stderr(&output));
+    assert!(!stderr(&output).contains("not register"), "{}", stderr(&output));
     assert!(stderr(&output).contains("--alphanumeric is for new clusters"), "{}", stderr(&output));
     assert!(runtime(dir).is_none());
 }
