@@ -21,7 +21,7 @@ impl Holder {
     fn queue(fleet: &Fleet, kind: &str, name: &'static str) -> Self {
         let before = queue(fleet).len();
         let script = format!(
-            "trap 'sleep 0.3; echo {name} ends >>events; exit' TERM; echo $$ >{name}.pid; \
+            "trap 'sleep 0.3; echo {name} ends >>events; exit' TERM; echo $PPID >{name}.pid; \
              echo {name} begins >>events; while kill -0 $PPID; do sleep 0.05; done"
         );
         // The outer shell ends at once on a signal.
@@ -81,7 +81,7 @@ fn the_command_of_a_holder_whose_key_is_deleted_is_killed() {
     fleet.run_ok(&["delete", &queue(&fleet)[0]]);
     assert_eq!(first.wait_ended(), Some(5));
     let pid = std::fs::read_to_string(fleet.dir().join("first.pid")).unwrap();
-    wait_until("it is dead", || !is_alive(pid.trim().parse().unwrap()));
+    assert!(!is_alive(pid.trim().parse().unwrap()));
 }
 
 #[test]
