@@ -149,7 +149,7 @@ impl Client {
         let now = env.now;
         if let Some(pending) = &mut self.pending {
             pending.abandon_attempt();
-            // A coordinator that is cut off refuses only late, when the attempt is forgotten.
+            // Look for the coordinator again now and then. One that is cut off answers too late to send us away.
             if env.rng.percent(10) {
                 self.coordinator = None;
             }

@@ -92,7 +92,8 @@ pub(crate) enum MachineCommand {
     },
     /// Take machines out of the cluster for good, whether they run or not
     ///
-    /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again later, empty its data directory.
+    /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again
+    /// later, empty its data directory.
     Remove {
         /// Their addresses, or the numbers of their nodes as `quorate status` shows them
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]

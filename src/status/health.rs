@@ -170,7 +170,7 @@ impl Snapshot {
     fn spare_nodes(&self, view: &View) -> usize {
         let copies = self.server().map_or(0, |server| server.copies as usize);
         let needed = view.members.takeover_quorum().max(copies);
-        // In a later majority, two that do not reach each other may count as one.
+        // Two members that do not reach each other cannot serve together, so each such pair counts as one.
         self.present(view).len().saturating_sub(needed + self.broken_links(view).len())
     }
 

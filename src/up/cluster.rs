@@ -81,7 +81,7 @@ impl Cluster {
                 Err(failure) => return Err(failure),
             }
         }
-        // Otherwise not yet: a machine that has ended since its start must stay known until its cause is read.
+        // If any has started, report later: a report forgets the machines that have ended, before their errors are read.
         if self.started.is_empty() {
             self.report_failed(std::mem::take(&mut failed))?;
         }

@@ -29,7 +29,7 @@ use super::{Core, START_RETRY_INTERVAL, SURVEY_RETRY_INTERVAL};
 /// After so many failures, a first coordinator with less data may start.
 const PATIENT_FAILURES: u32 = 3;
 
-/// An election that lacks answers for this many times `suspect_after` may lack them by the server's own fault.
+/// If an election takes this many times `suspect_after`, the server's own network may be the cause.
 const STUCK_AFTER_SUSPECTS: u64 = 4;
 
 /// One election, until its winner has accepted.
@@ -146,7 +146,7 @@ impl Core {
         self.survey();
     }
 
-    /// Whether an election has long had too few answers, from nodes that may well run.
+    /// Whether an election is stuck because calls to nodes time out. Another server may reach those nodes.
     #[must_use]
     pub fn reaches_too_few_nodes(&self) -> bool {
         let Some(election) = &self.election else { return false };

@@ -2,7 +2,7 @@
 //!
 //! A registry is founded only if every configured server is there and empty. Each is asked twice:
 //! first for its store, then, under the name of that store, for its promise. A server that finds an
-//! existing registry asks to join it.
+//! existing registry, or is called by one, asks to join it.
 
 use std::collections::BTreeSet;
 
@@ -17,8 +17,8 @@ use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
 use crate::core::state::State;
 
-/// How long a server with no other in its list waits before it founds a registry. Its cluster may have grown since the
-/// list was written, and its disk been lost: then a leader calls within this time.
+/// How long a server that is alone in its list waits before it founds a registry. It may have lost its disk after its
+/// cluster grew. In that case the leader of that cluster calls it within this time.
 const LISTEN_FIRST: Millis = Millis(300);
 
 /// What the leader makes of a command that changes the seats.
