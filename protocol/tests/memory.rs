@@ -5,7 +5,7 @@
 #![allow(clippy::print_stdout, reason = "the figures are worth reading")]
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_heap::{Counting, measured};
+use quorate_heap_meter::{Counting, measured};
 use quorate_protocol::command::{
     Answer, Command, Delete, Get, Got, Item, KeyChange, Operation, OperationResult, Outcome, Range,
     Txn,

@@ -26,7 +26,7 @@
 mod model;
 mod script;
 
-use quorate_golden::run_all;
+use quorate_golden_scripts::run_all;
 
 #[test]
 fn scripts() {

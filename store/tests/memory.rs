@@ -1,6 +1,6 @@
 //! How much memory a state takes.
 
-use quorate_heap::{Counting, measured};
+use quorate_heap_meter::{Counting, measured};
 use quorate_protocol::command::{Command, Operation, Put, Txn};
 use quorate_protocol::version::Version;
 use quorate_store::{Loading, Store};

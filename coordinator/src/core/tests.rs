@@ -42,7 +42,7 @@ mod world;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden::{Args, Outcome, directory, members, parse, promise, run_all};
+use quorate_golden_scripts::{Args, Outcome, directory, members, parse, promise, run_all};
 use quorate_protocol::command::{Command as Ordered, Operation, Put, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{

@@ -35,7 +35,9 @@ use std::fmt::Write as _;
 
 use bytes::{Bytes, BytesMut};
 use goldenscript::{Command, Context};
-use quorate_golden::{Args, Outcome, directory, list, members, parse, promise, run_all, view};
+use quorate_golden_scripts::{
+    Args, Outcome, directory, list, members, parse, promise, run_all, view,
+};
 use quorate_protocol::entry::{Entry, Frame, decode_batch};
 use quorate_protocol::ids::{ClusterId, History, Index, NodeId, StoreId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};

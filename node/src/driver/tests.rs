@@ -113,7 +113,7 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
         cluster: ClusterId(7),
         node: NodeId(1),
         settings: Settings::default(),
-        nodes: quorate_golden::directory(&view.members),
+        nodes: quorate_golden_scripts::directory(&view.members),
         history: view.history,
         active: Some(view.clone()),
         newest: view.promise(),

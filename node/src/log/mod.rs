@@ -68,7 +68,7 @@
 //! # Modules
 //!
 //! * [`shape`], `state`: which versions the log holds; what an op does to them and to the metadata.
-//! * [`files`]: the directory. The crate `torn` simulates one for tests.
+//! * [`files`]: the directory. `testing/faulty-disk` simulates one for tests.
 //! * `frame`, `group`, `segment`: the encodings.
 //! * `offset_index`: where each entry is on disk.
 //! * [`recover`]: what is found at open.

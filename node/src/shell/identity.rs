@@ -4,7 +4,7 @@
 //! quorate-node-2 STORE CLUSTER NODE CRC32C     all but NODE in hexadecimal; "- -" before it registers
 //! ```
 //!
-//! Public only for `fuzz/`.
+//! Public only for `testing/fuzz/`.
 
 use quorate_protocol::ids::{ClusterId, NodeId, StoreId};
 

@@ -1,11 +1,11 @@
 //! Acknowledged groups survive every crash. Others are there as a whole or not at all.
 
 use proptest::prelude::*;
+use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::DiskLog;
 use quorate_node::log::{Keep, LogOp};
 use quorate_protocol::ids::Index;
 use quorate_protocol::seeded::SeededRng;
-use quorate_torn::{TornDisk, TornFiles};
 
 use super::model::{Model, NO_TAIL, OPTIONS, Op, open, ops, plain_writes};
 

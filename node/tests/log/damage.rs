@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::recover::OpenReport;
 use quorate_node::log::{LogOp, Meta, ReadError};
 use quorate_protocol::ids::Index;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::version::Version;
-use quorate_torn::{TornDisk, TornFiles};
 
 use super::model::{Model, NO_TAIL, OPTIONS, Op, open, ops, plain_writes};
 

@@ -1,11 +1,11 @@
 //! If a log cannot be opened, the error says why, and nothing on disk changes.
 
+use quorate_faulty_disk::TornDisk;
 use quorate_node::log::LogOp;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::recover::OpenError;
 use quorate_protocol::ids::{Index, StoreId};
 use quorate_protocol::version::Version;
-use quorate_torn::TornDisk;
 
 use super::damage::Closed;
 use super::hostile::seal_header;

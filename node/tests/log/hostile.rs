@@ -1,10 +1,10 @@
-//! Forged directories with correct checksums, such as `fuzz/` finds. Each once made the log panic, or open with
+//! Forged directories with correct checksums, such as `testing/fuzz/` finds. Each once made the log panic, or open with
 //! impossible content.
 
+use quorate_faulty_disk::TornDisk;
 use quorate_node::log::disk::DiskLog;
 use quorate_node::log::{LogOp, Meta};
 use quorate_protocol::version::Version;
-use quorate_torn::TornDisk;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::errors::refused;

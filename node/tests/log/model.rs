@@ -2,6 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
+use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::files::Files;
 use quorate_node::log::recover::OpenReport;
@@ -10,7 +11,6 @@ use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::{Entry, Token, decode_batch};
 use quorate_protocol::ids::{ClientId, Epoch, Index, NodeId, RequestNumber, StoreId};
 use quorate_protocol::version::{Promise, Version};
-use quorate_torn::{TornDisk, TornFiles};
 
 pub(crate) const STORE: StoreId = StoreId(0xfeed);
 

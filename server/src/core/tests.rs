@@ -34,7 +34,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden::{Args, Outcome, parse, promise, run_all};
+use quorate_golden_scripts::{Args, Outcome, parse, promise, run_all};
 use quorate_protocol::ids::{ClusterId, Epoch, History, NodeId, ProcessId, StoreId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
 use quorate_protocol::rpc::registry::{

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context};
-use quorate_golden::{Args, Outcome, parse, print};
+use quorate_golden_scripts::{Args, Outcome, parse, print};
 use quorate_protocol::command::{
     Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
     Target, Txn, WatchPosition,

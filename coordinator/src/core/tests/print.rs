@@ -1,7 +1,7 @@
 //! Effects as one line each.
 
 use bytes::Bytes;
-use quorate_golden::print;
+use quorate_golden_scripts::print;
 use quorate_protocol::command::{Command, Operation, Put};
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::NodeId;

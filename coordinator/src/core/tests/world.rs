@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use quorate_golden::{Args, Outcome, list};
+use quorate_golden_scripts::{Args, Outcome, list};
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::{Epoch, Index, NodeId};

@@ -1,0 +1,268 @@
+//! Writes the first inputs of every target to `testing/fuzz/seeds/TARGET/`. They come from the encoders of the product, so they
+//! always have the current formats. `testing/fuzz/run` calls this.
+
+mod messages;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use bytes::{Bytes, BytesMut};
+use quorate_fuzz::{directory, snapshot};
+use quorate_node::log::disk::{DiskLog, DiskOptions};
+use quorate_node::log::{Keep, LogOp};
+use quorate_node::shell::identity::print;
+use quorate_protocol::command::{
+    Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
+};
+use quorate_protocol::entry::{Entry, Token};
+use quorate_protocol::ids::{
+    ClientId, ClusterId, Epoch, History, Index, LeaseId, NodeId, ProcessId, RequestNumber,
+    Revision, StoreId,
+};
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::Millis;
+use quorate_protocol::transport::{Hello, Service};
+use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::view::{Directory, Members, Registration, View};
+use quorate_server::core::state::{Ended, Kind, Proposed, State};
+use quorate_server::seat::record::Record;
+use quorate_server::store;
+use quorate_store::Store;
+use quorate_faulty_disk::TornDisk;
+
+/// The directory of the seeds.
+struct Seeds(PathBuf);
+
+impl Seeds {
+    fn put(&self, target: &str, name: &str, parts: &[&[u8]]) {
+        let dir = self.0.join(target);
+        fs::create_dir_all(&dir).expect("a directory for the seeds");
+        fs::write(dir.join(name), parts.concat()).expect("a seed");
+    }
+}
+
+fn main() {
+    let seeds = Seeds(Path::new(env!("CARGO_MANIFEST_DIR")).join("seeds"));
+    hellos(&seeds);
+    messages::requests(&seeds);
+    messages::answers(&seeds);
+    batches(&seeds);
+    logs(&seeds);
+    snapshots(&seeds);
+    server_states(&seeds);
+    texts(&seeds);
+    identities(&seeds);
+}
+
+fn version(index: u64) -> Version {
+    Version::new(2, index)
+}
+
+fn promise() -> Promise {
+    Promise { epoch: Epoch(2), coordinator: NodeId(1) }
+}
+
+fn view() -> View {
+    let members: Members = [1, 2, 3].map(NodeId).into_iter().collect();
+    View { history: History(1), epoch: Epoch(2), coordinator: NodeId(1), members }
+}
+
+fn nodes() -> Directory {
+    let registration = |node: u32| Registration {
+        public_address: None,
+        address: format!("10.0.0.{node}:7000"),
+        store: StoreId(u128::from(node)),
+        floor: version(7),
+        marked: node == 3,
+        counted: true,
+        removed: node == 2,
+    };
+    [1, 2, 3].map(|node| (NodeId(node), registration(node))).into_iter().collect()
+}
+
+/// A transaction with every operation.
+fn txn() -> Txn {
+    let compare = |target| {
+        let range = Range::Key(Key::from("k"));
+        Compare { range, relation: Relation::Equal, target }
+    };
+    let put = Put::of(Key::from("k"), Value::from("other"));
+    Txn {
+        compares: vec![compare(Target::Changes(1)), compare(Target::Value(Value::from("value")))],
+        then: vec![
+            Operation::Put(Put { previous: true, ..put }),
+            Operation::Delete(Delete::of(Range::prefix(&Key::from("gone")))),
+            Operation::Txn(Box::new(Txn::get("other"))),
+        ],
+        otherwise: vec![Operation::Get(Get { limit: Some(9), ..Get::of(Range::all()) })],
+    }
+}
+
+fn entry(index: u64) -> Entry {
+    let token = Token {
+        client: ClientId(7),
+        request: RequestNumber(index),
+        done: RequestNumber(1),
+        born: Index(1),
+    };
+    Entry { version: version(index), token: Some(token), command: Command::Txn(txn()) }
+}
+
+/// An entry for every command, from this index on. Each has an effect, even on an empty store.
+fn entries(first: u64) -> Vec<Entry> {
+    let lease = LeaseId(5);
+    let barrier = Barrier { view: view(), before: view().members, ..Barrier::default() };
+    let leased = Put::of(Key::from("leased"), Value::from("value"));
+    let commands = [
+        Command::Barrier(Box::new(barrier)),
+        Command::Txn(Txn::put("k", "value")),
+        Command::Grant { lease, ttl: Millis(10_000) },
+        Command::Txn(Txn::of([Operation::Put(Put { lease: Some(lease), ..leased })])),
+        Command::Compact { revision: Revision(u64::MAX) },
+        Command::Txn(txn()),
+        Command::Revoke { lease, granted_at: None },
+    ];
+    let numbered = commands.into_iter().zip(first..);
+    numbered.map(|(command, index)| Entry { command, ..entry(index) }).collect()
+}
+
+fn batch(entries: &[Entry]) -> Bytes {
+    let mut batch = BytesMut::new();
+    entries.iter().for_each(|entry| entry.encode(&mut batch));
+    batch.freeze()
+}
+
+fn hellos(seeds: &Seeds) {
+    for service in Service::ALL {
+        for (name, cluster, store) in [("peer", 1, 2), ("client", 0, 0), ("stranger", 8, 9)] {
+            let hello = Hello::new(service, ClusterId(cluster)).with_store(StoreId(store));
+            let name = format!("{service}-{name}");
+            seeds.put(
+                "hello",
+                &name,
+                &[&[u8::from(service == Service::Registry)], &hello.to_bytes()],
+            );
+        }
+    }
+}
+
+fn batches(seeds: &Seeds) {
+    let prev = [1u64.to_le_bytes(), 4u64.to_le_bytes()].concat();
+    let table = [
+        ("barrier", vec![Entry::barrier(version(5))]),
+        ("commands", entries(5)),
+        ("none", Vec::new()),
+    ];
+    for (name, entries) in table {
+        for mended in [0, 1] {
+            let name = format!("{name}-{mended}");
+            seeds.put("batches", &name, &[&[mended], &prev, &batch(&entries)]);
+        }
+    }
+}
+
+/// The directory of a log after each of several steps: writes over several segments, a cut, a shortening, and damage.
+fn logs(seeds: &Seeds) {
+    let options =
+        DiskOptions { segment_bytes: 8192, ..DiskOptions::new(StoreId(directory::STORE)) };
+    let disk = TornDisk::default();
+    let mut number = 0;
+    let mut put = |disk: &TornDisk| {
+        for mended in [false, true] {
+            let name = format!("{number:02}-{}", if mended { "mended" } else { "as-is" });
+            seeds.put("log", &name, &[&directory::encode(disk, mended)]);
+        }
+        number += 1;
+    };
+    put(&disk);
+    let open = |disk: &TornDisk| DiskLog::open(disk.files(), options).expect("a valid log").0;
+    let mut log = open(&disk);
+    let append = |prev: Version, entries: &[Entry]| LogOp::Append {
+        prev,
+        batch: batch(entries),
+        last: entries.last().map_or(prev, |entry| entry.version),
+    };
+    let mut write = |log: &mut DiskLog<_>, ops: &[LogOp]| {
+        log.write(ops).expect("a valid log");
+        put(&disk);
+    };
+    let barrier = Entry::barrier(version(1));
+    write(&mut log, &[LogOp::Promise(promise()), append(Version::ZERO, &[barrier, entry(2)])]);
+    write(&mut log, &[append(version(2), &[entry(3), entry(4)]), LogOp::Mark(true)]);
+    write(&mut log, &[append(version(3), &[]), LogOp::DurableApplied(version(2))]);
+    let large = |index| Entry {
+        command: Command::Txn(Txn::put("large", Value::from(vec![7; 3000]))),
+        ..entry(index)
+    };
+    write(&mut log, &[append(version(3), &[large(4)])]);
+    write(&mut log, &[append(version(4), &[large(5)])]);
+    write(&mut log, &[LogOp::DurableApplied(version(5)), LogOp::History(History(1))]);
+    let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+    log.shorten(Index(4), keep).expect("a valid log");
+    write(&mut log, &[append(version(5), &[Entry::barrier(Version::new(3, 6))])]);
+    write(&mut log, &[LogOp::Rebase(Version::new(3, 9))]);
+    drop(log);
+    // Damage the first segment, so that the log sets the others aside.
+    let first = disk.contents().into_keys().find(|name| name.starts_with("log-")).expect("one");
+    assert!(disk.flip(&first, 4100, 1));
+    let mut log = open(&disk);
+    log.write(&[LogOp::Mark(false)]).expect("a valid log");
+    drop(log);
+    for mended in [false, true] {
+        let name = format!("damaged-{mended}");
+        seeds.put("log", &name, &[&directory::encode(&disk, mended)]);
+    }
+}
+
+/// A snapshot after each entry.
+fn snapshots(seeds: &Seeds) {
+    let mut store = Store::new();
+    for Entry { version, token, command } in entries(1) {
+        store.apply(version, token, command).expect("it is short");
+        let bytes = snapshot(&mut store);
+        for mended in [0, 1] {
+            let name = format!("{}-{mended}", version.index);
+            seeds.put("snapshots", &name, &[&[mended], &bytes]);
+        }
+    }
+}
+
+fn server_states(seeds: &Seeds) {
+    let young = State::new(ClusterId(1), Settings::default());
+    let grown = State {
+        history: History(1),
+        next_node: NodeId(4),
+        newest: promise(),
+        directory: nodes(),
+        processes: [(NodeId(1), ProcessId(5))].into_iter().collect(),
+        active: Some(view()),
+        ended: Some(Ended::Leaving),
+        proposed: Some(Proposed { view: view(), kind: Kind::Change, clears: Members::default() }),
+        ..young.clone()
+    };
+    for (name, state) in [("young", young), ("grown", grown)] {
+        for mended in [0, 1] {
+            let record = Record::alone(StoreId(3), "h:1".to_owned(), state.clone());
+            let file = store::encode(&record);
+            seeds.put("server_state", &format!("{name}-{mended}"), &[&[mended], &file]);
+        }
+    }
+}
+
+fn identities(seeds: &Seeds) {
+    let files = [None, Some((ClusterId(9), NodeId(3)))].map(|it| print(StoreId(7), it));
+    for (number, file) in files.iter().enumerate() {
+        for mended in [0, 1] {
+            let name = format!("node-{number}-{mended}");
+            seeds.put("identity", &name, &[&[mended], file.as_bytes()]);
+        }
+    }
+}
+
+fn texts(seeds: &Seeds) {
+    for (name, value) in Settings::default().iter() {
+        seeds.put("settings", name, &[format!("{name}={value}\n{name}=1\n").as_bytes()]);
+    }
+    seeds.put("settings", "pattern", &[b"key_pattern=^[a-z]{1,4}(x|y)*$\nvalue_pattern=\\d+\n"]);
+}

@@ -1,0 +1,119 @@
+//! The whole directory of a log.
+//!
+//! A log that cannot be opened is left unchanged. One that opens can be read (or reports which entry is damaged) and
+//! written, and has the same contents when it is opened again, even after a power failure.
+
+#![no_main]
+
+use bytes::{Bytes, BytesMut};
+use libfuzzer_sys::fuzz_target;
+use quorate_fuzz::directory;
+use quorate_node::log::disk::{DiskLog, DiskOptions};
+use quorate_node::log::recover::OpenError;
+use quorate_node::log::shape::Shape;
+use quorate_node::log::{Keep, LogOp, Meta, ReadError};
+use quorate_protocol::entry::{Entry, decode_batch};
+use quorate_protocol::ids::{Epoch, NodeId, StoreId};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::version::{Promise, Version};
+use quorate_faulty_disk::{TornDisk, TornFiles};
+
+const OPTIONS: DiskOptions =
+    DiskOptions { segment_bytes: 8192, ..DiskOptions::new(StoreId(directory::STORE)) };
+
+/// What must be the same when a log is opened again.
+type Summary = (Meta, Shape);
+
+fn summary(log: &DiskLog<TornFiles>) -> Summary {
+    (*log.meta(), log.shape().clone())
+}
+
+/// Checks the invariants of the metadata.
+fn check_meta(log: &DiskLog<TornFiles>) {
+    let (base, applied) = (log.shape().base(), log.meta().durable_applied);
+    let last = log.shape().last();
+    assert!(base <= applied && applied <= last, "{base} <= {applied} <= {last}");
+    assert!(applied.index <= last.index);
+}
+
+/// Reads all entries.
+fn check_entries(log: &DiskLog<TornFiles>) {
+    for bytes_max in [1, usize::MAX] {
+        match log.read(log.shape().base().index, bytes_max) {
+            Ok(batch) => match decode_batch(log.shape().base(), &batch) {
+                Ok(frames) if bytes_max > 1 => {
+                    let last = frames.last().map(|frame| frame.entry.version);
+                    assert_eq!(last.unwrap_or(log.shape().base()), log.shape().last());
+                }
+                // The log only checks checksums and versions, so an entry may still be invalid.
+                Ok(_) => {}
+                Err(error) => assert!(error.to_string().contains("is damaged"), "{error}"),
+            },
+            Err(ReadError::Damaged { .. }) => {}
+            Err(error) => panic!("{error}"),
+        }
+    }
+}
+
+/// Appends an entry, and reads it back.
+fn write(log: &mut DiskLog<TornFiles>) {
+    let last = log.shape().last();
+    let promised = log.meta().promised.epoch.0;
+    let Some(index) = last.index.0.checked_add(1) else { return };
+    let Some(epoch) = promised.max(last.epoch.0).checked_add(1) else { return };
+    let version = Version::new(epoch, index);
+    let mut batch = BytesMut::new();
+    Entry::barrier(version).encode(&mut batch);
+    let batch: Bytes = batch.freeze();
+    let promise = Promise { epoch: Epoch(epoch), coordinator: NodeId(1) };
+    let append = LogOp::Append { prev: last, batch: batch.clone(), last: version };
+    match log.write(&[LogOp::Promise(promise), append, LogOp::Mark(true)]) {
+        Ok(()) => assert_eq!(log.read(last.index, usize::MAX).expect("just written"), batch),
+        // A write may only fail if a forged file has used the last number of a group or segment.
+        Err(error) => assert!(error.to_string().contains("no number"), "{error}"),
+    }
+}
+
+/// Opens a log that could be opened before. Returns how many bytes were torn.
+fn open(disk: &TornDisk, before: &Summary) -> (DiskLog<TornFiles>, u64) {
+    let (log, report) = DiskLog::open(disk.files(), OPTIONS).expect("it opened before");
+    assert_eq!(report.rot, None, "the first open has repaired all damage");
+    assert!(report.set_aside.is_empty(), "the first open has set all unusable files aside");
+    assert_eq!(summary(&log), *before);
+    check_meta(&log);
+    (log, report.torn_bytes)
+}
+
+fuzz_target!(|data: &[u8]| {
+    let Some(disk) = directory::decode(data) else { return };
+    let before = disk.contents();
+    let (log, report) = match DiskLog::open(disk.files(), OPTIONS) {
+        Ok(opened) => opened,
+        Err(OpenError::Io { source, .. }) => {
+            assert!(source.to_string().contains("no number"), "{source}");
+            return;
+        }
+        Err(_) => {
+            assert_eq!(disk.contents(), before, "a log that cannot be opened stays unchanged");
+            return;
+        }
+    };
+    assert!(report.rot.is_none() || log.meta().marked, "a loss marks the node");
+    check_meta(&log);
+    check_entries(&log);
+    let first = summary(&log);
+    drop(log);
+    let (mut log, torn_bytes) = open(&disk, &first);
+    assert_eq!(torn_bytes, 0, "the first open has removed torn bytes");
+
+    write(&mut log);
+    let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
+    if log.shorten(log.meta().durable_applied.index, keep).is_err() {
+        return;
+    }
+    let second = summary(&log);
+    drop(log);
+    disk.crash(&mut SeededRng::new(before.len() as u64));
+    // Ignore the torn bytes here: old data after the write may look like the header of a torn group.
+    open(&disk, &second);
+});

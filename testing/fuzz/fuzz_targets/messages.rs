@@ -1,0 +1,123 @@
+//! Frames with the requests and responses of every service, and the vector clocks (stamps) that traces add to them.
+//!
+//! An accepted message and its stamp are encoded to the same message again. An incomplete frame makes the decoder wait
+//! for more bytes. Memory use stays in proportion to the frame. And every message fits on one line of a trace.
+
+#![no_main]
+
+use std::fmt::Debug;
+
+use bytes::BytesMut;
+use libfuzzer_sys::fuzz_target;
+use quorate_fuzz::{checksums, choose};
+use quorate_heap_meter as heap;
+use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
+use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
+use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
+use quorate_protocol::transport::trace_context::LoggedMessage;
+use quorate_protocol::transport::wire::{Answer, Call, Wire};
+use quorate_protocol::transport::{FrameError, frame};
+use quorate_traces::record::EVENT_BYTES_MAX;
+use quorate_traces::{Fields, Stamp};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+#[global_allocator]
+static HEAP: heap::Counting = heap::Counting;
+
+/// The most heap bytes for one byte of a frame. A list element of one byte can become a large struct, and a growing
+/// list is in memory twice.
+const HEAP_FACTOR_MAX: usize = 512;
+
+/// What a decoder may allocate in advance for a list that claims to be long.
+const HEAP_BYTES_FREE: usize = 4 << 20;
+
+fn decode<M: Wire>(buffer: &mut BytesMut) -> Result<Result<(M, Option<Stamp>), usize>, FrameError> {
+    let (bytes, mut stamp) = (buffer.len(), None);
+    let (decoded, peak_bytes) = heap::measured(|| frame::decode::<M>(buffer, Some(&mut stamp)));
+    let bytes_max = HEAP_BYTES_FREE + bytes * HEAP_FACTOR_MAX;
+    assert!(peak_bytes <= bytes_max, "{bytes} bytes took {peak_bytes}");
+    Ok(decoded?.map(|message| (message, stamp)))
+}
+
+fn encode(message: &impl Wire, stamp: Option<&Stamp>) -> BytesMut {
+    let mut frame = BytesMut::new();
+    frame::encode(message, stamp, &mut frame).expect("it came in a frame");
+    frame
+}
+
+/// Checks that a message fits on one line of a trace, and is not too long for it.
+fn check_trace_line(message: &impl Wire) {
+    let Some(logged) = message.logged() else { return };
+    let mut line = Vec::new();
+    let mut out = Fields::new(&mut line);
+    match logged {
+        LoggedMessage::Request { body, .. } | LoggedMessage::Reply { body: Ok(body), .. } => {
+            body.write_fields(&mut out);
+        }
+        LoggedMessage::Reply { body: Err(why), .. } => {
+            out.field("failed", why);
+        }
+    }
+    assert!(!line.contains(&b'\n') && line.len() < 2 * EVENT_BYTES_MAX);
+}
+
+fn check<M: Wire>(bytes: &[u8]) {
+    let mut buffer = BytesMut::from(bytes);
+    match decode::<M>(&mut buffer) {
+        Err(_) => {}
+        Ok(Err(missing)) => {
+            assert!(missing > 0, "an incomplete frame needs more bytes");
+            assert_eq!(buffer, bytes, "an incomplete frame stays in the buffer");
+        }
+        Ok(Ok((message, stamp))) => {
+            let whole = bytes.len() - buffer.len();
+            for cut in [0, 3, 4, whole / 2, whole - 1] {
+                let short =
+                    frame::decode::<M>(&mut BytesMut::from(&bytes[..cut.min(whole - 1)]), None);
+                assert!(matches!(short, Ok(Err(_))), "cut to {cut} of {whole} bytes");
+            }
+            check_trace_line(&message);
+            let once = encode(&message, stamp.as_ref());
+            assert!(once.len() <= whole, "longer than the input");
+            let mut left = once.clone();
+            let (again, same) =
+                decode::<M>(&mut left).expect("valid").unwrap_or_else(|_| panic!("complete"));
+            assert!(left.is_empty());
+            assert_eq!(same, stamp);
+            assert_eq!(encode(&again, same.as_ref()), once);
+        }
+    }
+}
+
+fn check_plain<M: Serialize + DeserializeOwned + Debug + PartialEq>(bytes: &[u8]) {
+    if let Ok((found, rest)) = postcard::take_from_bytes::<M>(bytes) {
+        let again = postcard::to_stdvec(&found).expect("into memory");
+        assert_eq!(postcard::from_bytes::<M>(&again).expect("our own"), found);
+        assert!(again.len() <= bytes.len() - rest.len());
+    }
+}
+
+fuzz_target!(|data: &[u8]| {
+    let Some((choice, rest)) = choose(data) else { return };
+    let frame = if choice & 0x80 == 0 { rest.to_vec() } else { checksums::frame(rest) };
+    match choice & 0x7f {
+        0 => check::<Call<RegistryRequest>>(&frame),
+        1 => check::<Answer<RegistryResponse>>(&frame),
+        2 => check::<Call<AppointeeRequest>>(&frame),
+        3 => check::<Answer<AppointeeResponse>>(&frame),
+        4 => check::<Call<ReplicaRequest>>(&frame),
+        5 => check::<Answer<ReplicaResponse>>(&frame),
+        6 => check::<Call<BulkRequest>>(&frame),
+        7 => check::<Answer<BulkResponse>>(&frame),
+        8 => check::<Call<HeartbeatRequest>>(&frame),
+        9 => check::<Answer<HeartbeatResponse>>(&frame),
+        10 => check::<Call<StoreRequest>>(&frame),
+        11 => check::<Answer<StoreResponse>>(&frame),
+        12 => check_plain::<Stamp>(rest),
+        _ => {}
+    }
+});

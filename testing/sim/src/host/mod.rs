@@ -1,0 +1,325 @@
+//! The machine of a node: a disk that tears writes, a clock of its own, and at most one process.
+
+pub(crate) mod process;
+
+use quorate_faulty_disk::TornDisk;
+use quorate_node::checkpoint;
+use quorate_node::core::{Core, NodeIdentity};
+use quorate_node::driver::InitialState;
+use quorate_node::log::Meta;
+use quorate_node::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
+use quorate_protocol::ids::{ClusterId, Index, NodeId, ProcessId, StoreId};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::Moment;
+use quorate_protocol::version::Version;
+use quorate_store::{Loading, Store};
+
+use crate::plan::Plan;
+use crate::rng::RngExt;
+use process::Process;
+
+/// One in this many faults that damage a log deletes all of it.
+const LOG_LOST_ONE_IN: usize = 16;
+
+/// A clock with its own rate and offset. It may jump forward, never back.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Clock {
+    rate_permille: u64,
+    offset_us: u64,
+}
+
+impl Clock {
+    pub(crate) fn new(plan: &Plan, rng: &mut SeededRng) -> Self {
+        let rate_permille =
+            if plan.clocks_drift { rng.one_of(&[500, 900, 1_000, 1_100, 1_700]) } else { 1_000 };
+        Self { rate_permille, offset_us: rng.below(1_000_000_000) }
+    }
+
+    pub(crate) fn now(&self, at: Moment) -> Moment {
+        Moment(at.0 * self.rate_permille / 1_000 + self.offset_us)
+    }
+
+    pub(crate) fn jump(&mut self, ms: u64) {
+        self.offset_us += ms * 1_000;
+    }
+}
+
+pub(crate) struct Host {
+    pub(crate) name: u32,
+    pub(crate) clock: Clock,
+    pub(crate) process: Option<Process>,
+    /// Counts the processes that ran on this machine. Events for an earlier one are dropped.
+    pub(crate) life: u64,
+    /// The machine has no power: it does not even refuse connections.
+    pub(crate) is_off: bool,
+    /// The process is paused until then.
+    pub(crate) paused_until: Option<Moment>,
+    /// Multiplies the duration of syncs.
+    pub(crate) slowness: u64,
+    /// No sync ends before then.
+    pub(crate) stalled_until: Moment,
+    disk: TornDisk,
+    checkpoint: Option<Vec<u8>>,
+    /// The checkpoint before, which a fault may bring back.
+    old_checkpoint: Option<Vec<u8>>,
+    store: StoreId,
+    identity: Option<(ClusterId, NodeId)>,
+    /// A sync will fail, or the disk is full.
+    disk_fails: bool,
+    /// The metadata of the log when the last process ended. The next start checks the log against it.
+    last_meta: Option<Meta>,
+}
+
+/// What a process found on disk when it started.
+pub(crate) struct Started {
+    /// The log is damaged.
+    pub(crate) rot: bool,
+    /// The metadata of the log when the last process ended, and now.
+    pub(crate) metas: Option<(Meta, Meta)>,
+    /// The entries of the log.
+    pub(crate) entries: Vec<Version>,
+    /// The version of the checkpoint.
+    pub(crate) applied: Version,
+}
+
+impl Host {
+    pub(crate) fn new(name: u32, plan: &Plan, rng: &mut SeededRng) -> Self {
+        Self {
+            name,
+            clock: Clock::new(plan, rng),
+            process: None,
+            life: 0,
+            is_off: false,
+            paused_until: None,
+            slowness: 1,
+            stalled_until: Moment(0),
+            disk: TornDisk::default(),
+            checkpoint: None,
+            old_checkpoint: None,
+            store: new_store_id(rng),
+            identity: None,
+            disk_fails: false,
+            last_meta: None,
+        }
+    }
+
+    pub(crate) fn address(&self) -> String {
+        address(self.name)
+    }
+
+    pub(crate) fn store(&self) -> StoreId {
+        self.store
+    }
+
+    /// The id of the node, once it has registered.
+    pub(crate) fn node(&self) -> Option<NodeId> {
+        self.identity.map(|(_, node)| node)
+    }
+
+    pub(crate) fn set_identity(&mut self, cluster: ClusterId, node: NodeId) {
+        self.identity = Some((cluster, node));
+    }
+
+    pub(crate) fn save_checkpoint(&mut self, checkpoint: Vec<u8>) {
+        self.old_checkpoint = self.checkpoint.replace(checkpoint);
+    }
+
+    pub(crate) fn discard_checkpoints(&mut self) {
+        (self.checkpoint, self.old_checkpoint) = (None, None);
+    }
+
+    // Disk faults.
+
+    /// Lets `syncs` more syncs succeed, and then one fail.
+    pub(crate) fn fail_sync_after(&mut self, syncs: u64) {
+        self.disk_fails = true;
+        self.disk.fail_sync_after(syncs);
+    }
+
+    /// No file can be created any more.
+    pub(crate) fn fill_disk(&mut self) {
+        self.disk_fails = true;
+        self.disk.set_room(Some(0));
+    }
+
+    pub(crate) fn disk_is_healthy(&self) -> bool {
+        !self.disk_fails
+    }
+
+    pub(crate) fn repair_disk(&mut self) {
+        self.disk_fails = false;
+        self.disk.set_room(None);
+        self.disk.fail_sync_after(u64::MAX);
+    }
+
+    /// Starts a process on the data of this machine.
+    ///
+    /// # Errors
+    /// When the log does not open. Only a disk fault may cause that.
+    pub(crate) fn start(&mut self, now: Moment, plan: &Plan) -> Result<Started, String> {
+        self.life += 1;
+        let options = DiskOptions { segment_bytes: plan.disk.segment_bytes, ..self.log_options() };
+        let opened = DiskLog::open(self.disk.files(), options);
+        let (mut log, report) = opened.map_err(|why| why.to_string())?;
+        // A damaged checkpoint is ignored.
+        let state = self.checkpoint.as_deref().and_then(load);
+        let state = state.unwrap_or_else(|| Store::with_sessions_max(plan.sessions_max));
+        let recovered =
+            checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
+        let (shape, meta) = (log.shape(), *log.meta());
+        let started = Started {
+            rot: report.rot.is_some(),
+            metas: self.last_meta.take().map(|last| (last, meta)),
+            entries: (shape.base().index.0 + 1..=shape.last().index.0)
+                .filter_map(|index| shape.version_at(Index(index)))
+                .collect(),
+            applied: state.applied(),
+        };
+        let (address, store, identity) = (self.address(), self.store, self.identity);
+        let myself = NodeIdentity { address, public_address: None, store, identity };
+        let settings = Settings { version: 0, ..plan.settings.clone() };
+        let found = InitialState {
+            node: Core::new(myself, settings, recovered),
+            store: state,
+            state_bytes_max: u64::MAX,
+            log_bytes: log.bytes(),
+            part_bytes: plan.part_bytes,
+        };
+        let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
+        self.process = Some(Process::new(self.clock.now(now), name, found, log));
+        Ok(started)
+    }
+
+    fn log_options(&self) -> DiskOptions {
+        // A registered node must have a log.
+        DiskOptions { begun: self.identity.is_some(), ..DiskOptions::new(self.store) }
+    }
+
+    /// Kills the process. Its log writes in flight may be lost or torn.
+    pub(crate) fn kill(&mut self, rng: &mut SeededRng) {
+        self.end_mid_write(rng);
+        self.disk.kill();
+    }
+
+    /// Cuts the power: what was not synced may be lost as well.
+    pub(crate) fn cut_power(&mut self, rng: &mut SeededRng) {
+        self.end_mid_write(rng);
+        self.disk.crash(rng);
+    }
+
+    /// Ends the process after some of its log writes in flight. The last one may be torn.
+    fn end_mid_write(&mut self, rng: &mut SeededRng) {
+        self.paused_until = None;
+        let Some(mut process) = self.process.take() else { return };
+        self.last_meta = Some(*process.log.meta());
+        if rng.percent(50) {
+            self.disk.fail_power_after(rng.below(4));
+            process.write_some(rng);
+        }
+    }
+
+    /// The process exited by itself, as planned or because of an error.
+    pub(crate) fn exited(&mut self) {
+        if let Some(process) = self.process.take() {
+            self.last_meta = Some(*process.log.meta());
+        }
+        self.disk.kill();
+    }
+
+    // Damage to the data of a stopped node.
+
+    /// Replaces the disk by an empty one. The next process is a new node.
+    pub(crate) fn wipe(&mut self, rng: &mut SeededRng) {
+        self.disk = TornDisk::default();
+        self.discard_checkpoints();
+        (self.store, self.identity, self.last_meta) = (new_store_id(rng), None, None);
+    }
+
+    /// Flips a bit of the checkpoint. False if there is none.
+    pub(crate) fn corrupt_checkpoint(&mut self) -> bool {
+        let Some(checkpoint) = &mut self.checkpoint else { return false };
+        let middle = checkpoint.len() / 2;
+        checkpoint[middle] ^= 1;
+        true
+    }
+
+    /// Puts the previous checkpoint in place of the newest. False if there is none.
+    pub(crate) fn revert_checkpoint(&mut self) -> bool {
+        let old = self.old_checkpoint.take();
+        let exists = old.is_some();
+        if exists {
+            self.checkpoint = old;
+        }
+        exists
+    }
+
+    /// Flips a bit of the log, or sometimes deletes all of it. Returns whether the log will notice.
+    ///
+    /// A flip that looks like a torn write is undone: no log can detect it, so nothing is guaranteed after it (see
+    /// `quorate_node::log`).
+    pub(crate) fn flip_log(&mut self, rng: &mut SeededRng) -> bool {
+        let names: Vec<(String, usize)> = self
+            .disk
+            .contents()
+            .into_iter()
+            .filter(|(name, _)| name.starts_with("log-"))
+            .map(|(name, bytes)| (name, written_bytes(&bytes)))
+            .collect();
+        if names.is_empty() {
+            return false;
+        }
+        let (name, bytes) = rng.one_of(&names);
+        let offset = usize::try_from(rng.below(bytes.max(1) as u64)).unwrap_or(0);
+        let bits = 1 << rng.below(8);
+        if offset % LOG_LOST_ONE_IN == 0 && self.identity.is_some() {
+            return self.disk.contents().keys().all(|name| self.disk.remove(name));
+        }
+        let before = self.look_at_log();
+        if !self.disk.flip(&name, offset, bits) {
+            return false;
+        }
+        let after = self.look_at_log();
+        let noticed = after.as_ref().is_some_and(|(_, rot)| *rot);
+        let harmless = matches!((&before, &after), (Some(a), Some(b)) if a == b);
+        if !noticed && !harmless {
+            let _ = self.disk.flip(&name, offset, bits);
+            return false;
+        }
+        noticed
+    }
+
+    /// The last version and the metadata of the log, and whether it is found damaged.
+    fn look_at_log(&self) -> Option<((Version, Meta), bool)> {
+        // Opening a log repairs its files, so open a copy.
+        let copy = TornDisk::default();
+        self.disk.contents().iter().for_each(|(name, bytes)| copy.put(name, bytes));
+        let options = DiskOptions { segment_bytes: SEGMENT_BYTES_MIN, ..self.log_options() };
+        let (log, report) = DiskLog::open(copy.files(), options).ok()?;
+        Some(((log.shape().last(), *log.meta()), report.rot.is_some()))
+    }
+}
+
+/// The length of a segment without the zeros at its end.
+fn written_bytes(bytes: &[u8]) -> usize {
+    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)
+}
+
+fn load(checkpoint: &[u8]) -> Option<Store> {
+    let mut loading = Loading::default();
+    loading.take(checkpoint).ok()?;
+    loading.finish().ok()
+}
+
+pub(crate) fn address(name: u32) -> String {
+    format!("h{name}:2")
+}
+
+/// The inverse of [`address`].
+pub(crate) fn host_of(address: &str) -> Option<u32> {
+    address.strip_prefix('h')?.strip_suffix(":2")?.parse().ok()
+}
+
+fn new_store_id(rng: &mut SeededRng) -> StoreId {
+    StoreId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()))
+}

@@ -1,0 +1,481 @@
+//! The process of a node: the real driver, with simulated threads for the log and the checkpoints.
+
+use std::collections::VecDeque;
+
+use quorate_faulty_disk::TornFiles;
+use quorate_node::core::event::{Event, Ticket};
+use quorate_node::driver::{
+    self, CallId as NodeCall, CheckpointOutcome, CheckpointStep, Driver, InitialState, Input,
+    LogJob, Output,
+};
+use quorate_node::log::disk::DiskLog;
+use quorate_node::log::{LogOp, ReadError};
+use quorate_protocol::ids::{ClusterId, NodeId, ProcessId};
+use quorate_protocol::rpc::bulk::BulkRequest;
+use quorate_protocol::rpc::registry::{
+    RegisterRequest, RegistryError, RegistryRequest, RegistryResponse,
+};
+use quorate_protocol::rpc::replica::ReplicaRequest;
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::version::Version;
+use quorate_store::Loading;
+
+use crate::check::{Checks, NodeObserver};
+use crate::message::{CallId, Purpose, Request, Response};
+use crate::rng::RngExt;
+
+/// The deadline of a client's request.
+const REQUEST_MS: u64 = 1_000;
+/// The timeout of a call to another node.
+const CALL_MS: u64 = 2_000;
+const RESIGN_RETRIES_MAX: u32 = 20;
+
+/// [`Out::Exit`] begins with this if the server refused the registration, which is a violation.
+pub(crate) const REFUSED: &str = "the server refuses this node";
+
+/// An effect of a process, for the world to carry out.
+#[derive(Debug)]
+pub(crate) enum Out {
+    /// Call another node.
+    Call {
+        to: String,
+        node: NodeId,
+        request: Request,
+        then: Purpose,
+        timeout_ms: u64,
+    },
+    /// Call the server.
+    Server {
+        request: RegistryRequest,
+        then: Purpose,
+        after_ms: u64,
+    },
+    Answer(CallId, Response),
+    /// The log thread is busy: schedule its completion.
+    LogBusy,
+    /// The checkpoint thread is busy: schedule its completion.
+    SaveBusy,
+    /// Write the identity of the node.
+    Identify(ClusterId, NodeId),
+    /// A new checkpoint is complete.
+    Saved(Vec<u8>),
+    /// Delete all checkpoints.
+    Discard,
+    /// There are more entries to apply: schedule [`Input::ApplyMore`].
+    ApplyMore,
+    /// The process exits because of an error.
+    Exit(String),
+    /// The node found an invariant broken, which no fault may cause.
+    Broken(String),
+    /// Count an event for the figures.
+    Count(&'static str),
+}
+
+/// An unfinished checkpoint.
+#[derive(Default)]
+struct PartialCheckpoint {
+    bytes: Vec<u8>,
+    copied: Option<Loading>,
+}
+
+/// A running node.
+pub(crate) struct Process {
+    name: ProcessId,
+    pub(super) log: DiskLog<TornFiles>,
+    pub(crate) driver: Driver,
+    log_work: VecDeque<LogJob>,
+    /// How many jobs of `log_work` are in progress.
+    log_busy: usize,
+    log_base: Version,
+    saving: Option<PartialCheckpoint>,
+    save_steps: VecDeque<(u64, CheckpointStep)>,
+    out: Vec<Out>,
+    pub(super) failed: bool,
+}
+
+impl Process {
+    pub(super) fn new(
+        now: Moment,
+        name: ProcessId,
+        found: InitialState,
+        log: DiskLog<TornFiles>,
+    ) -> Self {
+        let log_base = log.shape().base();
+        let mut process = Self {
+            name,
+            log,
+            driver: Driver::new(now, found),
+            log_work: VecDeque::new(),
+            log_busy: 0,
+            log_base,
+            saving: None,
+            save_steps: VecDeque::new(),
+            out: Vec::new(),
+            failed: false,
+        };
+        process.register(0, 0);
+        process
+    }
+
+    /// Sends a registration. `server_answered` repeats it until the server answers.
+    fn register(&mut self, after_ms: u64, proof: u64) {
+        let registering = RegisterRequest { proof, ..self.driver.node().registration(self.name) };
+        let request = RegistryRequest::Register { registering };
+        self.out.push(Out::Server { request, then: Purpose::Register, after_ms });
+    }
+
+    pub(crate) fn take(&mut self, now: Moment, input: Input, checks: &mut Checks) {
+        if !self.failed {
+            let mut observer = NodeObserver::new(checks, self.driver.node());
+            self.driver.take(now, input, &mut observer);
+        }
+    }
+
+    pub(crate) fn request(
+        &mut self,
+        now: Moment,
+        call: CallId,
+        request: Request,
+        checks: &mut Checks,
+    ) {
+        match request {
+            Request::Node(request) => {
+                let (call, deadline) = (NodeCall(call.0), now + Millis(REQUEST_MS));
+                self.take(now, Input::Request { call, request: *request, deadline }, checks);
+            }
+            Request::Beat(beat) => {
+                let own = self.driver.beat().map(|beat| Response::Beat(Box::new(beat)));
+                self.out.extend(own.map(|beat| Out::Answer(call, beat)));
+                self.take(now, Input::Heard(Event::Heard(beat)), checks);
+            }
+            // Only servers get these.
+            Request::Registry(_) | Request::Seat(..) => {}
+        }
+    }
+
+    /// Another node answered, or the call failed.
+    pub(crate) fn answered(
+        &mut self,
+        now: Moment,
+        then: Purpose,
+        response: Option<Response>,
+        checks: &mut Checks,
+    ) {
+        let input = match (then, response) {
+            (Purpose::Driver(then), Some(Response::Node(answer))) => {
+                Input::Answered { then, answer: Some(*answer) }
+            }
+            (Purpose::Driver(then), _) => Input::Answered { then, answer: None },
+            (Purpose::Beat(_), Some(Response::Beat(beat))) => Input::Heard(Event::Heard(beat)),
+            _ => return,
+        };
+        self.take(now, input, checks);
+    }
+
+    /// The server answered, or the call failed.
+    pub(crate) fn server_answered(
+        &mut self,
+        now: Moment,
+        then: Purpose,
+        answer: Option<RegistryResponse>,
+        checks: &mut Checks,
+    ) {
+        match (then, answer) {
+            (Purpose::Register, Some(RegistryResponse::Register(Ok(registered)))) => {
+                self.take(now, Input::Registered(Box::new(registered)), checks);
+            }
+            (
+                Purpose::Register,
+                Some(RegistryResponse::Register(Err(RegistryError::Prove { proof }))),
+            ) => {
+                self.register(0, proof);
+            }
+            (Purpose::Register, Some(RegistryResponse::Register(Err(refused)))) => {
+                self.fail(format!("{REFUSED}: {refused}"));
+            }
+            (Purpose::Register, _) => self.register(100, 0),
+            (Purpose::Server(request, left), None)
+                if left > 0 && matches!(*request, RegistryRequest::Resign { .. }) =>
+            {
+                self.ask_server(*request, left - 1, 50);
+            }
+            (Purpose::Server(request, _), answer) => {
+                let answer = answer.map(Box::new);
+                self.take(now, Input::ServerAnswered(*request, answer), checks);
+            }
+            _ => {}
+        }
+    }
+
+    fn ask_server(&mut self, request: RegistryRequest, left: u32, after_ms: u64) {
+        let then = Purpose::Server(Box::new(request.clone()), left);
+        self.out.push(Out::Server { request, then, after_ms });
+    }
+
+    /// Begins a planned stop.
+    pub(crate) fn stop(&mut self, now: Moment, checks: &mut Checks) {
+        let mut observer = NodeObserver::new(checks, self.driver.node());
+        self.driver.stop(now, &mut observer);
+    }
+
+    /// Finishes a batch of inputs. Returns the effects to carry out.
+    pub(crate) fn settle(&mut self, checks: &mut Checks, rng: &mut SeededRng) -> Vec<Out> {
+        // The real shell may collect outputs in the middle of a batch.
+        let outputs = if rng.percent(5) {
+            self.driver.outputs()
+        } else {
+            let mut observer = NodeObserver::new(checks, self.driver.node());
+            self.driver.settle(&mut observer)
+        };
+        for output in outputs {
+            if !self.failed {
+                self.carry_out(output);
+            }
+        }
+        std::mem::take(&mut self.out)
+    }
+
+    fn carry_out(&mut self, output: Output) {
+        match output {
+            Output::Answer { call, response } => {
+                self.out.push(Out::Answer(CallId(call.0), Response::Node(Box::new(response))));
+            }
+            Output::Forget(_) => {}
+            Output::Call { to: node, request, then } => {
+                match self.driver.node().nodes().get(&node).map(|known| known.address.clone()) {
+                    Some(to) => self.call(to, node, driver::Request::Replica(request), then),
+                    // As in the real shell, a call to an unknown node fails: no machine has an empty address.
+                    None => self.call(String::new(), node, driver::Request::Replica(request), then),
+                }
+            }
+            Output::CallBulk { address, store, request, then } => {
+                if matches!(request, BulkRequest::Open { .. }) {
+                    self.out.push(Out::Count("copy"));
+                }
+                let nodes = self.driver.node().nodes().iter();
+                let node = nodes.into_iter().find(|(_, known)| known.store == store);
+                let node = node.map(|(node, _)| *node).unwrap_or_default();
+                self.call(address, node, driver::Request::Bulk(request), then);
+            }
+            Output::AskServer(request) => self.ask_server(request, RESIGN_RETRIES_MAX, 0),
+            Output::Log(job) => {
+                if matches!(&job, LogJob::Write { ops, .. } if ops.contains(&LogOp::Mark(true))) {
+                    self.out.push(Out::Count("marked"));
+                }
+                self.log_work.push_back(job);
+                self.begin_log_work();
+            }
+            Output::CheckpointStep(number, step) => {
+                self.save_steps.push_back((number, step));
+                self.out.push(Out::SaveBusy);
+            }
+            Output::Identify(cluster, node) => self.out.push(Out::Identify(cluster, node)),
+            Output::Peers(_) => {}
+            Output::ApplyMore => self.out.push(Out::ApplyMore),
+            Output::Fail(why) => self.out.push(Out::Broken(why)),
+            Output::Reopen(why) => self.out.push(Out::Exit(why)),
+        }
+    }
+
+    fn call(
+        &mut self,
+        to: String,
+        node: NodeId,
+        request: driver::Request,
+        then: driver::CallPurpose,
+    ) {
+        let then = match then {
+            driver::CallPurpose::Nothing => Purpose::Nothing,
+            then => Purpose::Driver(then),
+        };
+        let pulls = matches!(request, driver::Request::Replica(ReplicaRequest::Pull { .. }));
+        let timeout_ms = if pulls { 5 * CALL_MS } else { CALL_MS };
+        let request = Request::Node(Box::new(request));
+        self.out.push(Out::Call { to, node, request, then, timeout_ms });
+    }
+
+    /// Sends a heartbeat to every other node.
+    pub(crate) fn beat(&mut self) {
+        let Some(beat) = self.driver.beat() else { return };
+        let me = beat.node;
+        for (node, known) in self.driver.node().nodes().iter().filter(|(node, _)| **node != me) {
+            self.out.push(Out::Call {
+                to: known.address.clone(),
+                node: *node,
+                request: Request::Beat(Box::new(beat.clone())),
+                then: Purpose::Beat(*node),
+                timeout_ms: 300,
+            });
+        }
+    }
+
+    pub(super) fn fail(&mut self, why: String) {
+        self.failed = true;
+        self.out.push(Out::Exit(why));
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        let (node, replica) = (self.driver.node(), self.driver.node().replica());
+        format!(
+            "{} {:?} registered {} promised {} last {} durable {} applied {} copying {} \
+             has state {} marked {} view {:?} coordinator {:?}",
+            node.myself().address,
+            node.node(),
+            node.is_registered(),
+            replica.promised(),
+            replica.shape().last(),
+            replica.position(),
+            replica.applied(),
+            replica.is_copying(),
+            replica.has_state(),
+            replica.marked(),
+            node.view().map(ToString::to_string),
+            self.driver.coordinator().map(|it| (it.view().to_string(), it.is_serving())),
+        )
+    }
+}
+
+// The log thread: one job at a time, each as slow as the disk.
+impl Process {
+    /// Starts the next job, unless the disk is busy. Writes that queued up meanwhile become one group.
+    fn begin_log_work(&mut self) {
+        if self.log_busy > 0 || self.log_work.is_empty() {
+            return;
+        }
+        let writes =
+            self.log_work.iter().take_while(|work| matches!(work, LogJob::Write { .. })).count();
+        self.log_busy = writes.max(1);
+        self.out.push(Out::LogBusy);
+    }
+
+    /// The disk has finished the current jobs.
+    pub(crate) fn log_done(&mut self, now: Moment, checks: &mut Checks) {
+        let busy = std::mem::take(&mut self.log_busy);
+        let mut group = Vec::new();
+        let mut last = None;
+        for work in self.log_work.drain(..busy).collect::<Vec<_>>() {
+            match work {
+                LogJob::Write { ticket, ops } => {
+                    group.extend(ops);
+                    last = Some(ticket);
+                }
+                LogJob::Read { after, bytes_max, then } => {
+                    // A small limit, so that reading the log takes several steps.
+                    match self.log.read(after, bytes_max.min(2_000)) {
+                        Err(ReadError::Damaged { .. }) => {
+                            self.fail("the log is damaged".to_owned());
+                        }
+                        read => self.take(now, Input::LogRead { then, batch: read.ok() }, checks),
+                    }
+                }
+                LogJob::Shorten { through, keep } => match self.log.shorten(through, keep) {
+                    Ok(()) => self.log_changed(now, None, checks),
+                    Err(why) => self.fail(format!("the log cannot be shortened: {why}")),
+                },
+            }
+        }
+        if last.is_some() {
+            let promised = self.log.meta().promised;
+            match self.log.write(&group) {
+                Ok(()) => {
+                    if let Some(node) = self.driver.node().node() {
+                        checks.durable.written(node, &group);
+                        checks.promises.kept(node, promised, self.log.meta().promised);
+                    }
+                    self.log_changed(now, last, checks);
+                }
+                // A failed write is never retried.
+                Err(why) => return self.fail(format!("the log cannot be written: {why}")),
+            }
+        }
+        self.begin_log_work();
+    }
+
+    /// Tells the driver what is durable, where the log begins, and how long it is.
+    fn log_changed(&mut self, now: Moment, persisted: Option<Ticket>, checks: &mut Checks) {
+        let was = std::mem::replace(&mut self.log_base, self.log.shape().base());
+        let dropped = (self.log_base != was).then_some(self.log_base);
+        self.out.extend(dropped.map(|_| Out::Count("log dropped")));
+        let bytes = self.log.bytes();
+        self.take(now, Input::LogChanged { persisted, dropped, bytes }, checks);
+    }
+
+    /// The process is being killed: writes some of the queued groups.
+    pub(super) fn write_some(&mut self, rng: &mut SeededRng) {
+        let done = rng.between(0, self.log_work.len() as u64);
+        let mut group = Vec::new();
+        for work in self.log_work.drain(..).take(usize::try_from(done).unwrap_or(0)) {
+            if let LogJob::Write { ops, .. } = work {
+                group.extend(ops);
+            }
+        }
+        if !group.is_empty() {
+            // The write fails when the power does.
+            let _ = self.log.write(&group);
+        }
+    }
+}
+
+// The checkpoint thread.
+impl Process {
+    /// A step of a checkpoint is done.
+    pub(crate) fn save_done(&mut self, now: Moment, checks: &mut Checks) {
+        let Some((number, step)) = self.save_steps.pop_front() else { return };
+        let result = match step {
+            CheckpointStep::Begin => {
+                self.saving = Some(PartialCheckpoint::default());
+                CheckpointOutcome::More
+            }
+            CheckpointStep::Part { part, .. } => {
+                if let Some(saving) = &mut self.saving {
+                    part.encode(&mut saving.bytes);
+                }
+                CheckpointOutcome::More
+            }
+            CheckpointStep::Copied(parts) => {
+                let Some(saving) = &mut self.saving else { return };
+                saving.bytes.extend_from_slice(&parts);
+                match saving.copied.get_or_insert_default().take(&parts) {
+                    Ok(()) => CheckpointOutcome::More,
+                    Err(why) => CheckpointOutcome::Failed(why.to_string()),
+                }
+            }
+            CheckpointStep::End(at) => match self.saving.take() {
+                None => return,
+                Some(PartialCheckpoint { bytes, copied }) => {
+                    match copied.map(Loading::finish).transpose() {
+                        Ok(copied) => {
+                            self.check_snapshot(&bytes, checks);
+                            if let Some(node) = self.driver.node().node() {
+                                checks.durable.saved(node, at);
+                            }
+                            self.out.push(Out::Saved(bytes));
+                            self.out.push(Out::Count("checkpoint"));
+                            CheckpointOutcome::Done { at, copied: copied.map(Box::new) }
+                        }
+                        Err(why) => CheckpointOutcome::Failed(why.to_string()),
+                    }
+                }
+            },
+            CheckpointStep::GiveUp => {
+                self.saving = None;
+                return;
+            }
+            CheckpointStep::Discard => return self.out.push(Out::Discard),
+        };
+        self.take(now, Input::CheckpointOutcome(number, result), checks);
+    }
+
+    /// Reports a snapshot that does not load, unless a bit was flipped in memory. The nodes themselves refuse it and
+    /// make another one, so no other check would notice.
+    fn check_snapshot(&mut self, bytes: &[u8], checks: &Checks) {
+        let mut loading = Loading::default();
+        let outcome = loading.take(bytes).and_then(|()| loading.finish());
+        if let Err(why) = outcome
+            && !checks.may_differ
+        {
+            self.out.push(Out::Broken(format!("a snapshot is wrong: {why}")));
+        }
+    }
+}

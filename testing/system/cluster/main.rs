@@ -1,0 +1,54 @@
+//! Tests with clusters of real processes on this machine.
+//!
+//! Each test starts `quorate server` and `quorate node` in a directory of its own, and breaks something: it kills,
+//! pauses, starves or damages processes. Most tests do so under a load that checks every answer ([`load`]).
+//!
+//! * [`process`]: one process: start, signals, log.
+//! * [`ask`]: calls to one given process, without the client library.
+//! * [`cluster`]: a server and its nodes, and when they count as settled.
+//! * [`load`]: clients that check every answer against a journal.
+//! * [`status_monitor`]: polls `status` during a test, and checks it for contradictions.
+//! * [`small_disk`]: a file system that can be filled.
+//! * The other modules: the tests, by theme.
+//!
+//! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. No test
+//! sleeps for a fixed time: all wait for conditions, with a [`TIMEOUT`](process::TIMEOUT).
+
+#![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
+#![allow(clippy::print_stderr, reason = "figures and logs of a test that failed are for people")]
+
+mod ask;
+mod cluster;
+#[allow(dead_code, reason = "only for its unit tests")]
+#[path = "../network/linear.rs"]
+mod linear;
+mod load;
+mod process;
+#[path = "../../../traces/tests/view/skip.rs"]
+mod skip;
+mod small_disk;
+mod status_monitor;
+
+mod abandoned;
+mod contents;
+mod damage;
+mod directories;
+mod failover;
+mod full_disk;
+mod hostile;
+mod library;
+mod membership;
+mod outage;
+mod refusals;
+mod retries;
+
+use std::sync::{Mutex, PoisonError};
+
+/// Runs a test while no other test runs.
+fn alone(test: impl Future<Output = ()>) {
+    static ALONE: Mutex<()> = Mutex::new(());
+    // A failed test poisons the lock, but leaves no processes behind.
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(tokio::task::LocalSet::new().run_until(test));
+}

@@ -1,0 +1,31 @@
+//! Tests of the program `quorate`, as a user runs it. They are one test program, because linking takes long.
+//!
+//! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
+//! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
+//! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
+//! * [`tidy`]: rules about the source text.
+
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
+
+#[allow(dead_code, reason = "the tests of the trace page use the rest")]
+#[path = "../../../traces/tests/view/browser.rs"]
+mod browser;
+mod common;
+mod fleet;
+#[path = "../../../traces/tests/view/skip.rs"]
+mod skip;
+
+mod bench;
+mod cli;
+mod dashboard;
+mod data;
+mod etcd;
+mod http;
+mod locks;
+mod machines;
+mod recipes;
+mod secure;
+mod terminal;
+mod tidy;
+mod trace;
+mod up;

@@ -1,0 +1,209 @@
+//! Rules about the source text.
+//!
+//! * The `core` modules are pure: they use no clock, socket, thread, file, async runtime, RPC, randomness, logging, or
+//!   map with a random order.
+//! * Files and functions are short enough to read.
+//! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
+//!   `docs/guarantees.md` names as proof.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Words that no core may contain.
+const IMPURE: &[&str] = &[
+    "std::time",
+    "std::net",
+    "std::thread",
+    "std::fs",
+    "tokio",
+    "tarpc",
+    "rand::",
+    "getrandom",
+    "tracing",
+    "HashMap",
+    "HashSet",
+    "Instant",
+    "SystemTime",
+];
+
+/// The core folders.
+const CORES: &[&str] = &["server/src/core", "coordinator/src/core", "node/src/core", "store/src"];
+
+/// Room for one concept with its types, impls and unit tests. Most files are half as long.
+const FILE_LINES_MAX: usize = 640;
+
+/// A screen has about 60 lines. A `match` with one arm for each variant may take one and a half screens: split up, it
+/// would no longer show that it is complete.
+const FUNCTION_LINES_MAX: usize = 95;
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
+}
+
+/// Every Rust file below `dir`.
+fn sources(dir: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    let mut left = vec![dir.to_owned()];
+    while let Some(dir) = left.pop() {
+        for entry in fs::read_dir(&dir).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_string_lossy().into_owned();
+            if path.is_dir() && name != "target" && !name.starts_with('.') {
+                left.push(path);
+            } else if name.ends_with(".rs") {
+                found.push(path);
+            }
+        }
+    }
+    found.sort();
+    assert!(!found.is_empty(), "no source below {}", dir.display());
+    found
+}
+
+fn without_comments(text: &str) -> Vec<&str> {
+    text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect()
+}
+
+#[test]
+fn cores_are_pure() {
+    let mut wrong = Vec::new();
+    for core in CORES {
+        for file in sources(&root().join(core)) {
+            // Tests may read files and the environment.
+            let name = file.file_stem().unwrap().to_string_lossy().into_owned();
+            let is_test = file.components().any(|part| part.as_os_str() == "tests");
+            if is_test || name.contains("tests") {
+                continue;
+            }
+            let text = fs::read_to_string(&file).unwrap();
+            for (at, line) in without_comments(&text).iter().enumerate() {
+                wrong.extend(IMPURE.iter().filter(|word| line.contains(**word)).map(|word| {
+                    format!("{}:{}: a core must not name {word}", file.display(), at + 1)
+                }));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+#[test]
+fn files_are_short_enough_to_read() {
+    let long: Vec<_> = sources(&root())
+        .into_iter()
+        .filter_map(|file| {
+            let lines = fs::read_to_string(&file).unwrap().lines().count();
+            (lines > FILE_LINES_MAX).then(|| format!("{}: {lines} lines", file.display()))
+        })
+        .collect();
+    assert!(long.is_empty(), "over {FILE_LINES_MAX} lines:\n{}", long.join("\n"));
+}
+
+#[test]
+fn the_scripts_that_the_protocol_names_exist() {
+    let text = fs::read_to_string(root().join("docs/protocol.md")).unwrap();
+    let appendix = text.split("## Appendix").nth(1).unwrap();
+    let named: Vec<(&str, &str)> = appendix
+        .split('`')
+        .filter_map(|word| word.split_once('/'))
+        .filter(|(core, name)| {
+            let is_name = |letter: char| letter.is_ascii_lowercase() || letter == '_';
+            ["server", "coordinator", "node", "store"].contains(core) && name.chars().all(is_name)
+        })
+        .collect();
+    assert!(named.len() > 50, "only {} scripts were found in the table", named.len());
+    let missing: Vec<_> = named.into_iter().filter(|(core, name)| !is_script(core, name)).collect();
+    assert!(missing.is_empty(), "docs/protocol.md names scripts that do not exist: {missing:?}");
+}
+
+fn is_script(package: &str, name: &str) -> bool {
+    let dir = if package == "store" { "src/testscripts" } else { "src/core/testscripts" };
+    root().join(package).join(dir).join(name).is_file()
+}
+
+/// The names of all tests below `dir`: functions with a test attribute, and the scenarios in `testing/system/network/`.
+fn tests(dir: &Path) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for file in sources(dir) {
+        let text = fs::read_to_string(&file).unwrap();
+        let is_scenario = ["scenarios.rs", "promises.rs"].iter().any(|name| file.ends_with(name));
+        let mut is_test = false;
+        for line in text.lines().map(str::trim) {
+            let function = line.trim_start_matches("pub(crate) ").trim_start_matches("async ");
+            match function.strip_prefix("fn ").and_then(|head| head.split('(').next()) {
+                Some(name) if is_test || is_scenario => {
+                    found.insert(name.to_owned());
+                }
+                _ => {}
+            }
+            is_test = line.starts_with("#[") && (is_test || line.contains("test"));
+        }
+    }
+    found
+}
+
+#[test]
+fn the_proofs_that_the_guarantees_name_exist() {
+    let (text, tests) =
+        (fs::read_to_string(root().join("docs/guarantees.md")).unwrap(), tests(&root()));
+    let mutants = fs::read_to_string(root().join("protocol/src/mutant.rs")).unwrap();
+    let exists = |word: &str| match word {
+        _ if let Some((package, name)) = word.split_once('/') => {
+            is_script(package, name) || root().join(word).exists()
+        }
+        _ if word.starts_with(char::is_uppercase) => mutants.contains(&format!("    {word},")),
+        _ => tests.contains(word),
+    };
+    // Short names count only in the paragraphs that list proofs. Paths and the long names of tests count anywhere.
+    let named = text.split("\n\n").flat_map(|paragraph| {
+        let lists_proofs = paragraph.starts_with("Backed by");
+        let words = paragraph.split('`').skip(1).step_by(2);
+        words.filter(move |word| {
+            let is_name = |letter: char| letter.is_ascii_alphanumeric() || "_/.-".contains(letter);
+            let is_long = word.matches('_').count() > 2;
+            word.chars().all(is_name) && (lists_proofs || is_long || word.contains('/'))
+        })
+    });
+    let (found, missing): (Vec<_>, Vec<_>) = named.partition(|word| exists(word));
+    assert!(found.len() > 100, "only {} proofs were found in the text", found.len());
+    assert!(missing.is_empty(), "docs/guarantees.md names what does not exist: {missing:?}");
+}
+
+/// Whether the function that begins on the first line has lines of its own. In a trait, it may have no body.
+fn has_lines(lines: &[&str]) -> bool {
+    let end = lines.iter().map(|line| line.trim_end()).find(|line| line.ends_with(['{', ';', '}']));
+    end.is_some_and(|line| line.ends_with('{'))
+}
+
+#[test]
+fn functions_are_short_enough_to_read() {
+    let mut long = Vec::new();
+    for file in sources(&root()) {
+        let text = fs::read_to_string(&file).unwrap();
+        // The current function: its line, indentation and head.
+        let mut begun: Option<(usize, usize, String)> = None;
+        let lines: Vec<&str> = text.lines().collect();
+        for (at, line) in lines.iter().enumerate() {
+            let indent = line.len() - line.trim_start().len();
+            let head = line.trim_start();
+            let is_function = ["fn ", "pub fn ", "async fn ", "pub async fn "]
+                .iter()
+                .any(|start| head.starts_with(start))
+                || head.starts_with("pub(") && head.contains(" fn ");
+            match &begun {
+                None if is_function && has_lines(&lines[at..]) => {
+                    begun = Some((at, indent, head.to_owned()));
+                }
+                Some((start, depth, name)) if head == "}" && indent == *depth => {
+                    if at - start > FUNCTION_LINES_MAX {
+                        let place = format!("{}:{}", file.display(), start + 1);
+                        long.push(format!("{place}: {} lines: {name}", at - start));
+                    }
+                    begun = None;
+                }
+                _ => {}
+            }
+        }
+    }
+    assert!(long.is_empty(), "over {FUNCTION_LINES_MAX} lines:\n{}", long.join("\n"));
+}
