@@ -14,7 +14,7 @@ use clap::builder::{FalseyValueParser, PossibleValuesParser, TypedValueParser as
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::transport::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
 pub(crate) use cluster::{
     Certs, Child, Issue, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs,

@@ -11,7 +11,6 @@ use quorate_client::command::{Operation, Put, Range, Txn};
 use quorate_client::{
     BackupReader, BadBackup, ChangeOptions, Client, Key, ReadOptions, Value, put_bytes, take_bytes,
 };
-use quorate_protocol::dirs;
 use serde_json::{Value as Json, json};
 
 use crate::args::{self, Format};
@@ -57,7 +56,7 @@ pub(crate) async fn backup(
             synced.and_then(|()| std::fs::rename(&partial, &file)).map_err(cannot)?;
             // Otherwise, a power loss could undo the rename. Ignore errors: we may not have the right to open the
             // directory.
-            let _ = dirs::sync(dirs::parent(&file));
+            let _ = quorate_disk::sync(quorate_disk::parent(&file));
         }
         Ok(())
     };

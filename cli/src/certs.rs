@@ -9,9 +9,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use quorate_protocol::access::Peer;
-use quorate_protocol::dirs;
-use quorate_protocol::transport::Tls;
-use quorate_protocol::transport::tls::{AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX};
+use quorate_transport::Tls;
+use quorate_transport::tls::{AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
@@ -166,12 +165,12 @@ fn valid_for(params: &mut CertificateParams, days: u32) {
 }
 
 fn create_directory(path: &Path) -> Result<(), Failure> {
-    dirs::make(path)
+    quorate_disk::make(path)
         .map_err(|error| Failure::usage(format!("cannot create {}: {error}", path.display())))
 }
 
 fn write(directory: &Path, name: &str, text: &str) -> Result<(), Failure> {
-    dirs::replace(directory, name, text.as_bytes()).map_err(|error| {
+    quorate_disk::replace(directory, name, text.as_bytes()).map_err(|error| {
         Failure::usage(format!("cannot write {}: {error}", directory.join(name).display()))
     })
 }

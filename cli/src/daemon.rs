@@ -14,7 +14,7 @@ use quorate_protocol::access::Peer;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::settings::Settings;
-use quorate_protocol::transport::{Credentials, KnownCluster, Tls, trace_context};
+use quorate_transport::{Credentials, KnownCluster, Tls, trace_context};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;

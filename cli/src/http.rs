@@ -26,7 +26,7 @@ use quorate_client::command::{Get, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
 use quorate_protocol::access::Peer;
 use quorate_protocol::rpc::store::Role;
-use quorate_protocol::transport::KnownCluster;
+use quorate_transport::KnownCluster;
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore};
@@ -96,33 +96,34 @@ async fn answer(
     let tls = state.cluster.credentials().tls.clone().filter(|_| !is_loopback);
     let has_tls = tls.is_some();
     tokio::spawn(events::watch(state.clone()));
-    quorate_etcd::accept(listener, tls, CONNECTIONS_MAX, |stream, who| {
-        // Without TLS there are no certificates to ask for.
-        let is_trusted = !has_tls || who != Peer::Unknown;
-        let state = state.clone();
-        let asked = Arc::new(Notify::new());
-        let asks = asked.clone();
-        let service = hyper::service::service_fn(move |request| {
-            asks.notify_one();
+    let serving =
+        quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, who| {
+            // Without TLS there are no certificates to ask for.
+            let is_trusted = !has_tls || who != Peer::Unknown;
             let state = state.clone();
-            async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
-        });
-        async move {
-            // TLS offers both versions of HTTP, and most clients then choose the second.
-            let mut server = auto::Builder::new(TokioExecutor::new());
-            server.http2().max_concurrent_streams(STREAMS_MAX);
-            let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
-            let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
-            tokio::select! {
-                _ = serving.as_mut() => return,
-                _ = timeout(CONNECTION_TIMEOUT, idle) => {}
+            let asked = Arc::new(Notify::new());
+            let asks = asked.clone();
+            let service = hyper::service::service_fn(move |request| {
+                asks.notify_one();
+                let state = state.clone();
+                async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
+            });
+            async move {
+                // TLS offers both versions of HTTP, and most clients then choose the second.
+                let mut server = auto::Builder::new(TokioExecutor::new());
+                server.http2().max_concurrent_streams(STREAMS_MAX);
+                let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
+                let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
+                tokio::select! {
+                    _ = serving.as_mut() => return,
+                    _ = timeout(CONNECTION_TIMEOUT, idle) => {}
+                }
+                // Answer the requests in flight first.
+                serving.as_mut().graceful_shutdown();
+                let _ = timeout(CLUSTER_TIMEOUT * 2, serving).await;
             }
-            // Answer the requests in flight first.
-            serving.as_mut().graceful_shutdown();
-            let _ = timeout(CLUSTER_TIMEOUT * 2, serving).await;
-        }
-    })
-    .await
+        });
+    match serving.await {}
 }
 
 /// The metrics of this machine, in the text format of Prometheus.

@@ -7,10 +7,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_protocol::transport::trace_context;
 use quorate_traces::chrome::{SpanLayer, SpanOptions};
 use quorate_traces::record::OnError;
 use quorate_traces::{ChromeTrace, EventLayer, Identity, Options, Recorder};
+use quorate_transport::trace_context;
 use tracing::Dispatch;
 use tracing_subscriber::filter::{FilterExt, filter_fn};
 use tracing_subscriber::layer::SubscriberExt;

@@ -9,8 +9,8 @@ use std::path::Path;
 
 use quorate_client::{Credentials, DEFAULT_PORT};
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::transport::KnownCluster;
 use quorate_protocol::view::node_beside;
+use quorate_transport::KnownCluster;
 use tokio::sync::oneshot;
 
 use crate::args::Serve;

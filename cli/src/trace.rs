@@ -5,8 +5,8 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::record::Key;
-use quorate_traces::print::{Question, explain, merge, page, shiviz, slowest_requests};
-use quorate_traces::{Limits, Trace, view};
+use quorate_trace_viewer::print::{Question, explain, merge, page, shiviz, slowest_requests};
+use quorate_trace_viewer::{Limits, Trace, view};
 
 use crate::args::TraceCommand;
 use crate::exit::{Code, Failure};

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_client::command::Range;
-use quorate_protocol::access::{Access, AccessChange, Grant, PasswordHash, PasswordKey, ROOT};
+use quorate_protocol::access::{Access, AccessChange, Grant, PasswordHash, ROOT};
 use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_transport::password::PasswordKey;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 use crate::args::{OperatorArgs, RoleCommand, UserCommand, UserRole};

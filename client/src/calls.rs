@@ -5,9 +5,9 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::leader::RegistryLink;
 use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
-use quorate_protocol::transport::{
+use quorate_transport::leader::RegistryLink;
+use quorate_transport::{
     CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
 };
 

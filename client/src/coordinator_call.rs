@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::select_all;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::store::{ChangeReply, Refused, StoreRequest, StoreResponse};
-use quorate_protocol::transport::CallError;
+use quorate_transport::CallError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;

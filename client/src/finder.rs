@@ -18,7 +18,7 @@ use futures::future::join_all;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
-use quorate_protocol::transport::{self, CallError, Credentials, Service};
+use quorate_transport::{CallError, Credentials, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -346,7 +346,7 @@ impl Poller {
 pub(crate) fn explain_all(silent: &BTreeMap<String, CallError>) -> ConnectError {
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (address, error) in silent {
-        if let &CallError::Rejected(transport::ConnectError::LoginRefused(why)) = error {
+        if let &CallError::Rejected(quorate_transport::ConnectError::LoginRefused(why)) = error {
             return ConnectError::LoginRefused(why);
         }
         let why = explain(error).replace(address.as_str(), "<address>");

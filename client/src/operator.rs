@@ -7,14 +7,14 @@ use futures::future::join_all;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
-use quorate_protocol::rpc::leader::ask_leader;
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus, SettingChange,
 };
 use quorate_protocol::rpc::store::{Level, NodeStatus, Read, StoreRequest, StoreResponse};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::transport::CallError;
 use quorate_protocol::view::Registration;
+use quorate_transport::CallError;
+use quorate_transport::leader::ask_leader;
 use tokio::time::Instant;
 
 use crate::calls::{call, explain, is_other_role};

@@ -17,7 +17,6 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::dirs;
 use quorate_protocol::ids::StoreId;
 use quorate_store::{BadSnapshot, Loading, Part, Store};
 
@@ -72,7 +71,7 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     let aside = (1..).map(|number| dir.join(format!("{NAME}.damaged-{number}")));
     let aside = aside.into_iter().find(|path| !path.exists()).expect("there is a free number");
     fs::rename(&path, &aside)?;
-    dirs::sync(dir)?;
+    quorate_disk::sync(dir)?;
     Ok(Some(aside))
 }
 
@@ -148,7 +147,7 @@ impl Writer {
         self.file.sync_all()?;
         let old = File::options().write(true).open(self.dir.join(NAME)).ok();
         fs::rename(self.dir.join(format!("{NAME}.next")), self.dir.join(NAME))?;
-        dirs::sync(&self.dir)?;
+        quorate_disk::sync(&self.dir)?;
         Ok((store, old.map(Replaced)))
     }
 }

@@ -153,7 +153,8 @@ pub fn split_header(header: [u8; FRAME_HEADER_BYTES]) -> (usize, u32) {
 }
 
 /// The number of frames in `batch`, by their length fields alone.
-pub(crate) fn count_frames(batch: &[u8]) -> usize {
+#[must_use]
+pub fn count_frames(batch: &[u8]) -> usize {
     let (mut rest, mut count) = (batch, 0);
     while let Some((header, behind)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
         let Some(next) = behind.get(split_header(*header).0..) else { break };

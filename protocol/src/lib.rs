@@ -1,7 +1,7 @@
-//! The messages between Quorate's processes, the types in them, and the transport that carries them.
+//! The messages between Quorate's processes, and the types in them.
 //!
-//! Everything here is plain data and arithmetic, except [`transport`] and [`dirs`]. Decisions are made
-//! elsewhere: in the cores of `server`, `coordinator` and `node`.
+//! Everything here is plain data and arithmetic. Sockets and passwords are in the crate `transport`, and files in
+//! `disk`. Decisions are made in the cores of `server`, `coordinator` and `node`.
 //!
 //! The modules, in reading order:
 //!
@@ -13,12 +13,10 @@
 //! * [`since`]: fields that older protocol versions lack.
 //! * [`access`]: users, roles, and the keys they may read and write.
 //! * [`settings`]: what an operator can change at run time.
-//! * [`dirs`]: durable files and directories.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`mutant`]: deliberate bugs, for the simulator only.
 //! * [`metrics`]: a node's measurements of itself.
 //! * [`rpc`]: the messages, by service.
-//! * [`transport`]: handshakes, frames, connections and deadlines.
 
 pub mod ids;
 pub mod version;
@@ -34,10 +32,8 @@ pub mod list;
 pub mod since;
 pub mod access;
 pub mod settings;
-pub mod dirs;
 pub mod time;
 pub mod seeded;
 pub mod mutant;
 pub mod metrics;
 pub mod rpc;
-pub mod transport;

@@ -22,7 +22,18 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::transport::PROTOCOL_VERSION;
+/// This program's version of the protocol. It rises with each release that changes a message.
+/// Until the first release, a change may also raise it by two, which refuses all older programs.
+pub const PROTOCOL_VERSION: u16 = 9;
+
+/// The previous version, which is supported as well.
+pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;
+
+/// Whether this program supports a protocol version.
+#[must_use]
+pub fn supports(version: u16) -> bool {
+    (PROTOCOL_VERSION_BEFORE..=PROTOCOL_VERSION).contains(&version)
+}
 
 thread_local! {
     /// The protocol version to encode and decode with on this thread.

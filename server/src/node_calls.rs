@@ -11,7 +11,7 @@ use quorate_protocol::ids::{NodeId, StoreId};
 use quorate_protocol::rpc::appoint::{
     Announcement, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
-use quorate_protocol::transport::{CallError, ConnectError, KnownCluster, Link, Service};
+use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service};
 use tokio::sync::mpsc;
 
 use crate::core::event::{Event, NotAppointed, Silence, SurveyId};
@@ -117,7 +117,7 @@ pub(crate) fn silence(error: &CallError) -> Silence {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::ids::ClusterId;
-    use quorate_protocol::transport::{Listener, Responder, serve_channel};
+    use quorate_transport::{Listener, Responder, serve_channel};
     use tokio::net::TcpListener;
 
     use super::*;

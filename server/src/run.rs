@@ -24,10 +24,10 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
-use quorate_protocol::transport::{
+use quorate_protocol::view::Directory;
+use quorate_transport::{
     Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, serve_channel,
 };
-use quorate_protocol::view::Directory;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

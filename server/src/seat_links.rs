@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_protocol::ids::StoreId;
-use quorate_protocol::transport::{KnownCluster, Link, Service, Traced};
 use quorate_traces::Level;
+use quorate_transport::{KnownCluster, Link, Service, Traced};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
 

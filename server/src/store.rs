@@ -15,10 +15,9 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::dirs::{self, DirError, Owner};
+use quorate_disk::{DirError, Owner};
 use quorate_protocol::exact;
-use quorate_protocol::since::with_protocol_version;
-use quorate_protocol::transport::hello::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
+use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE, with_protocol_version};
 
 use crate::seat::record::Record;
 
@@ -78,7 +77,7 @@ impl Store {
     /// # Errors
     /// When the directory is in use, holds something else, or its state cannot be read.
     pub fn open(dir: &Path) -> Result<(Self, Option<Record>), StoreError> {
-        let store = Self { dir: dir.to_owned(), _lock: dirs::claim(dir, OWNER)? };
+        let store = Self { dir: dir.to_owned(), _lock: quorate_disk::claim(dir, OWNER)? };
         let state = read(dir)?;
         Ok((store, state))
     }
@@ -88,7 +87,7 @@ impl Store {
     /// # Errors
     /// On an I/O error. The disk may then hold either state, so the process must end and read it again.
     pub fn save(&self, state: &Record) -> Result<(), StoreError> {
-        let replaced = dirs::replace(&self.dir, OWNER.file, &encode(state));
+        let replaced = quorate_disk::replace(&self.dir, OWNER.file, &encode(state));
         Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
     }
 }

@@ -8,7 +8,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::dirs;
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
@@ -72,7 +71,7 @@ pub(super) async fn lock_file(path: &Path) -> Result<File, Failure> {
     let file = File::options().create(true).truncate(false).write(true).open(path);
     let file = file.map_err(cannot)?;
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    while !dirs::lock(&file).map_err(cannot)? {
+    while !quorate_disk::lock(&file).map_err(cannot)? {
         if Instant::now() >= deadline {
             let seconds = LOCK_TIMEOUT.as_secs();
             let why = format!("another command has not ended within {seconds} s");

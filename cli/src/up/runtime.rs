@@ -11,7 +11,6 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::dirs;
 use quorate_protocol::ids::NodeId;
 use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
@@ -130,7 +129,7 @@ impl Lock {
         std::fs::create_dir_all(dir).map_err(cannot)?;
         let handle = File::open(dir).map_err(cannot)?;
         let inherited = rustix::io::dup(&handle).map_err(|error| cannot(error.into()))?;
-        if !dirs::lock(&handle).map_err(cannot)? {
+        if !quorate_disk::lock(&handle).map_err(cannot)? {
             return Err(in_use(dir));
         }
         // Restarted machines do not inherit the lock, but they are in the file.

@@ -9,7 +9,7 @@ use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, Registry
 use quorate_protocol::rpc::store::{
     Change, ChangeReply, ReadReply, Refused, StoreRequest, StoreResponse,
 };
-use quorate_protocol::transport::{
+use quorate_transport::{
     Accepted, KnownCluster, Listener, Message, Responder, Service, serve_channel,
 };
 use tokio::net::{TcpListener, TcpStream};

@@ -304,9 +304,9 @@ async fn a_list_goes_on_after_an_empty_page_at_the_key_that_it_names() {
 #[tokio::test]
 async fn a_request_too_long_for_a_frame_is_refused_at_once() {
     let (client, seen, _fakes) = cluster(|_| applied(5)).await;
-    let huge = vec![0_u8; quorate_protocol::transport::FRAME_BYTES_MAX + 1];
+    let huge = vec![0_u8; quorate_transport::FRAME_BYTES_MAX + 1];
     let error = client.write("k", huge).await.unwrap_err();
-    let bound = quorate_protocol::transport::FRAME_BYTES_MAX.to_string();
+    let bound = quorate_transport::FRAME_BYTES_MAX.to_string();
     assert!(matches!(error, Error::Refused(_)) && error.to_string().contains(&bound), "{error}");
     assert!(seen.tokens().is_empty());
 }

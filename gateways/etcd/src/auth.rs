@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quorate_client::command::{Command, Range, Txn};
-use quorate_protocol::access::{AUDIT, Access, PasswordKey, Peer};
-use quorate_protocol::transport::KnownCluster;
+use quorate_protocol::access::{AUDIT, Access, Peer};
+use quorate_transport::KnownCluster;
+use quorate_transport::password::{self, PasswordKey};
 
 use crate::errors;
 use crate::rpc::Status;
@@ -57,12 +58,12 @@ impl Auth {
             return Err(errors::auth_off());
         }
         let key = self.derive(user.clone(), password).await?;
-        if !rules.accepts_login(&user, &key) {
+        if !key.is_of(&user, &rules) {
             tracing::warn!(target: AUDIT, user, "wrong password");
             return Err(errors::bad_password());
         }
         let until = now() + TOKEN_LASTS.as_secs();
-        let mac = key.hash().mac(&format!("{user} {until}"));
+        let mac = password::mac(&key.hash(), &format!("{user} {until}"));
         Ok(format!("{user}.{until}.{mac:x}"))
     }
 
@@ -91,7 +92,8 @@ fn user_of(rules: &Access, token: &str) -> Option<Peer> {
     let (user, rest) = token.split_once('.')?;
     let (until, mac) = rest.split_once('.')?;
     let password = rules.users.get(user)?.password?;
-    let is_good = password.mac(&format!("{user} {until}")) == u128::from_str_radix(mac, 16).ok()?;
+    let is_good = password::mac(&password, &format!("{user} {until}"))
+        == u128::from_str_radix(mac, 16).ok()?;
     (is_good && until.parse::<u64>().ok()? > now()).then(|| Peer::User(user.to_owned()))
 }
 

@@ -52,11 +52,9 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use quorate_client::{Client, Version};
-use quorate_protocol::access::Peer;
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_protocol::transport::port::secure;
-use quorate_protocol::transport::tls::Socket;
-use quorate_protocol::transport::{KnownCluster, Port, Tls};
+use quorate_transport::KnownCluster;
+use quorate_transport::port::serve_each;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
@@ -82,10 +80,6 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How many long lists are built at once. Further ones wait, because each takes much memory.
 const LONG_LISTS_MAX: usize = 2;
-
-/// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
-/// should queue instead of aborting one another.
-const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
 
 /// Returns the metrics of this machine, in the format of Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = String> + Send>> + Send + Sync>;
@@ -138,7 +132,7 @@ pub async fn serve(
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX);
-    accept(listener, tls, CONNECTIONS_MAX, |socket, peer| {
+    let serving = serve_each(listener, tls, CONNECTIONS_MAX, |socket, peer| {
         let (backend, server) = (backend.clone(), server.clone());
         let service = service_fn(move |request| {
             let (backend, peer) = (backend.clone(), peer.clone());
@@ -146,36 +140,8 @@ pub async fn serve(
         });
         // A broken connection is normal: the client reconnects.
         async move { drop(server.serve_connection(TokioIo::new(socket), service).await) }
-    })
-    .await
-}
-
-/// Serves each connection in its own task, at most `connections_max` at once. Further ones wait.
-///
-/// # Errors
-/// None while the process runs.
-pub async fn accept<S: Future<Output = ()> + Send + 'static>(
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
-    connections_max: usize,
-    serve: impl Fn(Socket, Peer) -> S,
-) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
-    let permits = Arc::new(Semaphore::new(connections_max));
-    let mut port = Port::new(listener, HANDSHAKE_GRACE);
-    let handshake = |stream, dialer| {
-        let tls = tls.clone();
-        async move { secure(stream, dialer, tls.as_deref()).await }
-    };
-    loop {
-        let permit = permits.clone().acquire_owned().await?;
-        // An error concerns one connection. If that was refused, it is in the audit log already.
-        let Ok((socket, peer)) = port.accept(handshake).await else { continue };
-        let serving = serve(socket, peer);
-        tokio::spawn(async move {
-            serving.await;
-            drop(permit);
-        });
-    }
+    });
+    match serving.await {}
 }
 
 impl Backend {

@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::dirs;
 use rustix::fs::FallocateFlags;
 use rustix::io::{Errno, retry_on_intr};
 
@@ -80,9 +79,9 @@ impl RealFiles {
             fs::create_dir(path)?;
         }
         // Even if it exists: the process that created it may have ended before the sync.
-        dirs::sync(dirs::parent(path))?;
+        quorate_disk::sync(quorate_disk::parent(path))?;
         let directory = fs::File::open(path)?;
-        if !dirs::lock(&directory)? {
+        if !quorate_disk::lock(&directory)? {
             return Err(io::Error::other("another process uses it; stop that one first"));
         }
         Ok(Self { path: path.to_owned(), directory })

@@ -11,7 +11,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::dirs::{self, DirError, Owner};
+use quorate_disk::{DirError, Owner};
 use quorate_protocol::ids::{ClusterId, NodeId, StoreId};
 
 use super::identity::{parse, print};
@@ -44,7 +44,7 @@ pub(crate) struct Directory {
 impl Directory {
     /// Opens a node's directory, or creates one for the store `new_store` if there is none.
     pub(crate) fn open(dir: &Path, new_store: StoreId) -> Result<Self, DirectoryError> {
-        let lock = dirs::claim(dir, OWNER)?;
+        let lock = quorate_disk::claim(dir, OWNER)?;
         let file = dir.join(OWNER.file);
         let text = match fs::read_to_string(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
@@ -73,7 +73,7 @@ impl Directory {
     /// Replaces the identity file as a whole, durably.
     fn write(&self) -> Result<(), DirectoryError> {
         let text = print(self.store, self.identity);
-        let replaced = dirs::replace(&self.dir, OWNER.file, text.as_bytes());
+        let replaced = quorate_disk::replace(&self.dir, OWNER.file, text.as_bytes());
         Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
     }
 

@@ -16,10 +16,10 @@ use dashmap::DashMap;
 use quorate_protocol::ids::{NodeId, StoreId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::transport::{
+use quorate_protocol::view::Directory;
+use quorate_transport::{
     Accepted, CallError, ConnectError, KnownCluster, Link, Responder, Service, serve_channel,
 };
-use quorate_protocol::view::Directory;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -244,7 +244,7 @@ async fn call(
 #[cfg(test)]
 mod tests {
     use quorate_protocol::ids::ClusterId;
-    use quorate_protocol::transport::Listener;
+    use quorate_transport::Listener;
 
     use super::*;
     use crate::shell::inbox;

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use quorate_protocol::access::Peer;
 use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
-use quorate_protocol::transport::Responder;
+use quorate_transport::Responder;
 use tokio::sync::mpsc;
 
 use super::{Error, PendingCall};

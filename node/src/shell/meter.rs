@@ -9,8 +9,8 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{Counts, Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::store::{ChangeReply, ReadReply, Refused, StoreRequest, StoreResponse};
-use quorate_protocol::transport::Traced as _;
 use quorate_protocol::version::Version;
+use quorate_transport::Traced as _;
 
 use crate::core::event::Ticket;
 use crate::driver::Driver;

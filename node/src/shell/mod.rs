@@ -47,10 +47,8 @@ use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
-use quorate_protocol::transport::{
-    KnownCluster, Link, Listener, Responder, Service, trace_context,
-};
 use quorate_protocol::view::{Directory as Nodes, Registration};
+use quorate_transport::{KnownCluster, Link, Listener, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;

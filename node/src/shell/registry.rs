@@ -3,11 +3,11 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::rpc::leader::{RegistryLink, ask_leader};
 use quorate_protocol::rpc::registry::{
     RegisterRequest, Registered, RegistryError, RegistryRequest, RegistryResponse,
 };
-use quorate_protocol::transport::{CallError, KnownCluster, Link, Service};
+use quorate_transport::leader::{RegistryLink, ask_leader};
+use quorate_transport::{CallError, KnownCluster, Link, Service};
 
 /// The timeout of one call to a server.
 const TIMEOUT: Duration = Duration::from_millis(1_000);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::transport::{Accepted, Listener, Message, Responder, Service, serve_channel};
+use quorate_transport::{Accepted, Listener, Message, Responder, Service, serve_channel};
 use tokio::task::JoinSet;
 
 use super::PendingCall;

@@ -18,8 +18,8 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::store::{Change, StoreResponse};
-use quorate_protocol::transport::trace_context;
 use quorate_protocol::version::Version;
+use quorate_transport::trace_context;
 use tracing::Span;
 
 use super::meter::Meter;

@@ -9,17 +9,14 @@
 //! | [`Heartbeat`](heartbeat::Heartbeat) | every node | all other nodes | `heartbeat.rs` |
 //! | [`Store`](store::Store) | every node | clients | `store.rs` |
 //!
-//! Each service has its own connections, whose [hello](crate::transport::hello) names it. `leader.rs` finds the server
-//! that leads.
+//! Each service has its own connections. The crate `transport` opens them.
 
 pub mod appoint;
 pub mod bulk;
 pub mod heartbeat;
-pub mod leader;
 pub mod registry;
 pub mod replica;
 pub mod store;
-mod trace_fields;
 
 use serde::{Deserialize, Serialize};
 

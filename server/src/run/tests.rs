@@ -1,7 +1,7 @@
 //! The shell over loopback.
 
-use quorate_protocol::transport::Link;
 use quorate_protocol::version::Promise;
+use quorate_transport::Link;
 
 use super::*;
 

@@ -8,8 +8,8 @@
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
 use quorate_protocol::ids::{ClusterId, StoreId};
-use quorate_protocol::transport::hello::HELLO_BYTES;
-use quorate_protocol::transport::{Hello, Service};
+use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::{Hello, Service};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};
 

@@ -10,7 +10,7 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::rpc::store::{
     Change, ChangeReply, Level, NodeStatus, Read, ReadReply, StoreRequest, StoreResponse,
 };
-use quorate_protocol::transport::{KnownCluster, Link, Service};
+use quorate_transport::{KnownCluster, Link, Service};
 
 /// The timeout of one call. Callers poll.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -10,7 +10,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_TIMEOUT;
-use quorate_protocol::transport::PROTOCOL_VERSION;
+use quorate_protocol::since::PROTOCOL_VERSION;
 use rustix::process::Signal;
 
 use crate::alone;

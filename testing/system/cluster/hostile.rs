@@ -17,9 +17,10 @@ use quorate_protocol::command::{
 use quorate_protocol::record::Value;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::store::{Read, StoreRequest};
-use quorate_protocol::transport::hello::HELLO_BYTES;
-use quorate_protocol::transport::serve::QUEUED_ANSWER_BYTES_MAX;
-use quorate_protocol::transport::{FRAME_BYTES_MAX, PROTOCOL_VERSION, Service};
+use quorate_protocol::since::PROTOCOL_VERSION;
+use quorate_transport::hello::HELLO_BYTES;
+use quorate_transport::serve::QUEUED_ANSWER_BYTES_MAX;
+use quorate_transport::{FRAME_BYTES_MAX, Service};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;

@@ -24,7 +24,7 @@ mod cluster;
 mod linear;
 mod load;
 mod process;
-#[path = "../../../traces/tests/view/skip.rs"]
+#[path = "../../../traces/viewer/tests/view/skip.rs"]
 mod skip;
 mod small_disk;
 mod status_monitor;

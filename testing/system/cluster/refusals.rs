@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use quorate_client::DEFAULT_TIMEOUT;
-use quorate_protocol::transport::PROTOCOL_VERSION;
-use quorate_protocol::transport::hello::HELLO_BYTES;
+use quorate_protocol::since::PROTOCOL_VERSION;
+use quorate_transport::hello::HELLO_BYTES;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;

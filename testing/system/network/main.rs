@@ -41,7 +41,7 @@ mod process;
 mod promises;
 mod proxy;
 mod scenarios;
-#[path = "../../../traces/tests/view/skip.rs"]
+#[path = "../../../traces/viewer/tests/view/skip.rs"]
 mod skip;
 #[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
 #[path = "../cluster/small_disk.rs"]

@@ -8,11 +8,11 @@
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
 
 #[allow(dead_code, reason = "the tests of the trace page use the rest")]
-#[path = "../../../traces/tests/view/browser.rs"]
+#[path = "../../../traces/viewer/tests/view/browser.rs"]
 mod browser;
 mod common;
 mod fleet;
-#[path = "../../../traces/tests/view/skip.rs"]
+#[path = "../../../traces/viewer/tests/view/skip.rs"]
 mod skip;
 
 mod bench;

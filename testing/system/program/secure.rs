@@ -17,9 +17,9 @@ use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::store::{Change, ChangeReply, StoreRequest, StoreResponse};
-use quorate_protocol::transport::port::HANDSHAKES_MAX;
-use quorate_protocol::transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use quorate_protocol::version::Promise;
+use quorate_transport::port::HANDSHAKES_MAX;
+use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -245,7 +245,12 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
         accepted.send(peer).unwrap();
         async {}
     };
-    tokio::spawn(quorate_etcd::accept(listener, machine.credentials("machine").tls, 1, serve));
+    tokio::spawn(quorate_transport::port::serve_each(
+        listener,
+        machine.credentials("machine").tls,
+        1,
+        serve,
+    ));
     let silent = silent_connections(&address);
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let hello = Hello::new(Service::Store, ClusterId::default());

@@ -22,7 +22,7 @@ use quorate_protocol::ids::{
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
-use quorate_protocol::transport::{Hello, Service};
+use quorate_transport::{Hello, Service};
 use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};

@@ -31,8 +31,8 @@ use quorate_protocol::rpc::store::{
 };
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
-use quorate_protocol::transport::wire::{Answer as Reply, Call, Wire};
-use quorate_protocol::transport::{Traced, frame};
+use quorate_transport::wire::{Answer as Reply, Call, Wire};
+use quorate_transport::{Traced, frame};
 use quorate_protocol::version::Promise;
 use quorate_protocol::view::Members;
 use quorate_store::Store;

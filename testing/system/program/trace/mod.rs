@@ -1,16 +1,16 @@
 //! Traces a cluster under load while the coordinator and another node are killed. Then checks the raw logs and
 //! everything that `quorate trace` makes of them: merged trace, ShiViz log, explanations, page.
 
-#[path = "../../../../traces/src/print/tests/chrome_rules.rs"]
+#[path = "../../../../traces/viewer/src/print/tests/chrome_rules.rs"]
 mod chrome_rules;
 #[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../../../traces/tests/view/expected.rs"]
+#[path = "../../../../traces/viewer/tests/view/expected.rs"]
 mod expected;
 mod logs;
-#[path = "../../../../traces/src/print/tests/shiviz_rules.rs"]
+#[path = "../../../../traces/viewer/src/print/tests/shiviz_rules.rs"]
 mod shiviz_rules;
 #[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../../../traces/tests/view/stage.rs"]
+#[path = "../../../../traces/viewer/tests/view/stage.rs"]
 mod stage;
 
 use std::collections::BTreeSet;

@@ -1,0 +1,415 @@
+//! Spans: one Chrome trace file a process, for `chrome://tracing`, Perfetto and `quorate trace merge`.
+//!
+//! tracing-chrome writes the spans, on a thread of its own. This module adds what a long-running
+//! process also needs:
+//!
+//! * Cheap spans: waking the writer thread for each span would cost more than the span. So the thread
+//!   sleeps for [`FLUSH_INTERVAL`] after each flush, and then writes all spans that were queued.
+//! * A bounded queue: over the limit, whole spans are left out and counted.
+//! * Regular flushes: tracing-chrome buffers the last 8 KiB. Here they are written every
+//!   [`FLUSH_INTERVAL`], so a killed process loses no more than that.
+//! * No panic on write errors: after the first one, all writes are ignored, and the error is reported
+//!   once.
+//! * Rotation: the spans continue in a new file when one is full, and the oldest file is removed.
+//! * A start time: tracing-chrome counts from a start that it does not write. Here it is in the first
+//!   line of every file, with the name of the process.
+//!
+//! Create spans as roots (`parent: None`), and connect them by their fields: spans within one root
+//! share an id, and viewers merge them into one bar if they overlap.
+//!
+//! ```
+//! use quorate_traces::{ChromeTrace, Identity, Options, Recorder, chrome::SpanOptions};
+//! use tracing_subscriber::prelude::*;
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let dir = tempfile::tempdir()?;
+//! # let dir = dir.path();
+//! let recorder = Recorder::start(dir, "node", Identity::default(), Options::default())?;
+//! let (layer, trace) = ChromeTrace::beside(&recorder, SpanOptions::default())?;
+//! let subscriber = tracing_subscriber::registry().with(layer);
+//! tracing::subscriber::with_default(subscriber, || {
+//!     drop(tracing::info_span!(parent: None, "step", request = "c1..0.7"));
+//! });
+//! let file = trace.file();
+//! assert!(file.ends_with("node.1.trace.json"));
+//! drop(trace); // writes the rest and closes the file
+//! assert!(std::fs::read_to_string(file)?.contains("c1..0.7"));
+//! # Ok(())
+//! # }
+//! ```
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use tracing::{Subscriber, span};
+use tracing_chrome::{ChromeLayer, ChromeLayerBuilder, FlushGuard, TraceStyle};
+use tracing_subscriber::Layer;
+use tracing_subscriber::layer::Context;
+use tracing_subscriber::registry::LookupSpan;
+
+use crate::record::{Bounds, OnError, Parts, Recorder, TraceError};
+
+/// The extension of span files.
+pub const SPANS_EXTENSION: &str = "trace.json";
+
+/// How often the file is flushed.
+pub const FLUSH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The most beginnings and ends of spans that wait to be written. Beyond that, new spans are left out.
+pub const WAITING_MAX: u64 = 64 * 1024;
+
+/// Options of a [`ChromeTrace`].
+#[derive(Clone, Default)]
+pub struct SpanOptions {
+    /// Limits the size of the files. Spans that are already queued may still go into a full one.
+    pub bounds: Bounds,
+    /// Called if writing has to stop, and if spans are left out.
+    pub on_error: Option<OnError>,
+}
+
+/// Writes the spans of a process. Keep it for as long as the process runs: dropping it writes the
+/// queued spans and closes the file.
+pub struct ChromeTrace {
+    shared: Arc<Shared>,
+    supervisor: Option<JoinHandle<()>>,
+}
+
+/// Shared by the layer, the file and the supervisor.
+struct Shared {
+    file: Mutex<PathBuf>,
+    /// How many beginnings and ends of spans were ever queued.
+    queued: AtomicU64,
+    /// How many of them have left the queue.
+    written: AtomicU64,
+    /// How many spans were not queued.
+    left_out: AtomicU64,
+    /// The size of the current file.
+    bytes: AtomicU64,
+    failed: AtomicBool,
+    state: Mutex<FlushState>,
+    state_changed: Condvar,
+}
+
+/// Coordinates the writer thread, which is tracing-chrome's, with the supervisor.
+#[derive(Default)]
+struct FlushState {
+    stopping: bool,
+    /// The writer thread has paused, and needs another flush in its queue to do so again.
+    wants_flush: bool,
+    /// The flushes in the writer's queue: one for each pause, and one for each file that it is to
+    /// close.
+    flushes_queued: u32,
+}
+
+impl ChromeTrace {
+    /// Creates the span file of a process that has a log, `HOST.trace.json` beside it. Add the layer
+    /// to the process's subscriber, next to any others.
+    ///
+    /// # Errors
+    /// When the file cannot be created.
+    pub fn beside<S>(
+        recorder: &Recorder,
+        options: SpanOptions,
+    ) -> Result<(SpanLayer<S>, Self), TraceError>
+    where
+        S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+    {
+        let dir = recorder.file().parent().map(Path::to_owned).unwrap_or_default();
+        let parts = Parts::new(&dir, recorder.host(), SPANS_EXTENSION, options.bounds);
+        let path = parts.path();
+        let file = File::options().append(true).create_new(true).open(&path);
+        let file = file.map_err(|why| TraceError::Unwritable { path: path.clone(), why })?;
+        let shared = Arc::new(Shared::new(path));
+        // tracing-chrome counts times from when its layer is built, a moment later.
+        let unix_ns = recorder.time().at(Instant::now());
+        let header = SpanHeader { host: recorder.host().to_string(), unix_ns };
+        let writer = SpanFile::new(file, &header, &shared);
+        let builder = ChromeLayerBuilder::new().include_args(true).include_locations(false);
+        let (inner, guard) = builder.trace_style(TraceStyle::Async).writer(writer).build();
+        let layer = SpanLayer { inner, shared: shared.clone() };
+        let supervisor = Supervisor { guard, shared: shared.clone(), parts, header, options };
+        // If the thread cannot start, the process is traced without spans.
+        let thread = std::thread::Builder::new().name("trace".to_owned());
+        let supervisor = thread.spawn(move || supervisor.run()).ok();
+        Ok((layer, Self { shared, supervisor }))
+    }
+
+    /// The current file.
+    #[must_use]
+    pub fn file(&self) -> PathBuf {
+        self.shared.file.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Drop for ChromeTrace {
+    fn drop(&mut self) {
+        self.shared.state().stopping = true;
+        self.shared.state_changed.notify_all();
+        if let Some(supervisor) = self.supervisor.take() {
+            // It panics only if tracing-chrome's thread did, and then nothing can be written anyway.
+            let _ = supervisor.join();
+        }
+    }
+}
+
+impl Shared {
+    fn new(file: PathBuf) -> Self {
+        Self {
+            file: Mutex::new(file),
+            queued: AtomicU64::new(0),
+            written: AtomicU64::new(0),
+            left_out: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+            failed: AtomicBool::new(false),
+            state: Mutex::new(FlushState { wants_flush: true, ..FlushState::default() }),
+            state_changed: Condvar::new(),
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, FlushState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until the condition holds or the trace ends, for [`FLUSH_INTERVAL`] at most.
+    fn wait_for(&self, mut holds: impl FnMut(&FlushState) -> bool) -> MutexGuard<'_, FlushState> {
+        let waits = |state: &mut FlushState| !state.stopping && !holds(state);
+        let waited = self.state_changed.wait_timeout_while(self.state(), FLUSH_INTERVAL, waits);
+        waited.unwrap_or_else(PoisonError::into_inner).0
+    }
+
+    /// Pauses the writer thread, so that new spans do not have to wake it. Returns when its queue has
+    /// the flush that will pause it again.
+    fn pause_writer(&self) {
+        {
+            let mut state = self.state();
+            if state.stopping {
+                return;
+            }
+            debug_assert!(state.flushes_queued > 0, "every flush is counted");
+            state.flushes_queued = state.flushes_queued.saturating_sub(1);
+        }
+        let mut state = self.wait_for(|_| false);
+        if state.flushes_queued == 0 && !state.stopping {
+            state.wants_flush = true;
+            drop(state);
+            self.state_changed.notify_all();
+            drop(self.wait_for(|state| state.flushes_queued > 0));
+        }
+    }
+
+    /// Reserves room for the beginning of a span in the queue. If there is none, the span is left out.
+    fn reserve(&self) -> bool {
+        let waiting = self.queued.load(Ordering::Relaxed);
+        let waiting = waiting.saturating_sub(self.written.load(Ordering::Relaxed));
+        if waiting >= WAITING_MAX || self.failed.load(Ordering::Relaxed) {
+            self.left_out.fetch_add(1, Ordering::Relaxed);
+            return false;
+        }
+        self.queued.fetch_add(1, Ordering::Relaxed);
+        true
+    }
+}
+
+/// A thread that requests flushes, rotates the files and reports problems.
+struct Supervisor {
+    guard: FlushGuard,
+    shared: Arc<Shared>,
+    parts: Parts,
+    header: SpanHeader,
+    options: SpanOptions,
+}
+
+impl Supervisor {
+    fn run(mut self) {
+        let (mut failure_reported, mut drops_reported) = (false, false);
+        loop {
+            {
+                let mut state = self.shared.wait_for(|state| state.wants_flush);
+                if state.stopping {
+                    break;
+                }
+                if std::mem::take(&mut state.wants_flush) {
+                    self.guard.flush();
+                    state.flushes_queued += 1;
+                    self.shared.state_changed.notify_all();
+                }
+            }
+            // After an error nothing more is written, so do not remove older files for it.
+            if !self.has_failed() && self.parts.is_full(self.shared.bytes.load(Ordering::Relaxed)) {
+                self.rotate();
+            }
+            if !drops_reported
+                && self.shared.left_out.load(Ordering::Relaxed) > 0
+                && !self.has_failed()
+            {
+                drops_reported = true;
+                self.report(
+                    "spans are left out of the trace: they come faster than they are written",
+                );
+            }
+            if !failure_reported && self.has_failed() {
+                failure_reported = true;
+                self.report("the span file cannot be written any more; the process goes on");
+            }
+        }
+        let Self { guard, shared, header, options, .. } = self;
+        drop(guard);
+        let left_out = shared.left_out.load(Ordering::Relaxed);
+        if drops_reported && let Some(report) = &options.on_error {
+            report(&format!("{}: {left_out} spans were left out of the trace", header.host));
+        }
+    }
+
+    fn has_failed(&self) -> bool {
+        self.shared.failed.load(Ordering::Relaxed)
+    }
+
+    fn rotate(&mut self) {
+        match self.parts.rotate() {
+            Ok(file) => {
+                let path = self.parts.path();
+                *self.shared.file.lock().unwrap_or_else(PoisonError::into_inner) = path;
+                self.shared.bytes.store(0, Ordering::Relaxed);
+                let file = SpanFile::new(file, &self.header, &self.shared);
+                // This also flushes the old file, which pauses the writer once more.
+                let mut state = self.shared.state();
+                self.guard.start_new(Some(Box::new(file)));
+                state.flushes_queued += 1;
+            }
+            Err(_) => self.shared.failed.store(true, Ordering::Relaxed),
+        }
+    }
+
+    fn report(&self, message: &str) {
+        if let Some(report) = &self.options.on_error {
+            report(&format!("{}: {message}", self.header.host));
+        }
+    }
+}
+
+/// Passes spans to tracing-chrome while there is room in its queue. Ignores events: an
+/// [`EventLayer`](crate::EventLayer) records those.
+pub struct SpanLayer<S>
+where
+    S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+{
+    inner: ChromeLayer<S>,
+    shared: Arc<Shared>,
+}
+
+/// Marks a span whose beginning was written: its end must follow.
+struct BeginWritten;
+
+impl<S> Layer<S> for SpanLayer<S>
+where
+    S: Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+{
+    fn on_new_span(&self, attrs: &span::Attributes<'_>, id: &span::Id, ctx: Context<'_, S>) {
+        if !self.shared.reserve() {
+            return;
+        }
+        if let Some(span) = ctx.span(id) {
+            span.extensions_mut().insert(BeginWritten);
+        }
+        self.inner.on_new_span(attrs, id, ctx);
+    }
+
+    fn on_record(&self, id: &span::Id, values: &span::Record<'_>, ctx: Context<'_, S>) {
+        self.inner.on_record(id, values, ctx);
+    }
+
+    fn on_close(&self, id: span::Id, ctx: Context<'_, S>) {
+        if ctx.span(&id).is_some_and(|span| span.extensions().get::<BeginWritten>().is_some()) {
+            self.shared.queued.fetch_add(1, Ordering::Relaxed);
+            self.inner.on_close(id, ctx);
+        }
+    }
+}
+
+/// The first line of a span file.
+#[derive(Clone, Default)]
+struct SpanHeader {
+    host: String,
+    /// The time that the file's times are relative to.
+    unix_ns: u64,
+}
+
+impl SpanHeader {
+    fn line(&self) -> String {
+        let Self { host, unix_ns } = self;
+        format!(
+            r#"{{"ph":"M","pid":1,"tid":0,"name":"process_name","args":{{"name":"{host}","start_unix_ns":"{unix_ns}"}}}}"#
+        )
+    }
+}
+
+/// A file that ignores all writes after its first error: tracing-chrome's thread would panic on one.
+struct SpanFile {
+    file: Option<File>,
+    /// Written after the opening bracket.
+    header: Option<String>,
+    /// The header was written last, so an entry after it needs a comma.
+    comma: bool,
+    shared: Arc<Shared>,
+}
+
+/// What tracing-chrome writes first.
+const OPENING: &[u8] = b"[\n";
+
+impl SpanFile {
+    fn new(file: File, header: &SpanHeader, shared: &Arc<Shared>) -> Self {
+        Self { file: Some(file), header: Some(header.line()), comma: false, shared: shared.clone() }
+    }
+
+    fn append(&mut self, bytes: &[u8]) {
+        if let Some(file) = &mut self.file {
+            if file.write_all(bytes).is_ok() {
+                self.shared.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+            } else {
+                self.file = None;
+                self.shared.failed.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+}
+
+impl Write for SpanFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let mut rest = bytes;
+        if rest.starts_with(OPENING)
+            && let Some(header) = self.header.take()
+        {
+            rest = &rest[OPENING.len()..];
+            self.append(OPENING);
+            self.append(header.as_bytes());
+            self.comma = true;
+        }
+        if self.comma
+            && let Some(&first) = rest.first()
+        {
+            self.comma = false;
+            if first == b'{' {
+                self.append(b",\n");
+            }
+        }
+        self.append(rest);
+        // Every entry has one line. It has left the queue even if it could not be written.
+        let lines = rest.iter().filter(|&&b| b == b'\n').count();
+        self.shared.written.fetch_add(lines as u64, Ordering::Relaxed);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        // A `File` has no buffer to flush.
+        self.shared.pause_writer();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,35 @@
+//! Vector clocks, message stamps and Chrome traces: what happened before what, across machines.
+//!
+//! The clocks of different machines disagree, so the times in their logs cannot order their events. A
+//! *vector clock* can: every process counts its own events, every message carries the counts of its
+//! sender, and the receiver keeps the higher of each count. One event happened before another if all
+//! of its counts are lower or equal. If that holds in neither direction, they are concurrent.
+//!
+//! This crate runs in every process: a [`Recorder`] logs sends, receipts and local events, and a [`ChromeTrace`]
+//! writes spans. The crate in `traces/viewer` reads them afterwards, and has an example of both.
+//!
+//! The modules, in reading order:
+//!
+//! * [`clock`]: host names, and vector clocks with their partial order.
+//! * [`stamp`]: what a message carries: its sender, and the sender's clock.
+//! * [`level`]: the severity of an event.
+//! * [`record`]: writes the event log of one process.
+//! * [`event_layer`]: a `tracing` layer that copies log messages into the event log.
+//! * [`chrome`]: writes the spans of one process.
+//!
+//! What is deliberately absent: this crate knows nothing of the store and its messages, and opens no
+//! socket.
+
+pub mod clock;
+pub mod stamp;
+pub mod level;
+pub mod record;
+pub mod event_layer;
+pub mod chrome;
+
+pub use chrome::ChromeTrace;
+pub use clock::{BadHost, Host, VectorClock};
+pub use event_layer::EventLayer;
+pub use level::Level;
+pub use record::{Bounds, Fields, Identity, Options, Recorder, TraceError};
+pub use stamp::{NoSendEvent, Stamp};

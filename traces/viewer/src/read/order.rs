@@ -1,0 +1,225 @@
+//! Sorts all events into causal order, and checks the recorded clocks against it.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+
+use super::finding::{Finding, FindingKind, Tally, duration, plural};
+use super::interner::Symbol;
+use super::{NO_EVENT, Trace};
+use quorate_traces::clock::CLOCK_HOSTS_MAX;
+
+/// An event comes at least this long after its causes.
+const AFTER_NS: i64 = 1;
+
+/// Events that are moved farther than this are reported. Clocks always drift a little.
+const MOVED_NS: i64 = 1_000_000;
+
+/// How many messages in flight are checked at once. Each needs a copy of a clock.
+const IN_FLIGHT_MAX: usize = 200_000;
+
+/// Sorts the events by aligned time. An event that would come before one of its causes is moved right
+/// after it.
+pub(crate) fn order(trace: &mut Trace) {
+    let start = trace.events.iter().map(|event| aligned(trace, event)).min().unwrap_or(0);
+    trace.start_unix_ns = start;
+    let mut sorter = Sorter::new(trace);
+    sorter.run();
+    let Sorter { order, moved, detached, .. } = sorter;
+    trace.order = order;
+    let first = trace.order.first().map_or(0, |&index| trace.events[index as usize].at);
+    if first != 0 {
+        trace.start_unix_ns = trace.start_unix_ns.saturating_add(first);
+        for event in &mut trace.events {
+            event.at -= first;
+        }
+    }
+    for (process, (events, most)) in moved {
+        let host = &trace.processes[process as usize].host;
+        let text = format!(
+            "{} moved by up to {}, to come after their causes",
+            plural(events, "event"),
+            duration(most)
+        );
+        trace.findings.push(Finding::of(FindingKind::Alignment, host, text));
+    }
+    for (process, receipts) in detached {
+        let host = &trace.processes[process as usize].host;
+        let text = format!(
+            "{} in a causal cycle (the first at count {}); shown without arrows",
+            plural(receipts.total, "receipt"),
+            receipts.first
+        );
+        trace.findings.push(Finding::of(FindingKind::Contradiction, host, text));
+    }
+    verify(trace);
+}
+
+fn aligned(trace: &Trace, event: &super::Event) -> i64 {
+    let offset = trace.processes[event.process as usize].offset_ns;
+    i64::try_from(event.unix_ns).unwrap_or(i64::MAX).saturating_add(offset)
+}
+
+struct Sorter<'a> {
+    trace: &'a mut Trace,
+    order: Vec<u32>,
+    /// The index of each process's next event.
+    next: Vec<usize>,
+    done: Vec<bool>,
+    /// Processes whose next event can be appended, because all its causes are in the order. Sorted by time.
+    ready: BinaryHeap<Reverse<(i64, u32)>>,
+    /// Processes whose next event has a cause that is not in the order yet, by the index of that cause.
+    waiting: BTreeMap<u32, Vec<u32>>,
+    /// How many events of each process were moved, and by how much at most.
+    moved: BTreeMap<u32, (usize, i64)>,
+    /// The receipts of each process that were detached from their sends to break a cycle.
+    detached: BTreeMap<u32, Tally>,
+}
+
+impl<'a> Sorter<'a> {
+    fn new(trace: &'a mut Trace) -> Self {
+        let next = trace.processes.iter().map(|process| process.events.start).collect();
+        let events = trace.events.len();
+        Self {
+            trace,
+            order: Vec::with_capacity(events),
+            next,
+            done: vec![false; events],
+            ready: BinaryHeap::new(),
+            waiting: BTreeMap::new(),
+            moved: BTreeMap::new(),
+            detached: BTreeMap::new(),
+        }
+    }
+
+    fn run(&mut self) {
+        for process in 0..self.next.len() {
+            self.schedule(process as u32);
+        }
+        loop {
+            while let Some(Reverse((at, process))) = self.ready.pop() {
+                self.append(process, at);
+            }
+            // The remaining processes wait for each other.
+            if !self.break_cycle() {
+                return;
+            }
+        }
+    }
+
+    /// Appends the next event of a process to the order.
+    fn append(&mut self, process: u32, at: i64) {
+        let index = self.next[process as usize];
+        // After a broken cycle, its events may be earlier than what is already in the order.
+        let latest = self.order.last().map_or(at, |&last| self.trace.events[last as usize].at);
+        self.trace.events[index].at = at.max(latest);
+        self.done[index] = true;
+        self.order.push(index as u32);
+        self.next[process as usize] += 1;
+        self.schedule(process);
+        for process in self.waiting.remove(&(index as u32)).unwrap_or_default() {
+            self.schedule(process);
+        }
+    }
+
+    /// Marks the next event of a process as ready, or lets it wait for a missing cause.
+    fn schedule(&mut self, process: u32) {
+        let index = self.next[process as usize];
+        if index == self.trace.processes[process as usize].events.end {
+            return;
+        }
+        let missing = self.trace.causes(index as u32).find(|&cause| !self.done[cause as usize]);
+        if let Some(missing) = missing {
+            self.waiting.entry(missing).or_default().push(process);
+            return;
+        }
+        let own =
+            aligned(self.trace, &self.trace.events[index]).saturating_sub(self.trace.start_unix_ns);
+        let known =
+            self.trace.causes(index as u32).map(|cause| self.trace.events[cause as usize].at);
+        let at = known.map(|at| at.saturating_add(AFTER_NS)).max().unwrap_or(own).max(own);
+        if at - own > MOVED_NS {
+            let (events, most) = self.moved.entry(process).or_default();
+            (*events, *most) = (*events + 1, (*most).max(at - own));
+        }
+        self.ready.push(Reverse((at, process)));
+    }
+
+    /// Detaches the earliest of the waiting events from its causes in other processes. Returns `false` if
+    /// none is waiting.
+    fn break_cycle(&mut self) -> bool {
+        let waiting = self.waiting.values().flatten();
+        let time = |process: u32| self.trace.events[self.next[process as usize]].unix_ns;
+        let Some(process) = waiting.copied().min_by_key(|&process| (time(process), process)) else {
+            return false;
+        };
+        for processes in self.waiting.values_mut() {
+            processes.retain(|&other| other != process);
+        }
+        self.waiting.retain(|_, processes| !processes.is_empty());
+        let index = self.next[process as usize];
+        let event = &mut self.trace.events[index];
+        event.from = NO_EVENT;
+        self.detached.entry(process).or_default().add(event.count);
+        self.trace.inferred.remove(&(index as u32));
+        self.schedule(process);
+        true
+    }
+}
+
+/// Checks the recorded clocks: none may run backwards, and the clock of a receipt must include that of
+/// its send.
+fn verify(trace: &mut Trace) {
+    let mut clocks: Vec<BTreeMap<Symbol, u64>> = vec![BTreeMap::new(); trace.processes.len()];
+    let mut receipts: BTreeMap<u32, u32> = BTreeMap::new();
+    for event in trace.events.iter().filter(|event| event.from != NO_EVENT) {
+        *receipts.entry(event.from).or_default() += 1;
+    }
+    // For each send: how many receipts are left, and its clock.
+    let mut in_flight: BTreeMap<u32, (u32, BTreeMap<Symbol, u64>)> = BTreeMap::new();
+    let mut backwards: BTreeMap<u32, Tally> = BTreeMap::new();
+    let mut incomplete: BTreeMap<u32, Tally> = BTreeMap::new();
+    for &index in &trace.order {
+        let event = &trace.events[index as usize];
+        let clock = &mut clocks[event.process as usize];
+        let mut back = false;
+        for &(host, count) in &trace.changes[event.changes.clone()] {
+            back |= clock.insert(host, count).is_some_and(|previous| previous > count);
+        }
+        clock.insert(trace.processes[event.process as usize].symbol, event.count);
+        if back {
+            backwards.entry(event.process).or_default().add(event.count);
+        }
+        if let Some((left, sent)) = in_flight.get_mut(&event.from) {
+            // A full clock ignores new hosts.
+            let full = clock.len() >= CLOCK_HOSTS_MAX;
+            let knows =
+                |(host, count): (&Symbol, &u64)| clock.get(host).map_or(full, |own| own >= count);
+            if !sent.iter().all(knows) {
+                incomplete.entry(event.process).or_default().add(event.count);
+            }
+            *left -= 1;
+            if *left == 0 {
+                in_flight.remove(&event.from);
+            }
+        }
+        if let Some(&left) = receipts.get(&index)
+            && in_flight.len() < IN_FLIGHT_MAX
+        {
+            in_flight.insert(index, (left, clock.clone()));
+        }
+    }
+    for (found, what) in [
+        (backwards, "its vector clock goes backwards at"),
+        (incomplete, "its vector clock lacks counts of a sender at"),
+    ] {
+        for (process, events) in found {
+            let text = format!(
+                "{what} {} (the first at count {}); was the log edited?",
+                plural(events.total, "event"),
+                events.first
+            );
+            let host = &trace.processes[process as usize].host;
+            trace.findings.push(Finding::of(FindingKind::Contradiction, host, text));
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! Accepting: takes connections from a port, and answers the hello of each.
+
+use std::fmt;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::sleep;
+
+use crate::Message;
+use crate::cluster::KnownCluster;
+use crate::connection::ServerConnection;
+use crate::connection_limit::{
+    CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
+};
+use crate::hello::{self, Hello, HelloError, HelloPolicy, Service, Status};
+use crate::port::{AcceptError, Port, in_time, secure};
+use crate::rate_limit::RateLimit;
+use crate::tls::Socket;
+use quorate_protocol::access::Peer;
+use quorate_protocol::ids::StoreId;
+
+/// The delay before the answer to a wrong password.
+const WRONG_PASSWORD_MS: u64 = 300;
+
+const BUSY: &str = "there are too many connections";
+
+/// A [`Port`] for our own protocol.
+pub struct Listener {
+    port: Port<Accepted>,
+    acceptor: Arc<Acceptor>,
+}
+
+/// Decides whom to accept. All hellos share it.
+struct Acceptor {
+    policy: HelloPolicy,
+    clients: Arc<ConnectionLimit>,
+    peers: Arc<ConnectionLimit>,
+}
+
+impl Listener {
+    /// Listens at `address` (`HOST:PORT`, port 0 for any free one) for these services. For a process without a store.
+    ///
+    /// # Errors
+    /// When the system cannot listen there.
+    pub async fn bind(
+        address: &str,
+        served: &'static [Service],
+        cluster: KnownCluster,
+    ) -> io::Result<Self> {
+        let port = TcpListener::bind(address).await?;
+        Ok(Self::from_tcp(port, served, cluster, StoreId::default()))
+    }
+
+    /// Uses a port that is listening already. For a process with this store.
+    #[must_use]
+    pub fn from_tcp(
+        port: TcpListener,
+        served: &'static [Service],
+        cluster: KnownCluster,
+        store: StoreId,
+    ) -> Self {
+        let acceptor = Arc::new(Acceptor {
+            policy: HelloPolicy { cluster, store, served },
+            clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
+            peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
+        });
+        // No grace: heartbeats must not queue behind strangers, and our own dialers try again.
+        Self { port: Port::new(port, Duration::ZERO), acceptor }
+    }
+
+    /// The address it listens at.
+    pub fn local_address(&self) -> io::Result<SocketAddr> {
+        self.port.listener.local_addr()
+    }
+
+    /// The next connection whose hello was accepted. Cancel-safe.
+    ///
+    /// # Errors
+    /// Why one connection failed. Call again: the listener goes on, after a pause if the system needs it.
+    pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
+        self.port
+            .accept(|stream, dialer| Arc::clone(&self.acceptor).handshake(stream, dialer))
+            .await
+    }
+}
+
+impl fmt::Debug for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Listener").field("port", &self.port).finish_non_exhaustive()
+    }
+}
+
+impl Acceptor {
+    async fn handshake(
+        self: Arc<Self>,
+        stream: TcpStream,
+        address: SocketAddr,
+    ) -> Result<Accepted, AcceptError> {
+        let cluster = &self.policy.cluster;
+        let tls = cluster.credentials().tls.as_deref();
+        let (mut stream, peer) = secure(stream, address, tls).await?;
+        let answering = self.answer_hello(&mut stream, address, peer);
+        let (hello, slot, peer) = in_time(address, answering).await??;
+        let rate_limit = (peer != Peer::Machine).then(|| RateLimit::new(cluster.clone()));
+        Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
+    }
+
+    /// Reads a dialer's hello, answers it, and lets the dialer log in.
+    async fn answer_hello(
+        &self,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        dialer: SocketAddr,
+        peer: Peer,
+    ) -> Result<(Hello, Slot, Peer), AcceptError> {
+        let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
+            HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
+            HelloError::Garbage => AcceptError::new(dialer, "what it sent is not Quorate's"),
+            HelloError::Closed => AcceptError::new(dialer, "it hung up"),
+            HelloError::Io(error) => AcceptError::from(error),
+        })?;
+        let cluster = &self.policy.cluster;
+        let judged = self.policy.check(&theirs).and_then(|()| {
+            if cluster.wants_machine(theirs.service) && peer != Peer::Machine {
+                return Err(Status::NotMachine);
+            }
+            if cluster.access().is_none() && theirs.flags & Hello::LOGS_IN != 0 {
+                return Err(Status::NotRegistered);
+            }
+            if cluster.must_log_in(&peer) && theirs.flags & Hello::LOGS_IN == 0 {
+                return Err(Status::LoginRequired);
+            }
+            // A client without the right password must not evict others.
+            let slot = match theirs.flags & Hello::LOGS_IN {
+                0 => Some(self.take_slot(theirs.service).ok_or(Status::Busy)?),
+                _ => None,
+            };
+            Ok(slot)
+        });
+        let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
+        let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
+        self.policy.reply(stream, &theirs, status).await?;
+        if let Some(slot) = judged? {
+            return Ok((theirs, slot, cluster.identify(&theirs, peer)));
+        }
+        let (slot, peer) = self.log_in(stream, dialer, theirs.service).await?;
+        Ok((theirs, slot, peer))
+    }
+
+    /// Reads a login and checks the password.
+    async fn log_in(
+        &self,
+        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        dialer: SocketAddr,
+        service: Service,
+    ) -> Result<(Slot, Peer), AcceptError> {
+        let (user, key) = hello::read_login(stream).await?;
+        let access = self.policy.cluster.access();
+        let is_right = access.is_some_and(|access| key.is_of(&user, &access));
+        let (status, outcome) = match is_right.then(|| self.take_slot(service)) {
+            Some(Some(slot)) => (Status::Welcome, Ok((slot, Peer::User(user)))),
+            Some(None) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
+            None => {
+                // The name is escaped, or it could forge a line of the log.
+                let wrong = AcceptError::audit(dialer, format!("wrong password for user {user:?}"));
+                sleep(Duration::from_millis(WRONG_PASSWORD_MS)).await;
+                (Status::WrongPassword, Err(wrong))
+            }
+        };
+        stream.write_u8(status as u8).await?;
+        stream.flush().await?;
+        outcome
+    }
+
+    fn take_slot(&self, service: Service) -> Option<Slot> {
+        let is_peer = service.is_for_peers() || service == Service::Seat;
+        let limit = if is_peer { &self.peers } else { &self.clients };
+        limit.take(service)
+    }
+}
+
+/// The error for a dialer that is refused with this status.
+fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
+    let audit = |why| AcceptError::audit(dialer, why);
+    let why = match status {
+        Status::NotMachine => return audit("it has no machine certificate"),
+        Status::LoginRequired => return audit("it has neither a certificate nor a password"),
+        Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
+        // Most likely another node had this address before.
+        Status::OtherStore => &format!(
+            "it looks for the node with store {}, which is not this one; if that node moved, the \
+             server learns its address when it registers",
+            theirs.store
+        ),
+        Status::OtherCluster => "it belongs to another cluster",
+        Status::NotRegistered => "this process has not registered yet and serves no peer",
+        Status::NoCluster => "it does not say which cluster it belongs to",
+        Status::Busy => BUSY,
+        Status::NotServed | Status::Welcome | Status::WrongPassword => {
+            "it asked for a service that this process does not have"
+        }
+    };
+    AcceptError::new(dialer, why)
+}
+
+/// An accepted connection after its hello. Its service decides who handles it.
+#[derive(Debug)]
+pub struct Accepted {
+    hello: Hello,
+    address: SocketAddr,
+    stream: Socket,
+    slot: Slot,
+    peer: Peer,
+    rate_limit: Option<RateLimit>,
+}
+
+impl Accepted {
+    /// The service that the dialer asked for.
+    #[must_use]
+    pub fn service(&self) -> Service {
+        self.hello.service
+    }
+
+    /// The dialer's address.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// The dialer's identity.
+    #[must_use]
+    pub fn peer(&self) -> &Peer {
+        &self.peer
+    }
+
+    /// The connection, with the message types of its service.
+    #[must_use]
+    pub fn into_connection<Req: Message, Resp: Message>(self) -> ServerConnection<Req, Resp> {
+        let mut connection = ServerConnection::new(self.stream, self.hello, Some(self.slot));
+        connection.rate_limit = self.rate_limit;
+        connection
+    }
+
+    /// Moves the connection to the current thread's runtime.
+    pub fn move_here(&mut self) -> io::Result<()> {
+        let stream = match &mut self.stream {
+            Socket::Left(stream) => stream,
+            Socket::Right(stream) => &mut stream.get_mut().0.0,
+        };
+        let socket = SockRef::from(&*stream).try_clone()?;
+        *stream = TcpStream::from_std(socket.into())?;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddrV4};
+    use std::task::{Context, Waker};
+
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::hello::HELLO_BYTES;
+    use super::*;
+    use quorate_protocol::ids::ClusterId;
+    use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
+
+    const DIALER: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1));
+
+    fn local() -> Acceptor {
+        let cluster = KnownCluster::new(ClusterId(1));
+        Acceptor {
+            policy: HelloPolicy { cluster, store: StoreId(3), served: Service::OF_NODE },
+            clients: ConnectionLimit::new(1, true),
+            peers: ConnectionLimit::new(1, false),
+        }
+    }
+
+    type Outcome = Result<(Hello, Slot, Peer), AcceptError>;
+
+    /// Sends `bytes` as a dialer. Returns the outcome, and the answer's version, status and cluster.
+    async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
+        let (mut dialer, mut acceptor) = duplex(1024);
+        dialer.write_all(bytes).await.unwrap();
+        let answering = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown);
+        let outcome = in_time(DIALER, answering).await.flatten();
+        drop(acceptor);
+        let mut answer = Vec::new();
+        dialer.read_to_end(&mut answer).await.unwrap();
+        let answer = <[u8; HELLO_BYTES]>::try_from(answer).ok().map(|bytes| {
+            let cluster = bytes[16..32].try_into().unwrap();
+            (u16::from_le_bytes([bytes[8], bytes[9]]), bytes[11], u128::from_le_bytes(cluster))
+        });
+        (outcome, answer)
+    }
+
+    fn assert_refused(outcome: Outcome, why: &str) {
+        let error = outcome.unwrap_err();
+        assert!(error.to_string().contains(why), "{error}");
+    }
+
+    fn from(service: Service, cluster: u128) -> Hello {
+        Hello::new(service, ClusterId(cluster))
+    }
+
+    fn peer(service: Service) -> Hello {
+        from(service, 1).with_store(StoreId(3))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_hello_gets_the_right_status() {
+        let local = local();
+        let mut other = from(Service::Store, 0);
+        other.version = 1;
+        let mut unknown = from(Service::Store, 0).encode(Status::Welcome);
+        unknown[10] = 99;
+        let cases = [
+            (other.encode(Status::Welcome), "it speaks version 1", 1),
+            (from(Service::Store, 2).encode(Status::Welcome), "another cluster", 2),
+            (from(Service::Registry, 1).encode(Status::Welcome), "does not have", 3),
+            (unknown, "does not have", 3),
+        ];
+        for (bytes, expected, status) in cases {
+            let (outcome, answer) = dial(&local, &bytes).await;
+            assert_refused(outcome, expected);
+            assert_eq!(answer, Some((PROTOCOL_VERSION, status, 1)));
+        }
+        let (ours, before) = (PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE);
+        for (cluster, version) in [(0, ours), (1, ours), (1, before)] {
+            let hello = Hello { version, ..from(Service::Store, cluster) };
+            let (outcome, answer) = dial(&local, &hello.encode(Status::Welcome)).await;
+            assert_eq!(outcome.unwrap().0, hello);
+            assert_eq!(answer, Some((version, 0, 1)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_is_served_only_if_it_names_this_store_and_this_cluster() {
+        let local = local();
+        let peers = Service::ALL.into_iter().filter(|service| service.is_for_peers());
+        for service in peers {
+            assert!(dial(&local, &peer(service).encode(Status::Welcome)).await.0.is_ok());
+            let cases = [
+                (from(service, 1), "it looks for the node with store"),
+                (from(service, 1).with_store(StoreId(4)), "it looks for the node with store"),
+                (from(service, 0).with_store(StoreId(3)), "which cluster it belongs to"),
+            ];
+            for (hello, expected) in cases {
+                assert_refused(dial(&local, &hello.encode(Status::Welcome)).await.0, expected);
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn before_it_has_registered_a_process_serves_no_peer() {
+        let mut local = local();
+        local.policy.cluster = KnownCluster::default();
+        let hello = peer(Service::Appoint).encode(Status::Welcome);
+        assert_refused(dial(&local, &hello).await.0, "has not registered yet");
+        // A dialer that looks for another store still learns which one is here.
+        let other = peer(Service::Appoint).with_store(StoreId(4)).encode(Status::Welcome);
+        assert_refused(dial(&local, &other).await.0, "it looks for the node with store");
+        local.policy.cluster.set_id(ClusterId(1));
+        assert!(dial(&local, &hello).await.0.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clients_cannot_lock_the_cluster_out() {
+        let local = local();
+        let client = from(Service::Store, 1).encode(Status::Welcome);
+        let (_, idle, _) = dial(&local, &client).await.0.unwrap();
+        // An idle connection makes room. One with an unanswered call does not.
+        let (_, held, _) = dial(&local, &client).await.0.unwrap();
+        assert!(idle.is_evicted(&Context::from_waker(Waker::noop())));
+        held.begin_call(1);
+        let (outcome, answer) = dial(&local, &client).await;
+        assert_refused(outcome, "too many connections");
+        assert_eq!(answer, Some((PROTOCOL_VERSION, 4, 1)));
+        assert!(dial(&local, &peer(Service::Replica).encode(Status::Welcome)).await.0.is_ok());
+        drop(held);
+        assert!(dial(&local, &client).await.0.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn garbage_silence_and_a_hang_up_are_refused() {
+        let local = local();
+        for garbage in [&b"GET / HTTP/1.1\r\n"[..], b"\0", b"QUORATE\r"] {
+            let (outcome, answer) = dial(&local, garbage).await;
+            assert_refused(outcome, "not Quorate's");
+            assert_eq!(answer, None);
+        }
+        let part = &from(Service::Store, 1).encode(Status::Welcome)[..HELLO_BYTES - 1];
+        assert_refused(dial(&local, part).await.0, "no hello within");
+        assert_refused(dial(&local, b"").await.0, "no hello within");
+        let (dialer, mut acceptor) = duplex(1024);
+        drop(dialer);
+        let outcome = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown).await;
+        assert_refused(outcome, "it hung up");
+    }
+}

@@ -1,0 +1,553 @@
+//! A connection after its hello: a stream and a sink of messages.
+
+use std::fmt;
+use std::io;
+use std::marker::PhantomData;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf, BytesMut};
+use futures::{Sink, Stream};
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{Sleep, sleep};
+use tokio_util::io::poll_read_buf;
+
+use crate::connection_limit::Slot;
+use crate::frame::{self, FrameError};
+use crate::hello::Hello;
+use crate::rate_limit::RateLimit;
+use crate::tls::Socket;
+use crate::trace_context::ConnectionTrace;
+use crate::wire::{Answer, Call, Wire};
+use quorate_protocol::since::with_protocol_version;
+
+/// With this much unsent output, no more messages are accepted until the peer has read some. So a slow reader costs at
+/// most this much memory and one frame.
+pub const WRITE_BUFFER_BYTES: usize = 256 << 10;
+
+/// With this much output, a write begins before the flush: the peer can start on the first messages while the
+/// rest is being encoded.
+const EARLY_WRITE_BYTES: usize = 16 << 10;
+
+/// The least buffer space for a read.
+pub const READ_CHUNK_BYTES: usize = 64 << 10;
+
+/// A buffer that grew larger than this for one frame is freed afterwards.
+pub const BUFFER_KEPT_BYTES: usize = 1 << 20;
+
+/// The connection ends if the peer reads nothing for this long while output is waiting.
+pub const WRITE_STALL_MS_MAX: u64 = 30_000;
+
+/// The connection ends if a frame takes longer than this to arrive. Slow senders would tie up memory.
+pub const FRAME_MS_MAX: u64 = 30_000;
+
+/// TCP keepalive: the idle time before the first probe, the interval, and how many probes may stay unanswered.
+const KEEPALIVE_IDLE_S: u64 = 20;
+const KEEPALIVE_INTERVAL_S: u64 = 5;
+const KEEPALIVE_PROBES: u32 = 4;
+
+/// The dialer's end of a connection.
+pub type ClientConnection<Req, Resp, S = Socket> = Connection<Answer<Resp>, Call<Req>, S>;
+
+/// The acceptor's end of a connection.
+pub type ServerConnection<Req, Resp, S = Socket> = Connection<Call<Req>, Answer<Resp>, S>;
+
+/// A connection after its hello. Messages are encoded into one buffer, and a flush writes them all together. An
+/// error ends the connection.
+pub struct Connection<In, Out, S = Socket> {
+    stream: S,
+    peer: Hello,
+    input: BytesMut,
+    output: BytesMut,
+    /// Something was written since the last flush of the stream.
+    needs_flush: bool,
+    /// Runs while the socket accepts no output.
+    write_timeout: Option<Pin<Box<Sleep>>>,
+    /// The length of the last received frame.
+    pub(crate) last_frame_bytes: usize,
+    read_ended: bool,
+    /// Runs while a frame is incomplete.
+    frame_timeout: Option<Pin<Box<Sleep>>>,
+    /// Its slot in the acceptor's connection limit.
+    pub(crate) slot: Option<Slot>,
+    /// The rate limit for requests, if the peer is a client.
+    pub(crate) rate_limit: Option<RateLimit>,
+    /// The bytes that the slot holds for the frame being read.
+    held_bytes: usize,
+    /// `None` if the process is not traced.
+    pub(crate) trace: Option<Box<ConnectionTrace>>,
+    messages: PhantomData<fn(Out) -> In>,
+}
+
+impl<In, Out, S> Connection<In, Out, S> {
+    /// Wraps a stream on which the hellos are done.
+    pub(crate) fn new(stream: S, peer: Hello, slot: Option<Slot>) -> Self {
+        Self {
+            stream,
+            peer,
+            input: BytesMut::new(),
+            output: BytesMut::new(),
+            needs_flush: false,
+            write_timeout: None,
+            last_frame_bytes: 0,
+            read_ended: false,
+            frame_timeout: None,
+            slot,
+            rate_limit: None,
+            held_bytes: 0,
+            trace: ConnectionTrace::begin(),
+            messages: PhantomData,
+        }
+    }
+
+    /// The peer's hello.
+    #[must_use]
+    pub fn peer(&self) -> &Hello {
+        &self.peer
+    }
+
+    /// Stops the frame timeout. Call this when reading pauses on our side: the peer must not be blamed for that.
+    pub(crate) fn pause_reading(&mut self) {
+        self.frame_timeout = None;
+    }
+
+    /// Reserves memory for the incoming frame in the connection limit. `false` if there is no room. Small frames always
+    /// fit: they are no longer than one read.
+    fn try_hold(&mut self, cx: &Context<'_>, frame_bytes: usize) -> bool {
+        let Some(slot) = self.slot.as_ref().filter(|_| self.held_bytes == 0) else { return true };
+        if frame_bytes <= READ_CHUNK_BYTES {
+            return true;
+        }
+        let may = slot.may_hold(frame_bytes, cx);
+        if may {
+            slot.hold(frame_bytes);
+            self.held_bytes = frame_bytes;
+        }
+        may
+    }
+
+    /// A frame is complete. From now on its bytes count as an unanswered request.
+    fn finish_frame(&mut self, frame_bytes: usize) {
+        self.last_frame_bytes = frame_bytes;
+        self.frame_timeout = None;
+        if let Some(slot) = &self.slot
+            && self.held_bytes > 0
+        {
+            slot.release(std::mem::take(&mut self.held_bytes));
+        }
+    }
+
+    /// Ends the input with an error. After a bad frame, the position of the next one is unknown.
+    fn end_input<M>(&mut self, error: FrameError) -> Poll<Option<Result<M, FrameError>>> {
+        self.read_ended = true;
+        self.input = BytesMut::new();
+        Poll::Ready(Some(Err(error)))
+    }
+}
+
+impl<In, Out, S: AsyncRead + Unpin> Connection<In, Out, S> {
+    /// Reads some bytes; `false` at the end of the input. `missing` is how much the frame still lacks, going by its
+    /// length field. The buffer at most doubles, so a false length alone cannot exhaust the memory.
+    fn poll_fill(
+        &mut self,
+        cx: &mut Context<'_>,
+        missing: usize,
+    ) -> Poll<Result<bool, FrameError>> {
+        self.input.reserve(missing.min(self.input.len()).max(READ_CHUNK_BYTES));
+        let read = ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.input))?;
+        Poll::Ready(Ok(read > 0))
+    }
+}
+
+impl<In, Out, S: AsyncWrite + Unpin> Connection<In, Out, S> {
+    /// Writes until at most `keep` bytes are left.
+    fn poll_drain(&mut self, cx: &mut Context<'_>, keep: usize) -> Poll<Result<(), FrameError>> {
+        if self.output.len() > keep
+            && let Some(trace) = &mut self.trace
+        {
+            trace.flush();
+        }
+        while self.output.len() > keep {
+            match Pin::new(&mut self.stream).poll_write(cx, &self.output)? {
+                Poll::Ready(0) => {
+                    return Poll::Ready(Err(io::Error::from(io::ErrorKind::WriteZero).into()));
+                }
+                Poll::Ready(written) => {
+                    self.output.advance(written);
+                    self.needs_flush = true;
+                    self.write_timeout = None;
+                }
+                Poll::Pending => {
+                    ready!(poll_timeout(&mut self.write_timeout, WRITE_STALL_MS_MAX, cx));
+                    return Poll::Ready(Err(FrameError(format!(
+                        "the peer has taken no byte for {WRITE_STALL_MS_MAX} ms; its process or \
+                         the network is stuck"
+                    ))));
+                }
+            }
+        }
+        if self.output.is_empty() {
+            shrink(&mut self.output);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<In, Out, S> Stream for Connection<In, Out, S>
+where
+    In: Wire,
+    S: AsyncRead + Unpin,
+{
+    type Item = Result<In, FrameError>;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let this = self.get_mut();
+        while !this.read_ended {
+            let before = this.input.len();
+            let mut stamp = None;
+            let wanted_stamp = this.trace.as_ref().map(|_| &mut stamp);
+            let decoded = with_protocol_version(this.peer.version, || {
+                frame::decode::<In>(&mut this.input, wanted_stamp)
+            });
+            let missing = match decoded {
+                Ok(Ok(message)) => {
+                    if let Some(trace) = &mut this.trace
+                        && let Some(logged) = message.logged()
+                    {
+                        trace.record_receive(&logged, stamp.as_ref());
+                    }
+                    this.finish_frame(before - this.input.len());
+                    if this.input.is_empty() {
+                        shrink(&mut this.input);
+                    }
+                    return Poll::Ready(Some(Ok(message)));
+                }
+                Ok(Err(missing)) => missing,
+                Err(error) => return this.end_input(error),
+            };
+            if !this.try_hold(cx, this.input.len() + missing) {
+                this.pause_reading();
+                return Poll::Pending;
+            }
+            match this.poll_fill(cx, missing) {
+                Poll::Ready(Ok(true)) => {}
+                Poll::Ready(Ok(false)) if this.input.is_empty() => this.read_ended = true,
+                Poll::Ready(Ok(false)) => {
+                    let error = FrameError("the connection ended within a frame".to_owned());
+                    return this.end_input(error);
+                }
+                Poll::Ready(Err(error)) => return this.end_input(error),
+                Poll::Pending if this.input.is_empty() => return Poll::Pending,
+                Poll::Pending => {
+                    ready!(poll_timeout(&mut this.frame_timeout, FRAME_MS_MAX, cx));
+                    return this.end_input(FrameError(format!(
+                        "a frame did not arrive completely within {FRAME_MS_MAX} ms; the network \
+                         is too slow or stuck"
+                    )));
+                }
+            }
+        }
+        Poll::Ready(None)
+    }
+}
+
+impl<In, Out, S> Sink<Out> for Connection<In, Out, S>
+where
+    Out: Wire,
+    S: AsyncWrite + Unpin,
+{
+    type Error = FrameError;
+
+    fn poll_ready(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        let this = self.get_mut();
+        if this.output.len() >= EARLY_WRITE_BYTES
+            && let Poll::Ready(drained) = this.poll_drain(cx, 0)
+        {
+            return Poll::Ready(drained);
+        }
+        this.poll_drain(cx, WRITE_BUFFER_BYTES)
+    }
+
+    fn start_send(self: Pin<&mut Self>, message: Out) -> Result<(), FrameError> {
+        let this = self.get_mut();
+        let stamp = this.trace.as_mut().and_then(|trace| trace.record_send(&message.logged()?));
+        with_protocol_version(this.peer.version, || {
+            frame::encode(&message, stamp.as_ref(), &mut this.output)
+        })
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        let this = self.get_mut();
+        ready!(this.poll_drain(cx, 0))?;
+        if this.needs_flush {
+            ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
+            this.needs_flush = false;
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_close(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        let this = self.get_mut();
+        ready!(this.poll_drain(cx, 0))?;
+        Pin::new(&mut this.stream).poll_shutdown(cx).map_err(FrameError::from)
+    }
+}
+
+impl<In, Out, S> fmt::Debug for Connection<In, Out, S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connection")
+            .field("peer", &self.peer)
+            .field("unread_bytes", &self.input.len())
+            .field("unsent_bytes", &self.output.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Sets the options of a new socket: no delay for small writes, and probes that detect a dead machine.
+pub(crate) fn prepare(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let probes = TcpKeepalive::new()
+        .with_time(Duration::from_secs(KEEPALIVE_IDLE_S))
+        .with_interval(Duration::from_secs(KEEPALIVE_INTERVAL_S))
+        .with_retries(KEEPALIVE_PROBES);
+    SockRef::from(stream).set_tcp_keepalive(&probes)
+}
+
+/// Starts the timer if it does not run. Ready when it has ended.
+fn poll_timeout(
+    timer: &mut Option<Pin<Box<Sleep>>>,
+    after_ms: u64,
+    cx: &mut Context<'_>,
+) -> Poll<()> {
+    let limit = Duration::from_millis(after_ms);
+    timer.get_or_insert_with(|| Box::pin(sleep(limit))).as_mut().poll(cx)
+}
+
+/// Frees an empty buffer that has grown too large.
+fn shrink(buffer: &mut BytesMut) {
+    if buffer.try_reclaim(BUFFER_KEPT_BYTES + 1) {
+        *buffer = BytesMut::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{BufMut, Bytes};
+    use futures::{SinkExt, StreamExt};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    use super::*;
+    use crate::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
+    use crate::frame::FRAME_BYTES_MAX;
+    use crate::hello::Service;
+    use quorate_protocol::ids::ClusterId;
+
+    type Server<S = DuplexStream> = ServerConnection<Bytes, Bytes, S>;
+
+    fn connection<S>(stream: S) -> Server<S> {
+        Server::new(stream, Hello::new(Service::Store, ClusterId(1)), None)
+    }
+
+    fn request(message: Bytes) -> BytesMut {
+        let mut frame = BytesMut::new();
+        let request = Call::Request { id: 1, deadline_ms: 1_000, body: message };
+        frame::encode(&request, None, &mut frame).unwrap();
+        frame
+    }
+
+    fn answer(body: Bytes) -> Answer<Bytes> {
+        Answer::Done { id: 1, body }
+    }
+
+    #[tokio::test]
+    async fn a_cut_or_bad_frame_ends_the_input() {
+        let cases = [
+            (&[9, 0][..], "ended within a frame"),
+            (&[9, 0, 0, 0, 0], "ended within a frame"),
+            (&[2, 0, 0, 0, 0, 99, 0, 0, 0, 0], "not one of this protocol"),
+        ];
+        for (sent, expected) in cases {
+            let (mut peer, stream) = duplex(1024);
+            peer.write_all(sent).await.unwrap();
+            drop(peer);
+            let mut connection = connection(stream);
+            let error = connection.next().await.unwrap().unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+            assert!(connection.next().await.is_none());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_frame_ends_the_input_and_an_idle_connection_does_not() {
+        let (mut peer, stream) = duplex(1024);
+        let mut connection = connection(stream);
+        let idle = Duration::from_millis(10 * FRAME_MS_MAX);
+        assert!(tokio::time::timeout(idle, connection.next()).await.is_err());
+        let trickle = tokio::spawn(async move {
+            let frame = [&[100, 0, 0, 0][..], &[0; 100]].concat();
+            for byte in frame {
+                if peer.write_u8(byte).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(FRAME_MS_MAX / 10)).await;
+            }
+            panic!("the whole frame was waited for");
+        });
+        let error = connection.next().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("did not arrive completely"), "{error}");
+        drop(connection);
+        trickle.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_in_reading_stops_the_frame_timeout() {
+        let (mut peer, stream) = duplex(1024);
+        let mut connection = connection(stream);
+        peer.write_all(&[100, 0, 0, 0, 0]).await.unwrap();
+        assert!(futures::poll!(connection.next()).is_pending());
+        connection.pause_reading();
+        tokio::time::sleep(Duration::from_millis(2 * FRAME_MS_MAX)).await;
+        assert!(futures::poll!(connection.next()).is_pending());
+    }
+
+    #[tokio::test]
+    async fn a_large_frame_is_read_only_when_the_process_may_hold_it() {
+        let limit = ConnectionLimit::new(9, true);
+        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Store).unwrap());
+        greedy.begin_call(SERVICE_BYTES_MAX);
+        let (mut peer, stream) = duplex(1 << 20);
+        let hello = Hello::new(Service::Store, ClusterId(1));
+        let mut connection = Server::new(stream, hello, Some(modest));
+        let frame = request(Bytes::from(vec![7; SHARE_BYTES + 1]));
+        peer.write_all(&frame).await.unwrap();
+        assert!(futures::poll!(connection.next()).is_pending());
+        assert!(connection.input.len() <= 2 * READ_CHUNK_BYTES, "{}", connection.input.len());
+        let waiting = tokio::spawn(async move { connection.next().await });
+        tokio::task::yield_now().await;
+        greedy.end_calls(1, SERVICE_BYTES_MAX, std::time::Instant::now());
+        assert!(matches!(waiting.await.unwrap(), Some(Ok(Call::Request { .. }))));
+    }
+
+    #[tokio::test]
+    async fn memory_grows_with_received_and_not_with_claimed_bytes() {
+        let (mut peer, stream) = duplex(READ_CHUNK_BYTES);
+        let mut connection = connection(stream);
+        peer.write_u32_le(FRAME_BYTES_MAX as u32).await.unwrap();
+        let mut sent = 4;
+        for _ in 0..40 {
+            assert!(futures::poll!(connection.next()).is_pending());
+            assert_eq!(connection.input.len(), sent);
+            assert!(connection.input.capacity() <= 4 * (sent + READ_CHUNK_BYTES));
+            peer.write_all(&[0; READ_CHUNK_BYTES]).await.unwrap();
+            sent += READ_CHUNK_BYTES;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_large_frame_does_not_keep_its_memory() {
+        let (mut peer, stream) = duplex(READ_CHUNK_BYTES);
+        let mut connection = connection(stream);
+        let body = Bytes::from(vec![7; 4 * BUFFER_KEPT_BYTES]);
+        let frame = request(body.clone());
+        let (sent, message) = tokio::join!(peer.write_all(&frame), connection.next());
+        sent.unwrap();
+        let Some(Ok(Call::Request { body: received, .. })) = message else { panic!("no request") };
+        assert_eq!(received, body);
+        assert_eq!(connection.last_frame_bytes, frame.len());
+        assert!(connection.input.capacity() <= BUFFER_KEPT_BYTES);
+
+        let reading = async {
+            let mut back = vec![0; body.len()];
+            peer.read_exact(&mut back).await.unwrap();
+            let _ = peer.read(&mut [0; 64]).await.unwrap();
+        };
+        let (flushed, ()) = tokio::join!(connection.send(answer(body.clone())), reading);
+        flushed.unwrap();
+        assert!(connection.output.capacity() <= BUFFER_KEPT_BYTES);
+    }
+
+    #[tokio::test]
+    async fn a_slow_reader_blocks_further_messages() {
+        let (mut peer, stream) = duplex(1024);
+        let mut connection = connection(stream);
+        let body = Bytes::from(vec![0; 10_000]);
+        let frame_bytes = body.len() + 64;
+        let mut taken = 0;
+        while let Poll::Ready(ready) = futures::poll!(futures::future::poll_fn(|cx| {
+            Pin::new(&mut connection).poll_ready(cx)
+        })) {
+            ready.unwrap();
+            connection.start_send_unpin(answer(body.clone())).unwrap();
+            taken += 1;
+            assert!(taken < 1000, "nothing holds it back");
+            assert!(connection.output.len() <= WRITE_BUFFER_BYTES + frame_bytes);
+        }
+        let reading = async {
+            for _ in 0..taken {
+                let length = peer.read_u32_le().await.unwrap();
+                let mut frame = vec![0; length as usize];
+                peer.read_exact(&mut frame).await.unwrap();
+            }
+        };
+        let (flushed, ()) = tokio::join!(connection.flush(), reading);
+        flushed.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_reads_nothing_is_given_up() {
+        let (_peer, stream) = duplex(16);
+        let mut connection = connection(stream);
+        let error = connection.send(answer(Bytes::from(vec![0; 100]))).await.unwrap_err();
+        assert!(error.to_string().contains("has taken no byte"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn many_answers_leave_in_one_write() {
+        /// Counts the writes.
+        struct Writes(usize, BytesMut);
+
+        impl AsyncWrite for Writes {
+            fn poll_write(
+                mut self: Pin<&mut Self>,
+                _: &mut Context<'_>,
+                bytes: &[u8],
+            ) -> Poll<io::Result<usize>> {
+                self.0 += 1;
+                self.1.put_slice(bytes);
+                Poll::Ready(Ok(bytes.len()))
+            }
+
+            fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+                Poll::Ready(Ok(()))
+            }
+
+            fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+                Poll::Ready(Ok(()))
+            }
+        }
+
+        let mut connection = connection(Writes(0, BytesMut::new()));
+        for _ in 0..1000 {
+            connection.feed(answer(Bytes::from_static(b"done"))).await.unwrap();
+        }
+        assert_eq!(connection.stream.0, 0);
+        connection.flush().await.unwrap();
+        assert_eq!(connection.stream.0, 1);
+        let mut arrived = 0;
+        while let Ok(Ok(_)) = frame::decode::<Answer<Bytes>>(&mut connection.stream.1, None) {
+            arrived += 1;
+        }
+        assert_eq!(arrived, 1000);
+
+        // Large output is written in parts, before the flush.
+        let large = Bytes::from(vec![0; EARLY_WRITE_BYTES / 4]);
+        for _ in 0..10 {
+            connection.feed(answer(large.clone())).await.unwrap();
+            assert!(connection.output.len() < 2 * EARLY_WRITE_BYTES, "{}", connection.output.len());
+        }
+        assert_eq!(connection.stream.0, 3);
+    }
+}

@@ -1,0 +1,447 @@
+//! Dialing: connects to an address, and exchanges hellos.
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use crate::Message;
+use crate::cluster::KnownCluster;
+use crate::connection::{ClientConnection, prepare};
+use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Service, Status};
+use crate::tls::{self, Socket};
+use quorate_protocol::ids::StoreId;
+use quorate_protocol::since::supports;
+
+/// The most requests in flight on one connection. The dialer queues further calls. If it does not, the acceptor stops
+/// reading.
+pub const IN_FLIGHT_MAX: usize = 4_096;
+
+/// Why a connection failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectError {
+    /// The address is invalid, or its name cannot be resolved.
+    #[error(
+        "{address:?} is not an address that can be reached ({why}); write HOST:PORT, as in 127.0.0.1:4747"
+    )]
+    BadAddress {
+        /// The address, as given.
+        address: String,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// No process listens there.
+    #[error(
+        "nobody listens at {address}; start the process there, or check the address and the port"
+    )]
+    Refused {
+        /// The address.
+        address: String,
+    },
+    /// There was no answer, or one that may change by itself.
+    #[error("{0}")]
+    Failed(String),
+    /// The other process has not registered yet, and serves no peers until then.
+    #[error(
+        "the process at {address} has not joined its cluster yet; try again, and if it lasts, check that it reaches the servers"
+    )]
+    NotRegistered {
+        /// The address.
+        address: String,
+    },
+    /// A process answered and refused. Retries fail until an operator does something.
+    #[error("{0}")]
+    Rejected(String),
+    /// A process refused, because it requires a login, or because user or password is wrong.
+    #[error("{0}")]
+    LoginRefused(&'static str),
+    /// A process refused, because it has an unsupported version.
+    #[error(
+        "{address} speaks version {theirs} of the protocol, this program version {ours}; run the same release on both ends"
+    )]
+    OtherVersion {
+        /// The address.
+        address: String,
+        /// This program's version.
+        ours: u16,
+        /// The other end's version.
+        theirs: u16,
+    },
+    /// A process other than the expected one answers. That does not prove the expected one dead: it may have moved.
+    #[error(
+        "another process answers at {address}: its store is {found}, not {expected}; start the node that belongs there on its own data directory, or give the process there another address"
+    )]
+    OtherStore {
+        /// The address.
+        address: String,
+        /// The expected store.
+        expected: StoreId,
+        /// The store that answered.
+        found: StoreId,
+    },
+    /// The other process does not have this service.
+    #[error("{address} does not serve {service}; {}", serves(*service))]
+    NotServed {
+        /// The address.
+        address: String,
+        /// The requested service.
+        service: Service,
+    },
+}
+
+fn serves(service: Service) -> &'static str {
+    match service {
+        Service::Registry => "it may be a node: give the server's address",
+        _ => "it may be the server: give a node's address",
+    }
+}
+
+impl ConnectError {
+    /// Whether a process answered and refused. Then retries fail until an operator does something.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        matches!(
+            self,
+            Self::Rejected(_)
+                | Self::LoginRefused(_)
+                | Self::OtherVersion { .. }
+                | Self::OtherStore { .. }
+                | Self::NotServed { .. }
+        )
+    }
+
+    /// If all addresses of a name fail, the error with the highest rank is returned. `Refused` ranks below all other
+    /// failed dials: it may count as proof that a process is dead, so all addresses must refuse.
+    fn rank(&self) -> u8 {
+        match self {
+            Self::BadAddress { .. } => 0,
+            Self::Refused { .. } => 1,
+            Self::Failed(_) => 2,
+            _ => 3,
+        }
+    }
+
+    pub(crate) fn timed_out(address: &str, after_ms: u64) -> Self {
+        Self::Failed(format!(
+            "no answer from {address} within {after_ms} ms; check that the process there runs and \
+             that the network lets you through"
+        ))
+    }
+
+    fn hung_up(address: &str) -> Self {
+        Self::Failed(format!(
+            "{address} hung up at once; it is stopping, has other TLS settings than this process, \
+             or is not Quorate"
+        ))
+    }
+
+    fn busy(address: &str) -> Self {
+        Self::Failed(format!(
+            "{address} has all the connections it can take; try again, or close some"
+        ))
+    }
+
+    fn not_quorate(address: &str) -> Self {
+        Self::Rejected(format!(
+            "what listens at {address} is not Quorate; check the address and the port"
+        ))
+    }
+
+    fn not_secure(address: &str, why: &str) -> Self {
+        Self::Rejected(format!("no secure connection to {address}: {why}"))
+    }
+
+    fn io(address: &str, error: &io::Error) -> Self {
+        if let Some(why) = tls::explain(error) {
+            return Self::not_secure(address, &why);
+        }
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => Self::Refused { address: address.to_owned() },
+            _ => Self::Failed(format!(
+                "cannot connect to {address}: {error}; check the address and the network"
+            )),
+        }
+    }
+}
+
+/// Dials `address` (`HOST:PORT`) and exchanges hellos. If a name has several addresses, it tries each.
+///
+/// # Errors
+/// Why not, and what to do about it. If several addresses fail, a rejection has priority.
+/// [`Refused`](ConnectError::Refused) means that all of them refused.
+pub async fn connect<Req: Message, Resp: Message>(
+    address: &str,
+    hello: Hello,
+    cluster: &KnownCluster,
+    timeout: Duration,
+) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+    let deadline = Instant::now() + timeout;
+    let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+    let bad = |why: String| ConnectError::BadAddress { address: address.to_owned(), why };
+    let found = timeout_at(deadline, tokio::net::lookup_host(address)).await;
+    let found = found.map_err(|_| bad("its name could not be looked up in time".to_owned()))?;
+    let targets: Vec<SocketAddr> = found.map_err(|error| bad(error.to_string()))?.collect();
+    let mut error = bad("its name has no address".to_owned());
+    for (tried, &target) in targets.iter().enumerate() {
+        // Split the remaining time, so that an address without an answer leaves some for the next.
+        let share = deadline.saturating_duration_since(Instant::now())
+            / u32::try_from(targets.len() - tried).unwrap_or(u32::MAX);
+        let trying = async {
+            match try_target(address, target, hello, cluster).await {
+                Err(ConnectError::OtherVersion { theirs, .. }) if supports(theirs) => {
+                    let hello = Hello { version: theirs, ..hello };
+                    try_target(address, target, hello, cluster).await
+                }
+                outcome => outcome,
+            }
+        };
+        let attempt = timeout_at(Instant::now() + share, trying).await;
+        match attempt.unwrap_or_else(|_| Err(ConnectError::timed_out(address, after_ms))) {
+            Ok(connection) => return Ok(connection),
+            Err(next) if error.rank() > next.rank() => {}
+            Err(next) => error = next,
+        }
+    }
+    Err(error)
+}
+
+/// Limits the passwords that are handed over for hashing. The ports for HTTP and etcd log in with whatever strangers
+/// send, and those who hang up must leave no work behind.
+static HASHES: Semaphore = Semaphore::const_new(2);
+
+async fn try_target<Req: Message, Resp: Message>(
+    address: &str,
+    target: SocketAddr,
+    mut hello: Hello,
+    cluster: &KnownCluster,
+) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+    let failed = |error: io::Error| ConnectError::io(address, &error);
+    let stream = TcpStream::connect(target).await.map_err(failed)?;
+    prepare(&stream).map_err(failed)?;
+    let credentials = cluster.credentials();
+    let mut stream = match &credentials.tls {
+        None => Socket::Left(stream),
+        Some(tls) => tls.connect(stream).await.map_err(|error| match error.kind() {
+            // A process that is stopping does this too, so it is worth another try.
+            io::ErrorKind::UnexpectedEof => ConnectError::hung_up(address),
+            _ => failed(error),
+        })?,
+    };
+    if credentials.login.is_some() {
+        hello.flags |= Hello::LOGS_IN;
+    }
+    if credentials.is_machine {
+        hello.flags |= Hello::IS_MACHINE;
+    }
+    let peer = greet(address, &mut stream, hello).await?;
+    if let Some(login) = credentials.login.clone() {
+        let user = login.user().to_owned();
+        let turn = HASHES.acquire().await;
+        let key = tokio::task::spawn_blocking(move || {
+            // Held here, because the hashing goes on if the caller gives up.
+            let _turn = turn;
+            login.key(peer.cluster)
+        });
+        let key = key.await;
+        let key = key.map_err(|error| failed(io::Error::other(error)))?;
+        let status = hello::log_in(&mut stream, &user, key).await.map_err(failed)?;
+        match Status::from_byte(status) {
+            Some(Status::Welcome) => {}
+            Some(Status::Busy) => return Err(ConnectError::busy(address)),
+            _ => return Err(ConnectError::LoginRefused("wrong user or password")),
+        }
+    }
+    let mut connection = ClientConnection::new(stream, peer, None);
+    if let Some(trace) = &mut connection.trace {
+        trace.dialed(address);
+    }
+    Ok(connection)
+}
+
+/// Sends our hello and checks the answer.
+pub(crate) async fn greet(
+    address: &str,
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    ours: Hello,
+) -> Result<Hello, ConnectError> {
+    // If writing fails, the acceptor's answer may still say why.
+    let sent = stream.write_all(&ours.encode(Status::Welcome)).await;
+    let limit = Instant::now() + Duration::from_millis(HELLO_TIMEOUT_MS);
+    let heard = timeout_at(limit, hello::read_hello(stream)).await;
+    let heard = heard.map_err(|_| ConnectError::timed_out(address, HELLO_TIMEOUT_MS))?;
+    let (theirs, status) = heard.map_err(|error| match error {
+        HelloError::Tls => {
+            let why = "TLS is on there; give --tls DIR with the cluster's ca.pem";
+            ConnectError::not_secure(address, why)
+        }
+        HelloError::Garbage => ConnectError::not_quorate(address),
+        HelloError::Closed => ConnectError::hung_up(address),
+        HelloError::Io(error) => ConnectError::io(address, &error),
+    })?;
+    if theirs.version != ours.version {
+        let (address, ours, theirs) = (address.to_owned(), ours.version, theirs.version);
+        return Err(ConnectError::OtherVersion { address, ours, theirs });
+    }
+    if hello::clusters_conflict(ours.cluster, theirs.cluster) {
+        return Err(ConnectError::Rejected(format!(
+            "{address} belongs to cluster {}, not to {}; give the address of a process of your own \
+             cluster",
+            theirs.cluster, ours.cluster
+        )));
+    }
+    match Status::from_byte(status) {
+        Some(Status::Welcome) => {}
+        Some(status) => return Err(refusal(address, status, &ours, theirs.store)),
+        None => return Err(ConnectError::not_quorate(address)),
+    }
+    sent.map_err(|error| ConnectError::io(address, &error))?;
+    Ok(theirs)
+}
+
+/// The error for a refusing status.
+fn refusal(address: &str, status: Status, ours: &Hello, found: StoreId) -> ConnectError {
+    let (service, expected) = (ours.service, ours.store);
+    let to = address.to_owned();
+    ConnectError::Rejected(match status {
+        Status::Busy => return ConnectError::busy(address),
+        Status::NotServed => return ConnectError::NotServed { address: to, service },
+        Status::OtherStore => return ConnectError::OtherStore { address: to, expected, found },
+        Status::NotRegistered => return ConnectError::NotRegistered { address: to },
+        Status::NoCluster => format!(
+            "{address} serves {service} to its own cluster only, and this process does not know \
+             which it belongs to; let it register first"
+        ),
+        Status::NotMachine => format!(
+            "{address} serves {service} to machines only; issue a machine certificate for this one \
+             with `quorate certs issue`"
+        ),
+        Status::LoginRequired => {
+            return ConnectError::LoginRefused(
+                "this cluster requires a login; give --user NAME, with the password in \
+                 QUORATE_PASSWORD or at the prompt, or --tls DIR with a user's certificate",
+            );
+        }
+        // The acceptor's own hello contradicts these.
+        Status::Welcome | Status::OtherVersion | Status::OtherCluster | Status::WrongPassword => {
+            return ConnectError::not_quorate(address);
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, DuplexStream, duplex};
+
+    use super::hello::HELLO_BYTES;
+    use super::*;
+    use quorate_protocol::ids::ClusterId;
+
+    fn ours() -> Hello {
+        Hello::new(Service::Store, ClusterId(1)).with_store(StoreId(3))
+    }
+
+    /// The dialer's result if an acceptor sends these bytes and then nothing.
+    async fn answer_to(bytes: &[u8]) -> Result<Hello, ConnectError> {
+        let (mut dialer, mut acceptor) = duplex(1024);
+        acceptor.write_all(bytes).await.unwrap();
+        greet("there:1", &mut dialer, ours()).await
+    }
+
+    fn with(change: impl FnOnce(&mut Hello), status: Status) -> [u8; HELLO_BYTES] {
+        let mut hello = ours();
+        change(&mut hello);
+        hello.encode(status)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_refusal_has_its_own_error() {
+        let welcome = with(|hello| hello.flags = 6, Status::Welcome);
+        assert_eq!(answer_to(&welcome).await, Ok(Hello { flags: 6, ..ours() }));
+        let unknown = with(|hello| hello.cluster = ClusterId(0), Status::Welcome);
+        assert!(answer_to(&unknown).await.is_ok());
+
+        let cases = [
+            (with(|hello| hello.version = 99, Status::OtherVersion), "run the same release"),
+            (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
+            (with(|_| (), Status::NotServed), "give a node's address"),
+            (with(|_| (), Status::Busy), "try again"),
+            (with(|hello| hello.store = StoreId(9), Status::OtherStore), "another process answers"),
+            (with(|_| (), Status::NotRegistered), "has not joined"),
+            (with(|_| (), Status::NoCluster), "let it register first"),
+            (with(|_| (), Status::NotMachine), "issue a machine certificate"),
+            (with(|_| (), Status::LoginRequired), "give --user NAME"),
+        ];
+        for (bytes, fix) in cases {
+            let error = answer_to(&bytes).await.unwrap_err();
+            assert!(error.to_string().contains(fix), "{error}");
+            let may_pass = fix == "try again" || fix == "has not joined";
+            assert_eq!(error.is_rejection(), !may_pass, "{error}");
+        }
+    }
+
+    #[test]
+    fn a_rejection_ranks_above_silence_and_silence_above_a_refusal() {
+        let refused = ConnectError::Refused { address: "there:1".to_owned() };
+        let late = ConnectError::timed_out("there:1", 1);
+        let rejected = ConnectError::not_quorate("there:1");
+        assert!(late.rank() > refused.rank() && rejected.rank() > late.rank());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn another_protocol_is_recognized_by_its_first_bytes() {
+        let not_ours = ConnectError::not_quorate("there:1");
+        for garbage in [&b"S"[..], b"SSH-2.0-OpenSSH", b"QUORUM", &[0; 100]] {
+            assert_eq!(answer_to(garbage).await, Err(not_ours.clone()), "{garbage:?}");
+        }
+        let mut unknown_status = with(|_| (), Status::Welcome);
+        unknown_status[11] = 77;
+        assert_eq!(answer_to(&unknown_status).await, Err(not_ours));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_and_a_slow_trickle_run_into_the_deadline() {
+        let (mut dialer, mut acceptor) = duplex(1024);
+        let trickle = tokio::spawn(async move {
+            for byte in with(|_| (), Status::Welcome) {
+                if acceptor.write_u8(byte).await.is_err() {
+                    return;
+                }
+                tokio::time::sleep(Duration::from_millis(HELLO_TIMEOUT_MS / 10)).await;
+            }
+            panic!("the whole hello was waited for");
+        });
+        let outcome = greet("there:1", &mut dialer, ours()).await;
+        assert_eq!(outcome, Err(ConnectError::timed_out("there:1", HELLO_TIMEOUT_MS)));
+        drop(dialer);
+        trickle.await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn an_acceptor_that_hangs_up_is_an_error() {
+        let (mut dialer, mut acceptor): (DuplexStream, _) = duplex(1024);
+        acceptor.write_all(&with(|_| (), Status::Welcome)[..20]).await.unwrap();
+        drop(acceptor);
+        let outcome = greet("there:1", &mut dialer, ours()).await;
+        assert_eq!(outcome, Err(ConnectError::hung_up("there:1")));
+    }
+
+    #[tokio::test]
+    async fn the_hello_is_encoded_as_documented() {
+        let (mut dialer, mut acceptor) = duplex(1024);
+        let mut sent = [0; HELLO_BYTES];
+        let greeting = greet("there:1", &mut dialer, ours());
+        let hearing = async {
+            acceptor.read_exact(&mut sent).await.unwrap();
+            drop(acceptor);
+        };
+        let _ = tokio::join!(greeting, hearing);
+        let expected =
+            [&b"QUORATE\n"[..], &[9, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
+                .concat();
+        assert_eq!(sent[..], expected);
+    }
+}

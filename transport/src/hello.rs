@@ -1,0 +1,360 @@
+//! The hello: the handshake before the first frame.
+//!
+//! Its size and layout never change, so that even processes of different protocol versions understand each
+//! other's hello. The dialer sends its hello first. The acceptor answers with its own, which has a status.
+//! Frames follow only if the status is 0.
+//!
+//! ```text
+//!  0  magic     8 bytes  "QUORATE\n"
+//!  8  version   u16 LE   of the protocol
+//! 10  service   u8       the service that the connection is for
+//! 11  status    u8       from the acceptor: 0 for welcome, or the reason why not; from the dialer: 0
+//! 12  flags     u32 LE   see Hello::LOGS_IN and IS_MACHINE; unknown flags are ignored
+//! 16  cluster   u128 LE  zero if it is not known yet
+//! 32  store     u128 LE  from the dialer: the store that must answer, zero for any;
+//!                        from the acceptor: its own, zero if it keeps none
+//! ```
+//!
+//! An address does not identify a node: another process, with an empty or a foreign store, may listen there
+//! by now, and its promises must not count for the member that was there before. So a dialer of a peer
+//! service ([`Service::is_for_peers`]) names its cluster and the store that must answer. An acceptor refuses
+//! if its store is another one, or if it has not registered yet.
+//!
+//! The magic is checked as it arrives, so clients of another protocol fail at once. Everything else has a
+//! deadline.
+
+use std::fmt;
+use std::io;
+
+use serde::Deserialize;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use crate::cluster::KnownCluster;
+use crate::password::PasswordKey;
+use quorate_protocol::access::NAME_BYTES_MAX;
+use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::since::{PROTOCOL_VERSION, supports};
+
+/// The length of a hello.
+pub const HELLO_BYTES: usize = 48;
+
+/// How long each end waits for the other's hello.
+pub const HELLO_TIMEOUT_MS: u64 = 3_000;
+
+const MAGIC: &[u8; 8] = b"QUORATE\n";
+
+/// The first byte of a TLS record.
+const TLS_HANDSHAKE: u8 = 22;
+const TLS_ALERT: u8 = 21;
+
+/// The service that a connection is for. Each service has its own connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[repr(u8)]
+pub enum Service {
+    /// One that this release does not know. Nobody serves it.
+    Unknown = 0,
+    /// [`rpc::registry`](quorate_protocol::rpc::registry), at the server.
+    Registry = 1,
+    /// [`rpc::appoint`](quorate_protocol::rpc::appoint), from the server to nodes.
+    Appoint = 2,
+    /// [`rpc::replica`](quorate_protocol::rpc::replica), from the coordinator to nodes.
+    Replica = 3,
+    /// [`rpc::bulk`](quorate_protocol::rpc::bulk), between nodes.
+    Bulk = 4,
+    /// [`rpc::heartbeat`](quorate_protocol::rpc::heartbeat), between nodes.
+    Heartbeat = 5,
+    /// [`rpc::store`](quorate_protocol::rpc::store), from clients to nodes.
+    Store = 6,
+    /// Between the servers of the registry.
+    Seat = 7,
+}
+
+impl Service {
+    /// Every known service.
+    pub const ALL: [Self; 7] = [
+        Self::Registry,
+        Self::Appoint,
+        Self::Replica,
+        Self::Bulk,
+        Self::Heartbeat,
+        Self::Store,
+        Self::Seat,
+    ];
+
+    /// The services of the server.
+    pub const OF_SERVER: &[Self] = &[Self::Registry, Self::Seat];
+
+    /// The services of a node.
+    pub const OF_NODE: &[Self] =
+        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Store];
+
+    /// Whether only other processes of the cluster may call it. They must name the store that is to answer.
+    #[must_use]
+    pub fn is_for_peers(self) -> bool {
+        match self {
+            Self::Appoint | Self::Replica | Self::Bulk | Self::Heartbeat => true,
+            Self::Unknown | Self::Registry | Self::Store | Self::Seat => false,
+        }
+    }
+
+    fn from_byte(byte: u8) -> Self {
+        Self::ALL.into_iter().find(|&service| service as u8 == byte).unwrap_or(Self::Unknown)
+    }
+}
+
+impl fmt::Display for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Unknown => "an unknown service",
+            Self::Registry => "registry",
+            Self::Appoint => "appoint",
+            Self::Replica => "replica",
+            Self::Bulk => "bulk",
+            Self::Heartbeat => "heartbeat",
+            Self::Store => "store",
+            Self::Seat => "seat",
+        })
+    }
+}
+
+/// The contents of a hello.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The protocol version. An acceptor repeats the dialer's if it supports that.
+    pub version: u16,
+    /// The service. An acceptor repeats the dialer's, or says 0 if it does not know it.
+    pub service: Service,
+    /// Options of the sender: [`Hello::LOGS_IN`] and [`Hello::IS_MACHINE`].
+    pub flags: u32,
+    /// The sender's cluster; zero if it does not know it yet.
+    pub cluster: ClusterId,
+    /// From a dialer: the store that must answer, zero for any. From an acceptor: its own store, zero if
+    /// it has none.
+    pub store: StoreId,
+}
+
+impl Hello {
+    /// The dialer logs in with a password after the hello.
+    pub const LOGS_IN: u32 = 2;
+
+    /// The sender is a process of the cluster. With TLS, its certificate decides instead.
+    pub const IS_MACHINE: u32 = 4;
+
+    /// A hello with the current version.
+    #[must_use]
+    pub fn new(service: Service, cluster: ClusterId) -> Self {
+        Self { version: PROTOCOL_VERSION, service, flags: 0, cluster, store: StoreId::default() }
+    }
+
+    /// The same hello with a store.
+    #[must_use]
+    pub fn with_store(self, store: StoreId) -> Self {
+        Self { store, ..self }
+    }
+
+    pub(crate) fn encode(&self, status: Status) -> [u8; HELLO_BYTES] {
+        let mut bytes = [0; HELLO_BYTES];
+        bytes[..8].copy_from_slice(MAGIC);
+        bytes[8..10].copy_from_slice(&self.version.to_le_bytes());
+        bytes[10] = self.service as u8;
+        bytes[11] = status as u8;
+        bytes[12..16].copy_from_slice(&self.flags.to_le_bytes());
+        bytes[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
+        bytes[32..48].copy_from_slice(&self.store.0.to_le_bytes());
+        bytes
+    }
+
+    /// The encoded hello of a dialer.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn to_bytes(&self) -> [u8; HELLO_BYTES] {
+        self.encode(Status::Welcome)
+    }
+
+    /// Reads and checks a dialer's hello, as a [`Listener`](crate::Listener) does. Returns the hello or the
+    /// refusing status; `None` if no hello arrived. For fuzzing.
+    #[doc(hidden)]
+    pub async fn receive(
+        stream: &mut (impl AsyncRead + Unpin),
+        cluster: ClusterId,
+        store: StoreId,
+        served: &'static [Service],
+    ) -> Option<Result<Self, u8>> {
+        let (theirs, _) = read_hello(stream).await.ok()?;
+        let policy = HelloPolicy { cluster: KnownCluster::new(cluster), store, served };
+        Some(policy.check(&theirs).map(|()| theirs).map_err(|status| status as u8))
+    }
+}
+
+/// The acceptor's verdict on a hello. postcard numbers the variants in the same way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[repr(u8)]
+pub(crate) enum Status {
+    Welcome = 0,
+    OtherVersion = 1,
+    OtherCluster = 2,
+    NotServed = 3,
+    Busy = 4,
+    /// The acceptor has another store than the dialer named.
+    OtherStore = 5,
+    /// The acceptor has not registered yet and serves no peers.
+    NotRegistered = 6,
+    /// The dialer asked for a peer service without naming its cluster.
+    NoCluster = 7,
+    /// The service needs a machine certificate, and the dialer has none.
+    NotMachine = 8,
+    /// The dialer has neither a certificate nor a password.
+    LoginRequired = 9,
+    /// There is no such user, or the password is wrong.
+    WrongPassword = 10,
+}
+
+impl Status {
+    pub(crate) fn from_byte(byte: u8) -> Option<Self> {
+        postcard::from_bytes(&[byte]).ok()
+    }
+}
+
+/// The length of a login: one byte for the length of the user name, the name padded with zeros, the key.
+const LOGIN_BYTES: usize = 1 + NAME_BYTES_MAX + size_of::<PasswordKey>();
+
+/// Sends a login, and returns the acceptor's status.
+pub(crate) async fn log_in(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    user: &str,
+    key: PasswordKey,
+) -> io::Result<u8> {
+    let mut bytes = [0; LOGIN_BYTES];
+    // The acceptor knows no user whose name is cut off here.
+    let name = &user.as_bytes()[..user.len().min(NAME_BYTES_MAX)];
+    bytes[0] = u8::try_from(user.len()).unwrap_or(u8::MAX);
+    bytes[1..=name.len()].copy_from_slice(name);
+    bytes[1 + NAME_BYTES_MAX..].copy_from_slice(&key.0);
+    stream.write_all(&bytes).await?;
+    stream.flush().await?;
+    stream.read_u8().await
+}
+
+/// Reads a login.
+pub(crate) async fn read_login(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<(String, PasswordKey)> {
+    let mut bytes = [0; LOGIN_BYTES];
+    stream.read_exact(&mut bytes).await?;
+    let (name, key) = bytes[1..].split_at(NAME_BYTES_MAX);
+    let name = name.get(..usize::from(bytes[0])).unwrap_or_default();
+    let key = key.try_into().expect("the rest is as long as a key");
+    Ok((String::from_utf8_lossy(name).into_owned(), PasswordKey(key)))
+}
+
+/// Why no hello was received.
+#[derive(Debug)]
+pub(crate) enum HelloError {
+    /// The peer speaks TLS.
+    Tls,
+    /// The peer speaks another protocol.
+    Garbage,
+    /// The connection ended before the hello was complete.
+    Closed,
+    /// The connection failed.
+    Io(io::Error),
+}
+
+/// Reads one hello and its status. The caller sets the deadline. Only the magic is checked here.
+pub(crate) async fn read_hello(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<(Hello, u8), HelloError> {
+    let mut bytes = [0; HELLO_BYTES];
+    let mut filled = 0;
+    while filled < HELLO_BYTES {
+        match stream.read(&mut bytes[filled..]).await {
+            Ok(0) => return Err(HelloError::Closed),
+            Ok(read) => filled += read,
+            Err(error) if is_disconnect(&error) => return Err(HelloError::Closed),
+            Err(error) => return Err(HelloError::Io(error)),
+        }
+        let seen = filled.min(MAGIC.len());
+        if bytes[..seen] != MAGIC[..seen] {
+            let is_tls = matches!(bytes, [TLS_HANDSHAKE | TLS_ALERT, 3, ..]);
+            return Err(if is_tls { HelloError::Tls } else { HelloError::Garbage });
+        }
+    }
+    let [_, _, _, _, _, _, _, _, v0, v1, service, status, f0, f1, f2, f3, rest @ ..] = bytes;
+    let (cluster, rest) = rest.split_first_chunk::<16>().expect("the hello's size is fixed");
+    let (store, _) = rest.split_first_chunk::<16>().expect("the hello's size is fixed");
+    let hello = Hello {
+        version: u16::from_le_bytes([v0, v1]),
+        service: Service::from_byte(service),
+        flags: u32::from_le_bytes([f0, f1, f2, f3]),
+        cluster: ClusterId(u128::from_le_bytes(*cluster)),
+        store: StoreId(u128::from_le_bytes(*store)),
+    };
+    Ok((hello, status))
+}
+
+fn is_disconnect(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::ConnectionReset
+            | io::ErrorKind::ConnectionAborted
+            | io::ErrorKind::BrokenPipe
+            | io::ErrorKind::UnexpectedEof
+    )
+}
+
+/// The acceptor's side of a hello: what it checks a dialer's hello against.
+pub(crate) struct HelloPolicy {
+    pub(crate) cluster: KnownCluster,
+    /// The acceptor's store; zero if it has none.
+    pub(crate) store: StoreId,
+    pub(crate) served: &'static [Service],
+}
+
+impl HelloPolicy {
+    /// Accepts a dialer's hello, or returns the status to refuse it with.
+    pub(crate) fn check(&self, theirs: &Hello) -> Result<(), Status> {
+        let cluster = self.cluster.id();
+        if !supports(theirs.version) {
+            return Err(Status::OtherVersion);
+        }
+        if clusters_conflict(cluster, theirs.cluster) {
+            return Err(Status::OtherCluster);
+        }
+        if !self.served.contains(&theirs.service) {
+            return Err(Status::NotServed);
+        }
+        if theirs.service.is_for_peers() {
+            // The store comes first: from this refusal the server learns that the old node is gone.
+            if theirs.store != self.store {
+                return Err(Status::OtherStore);
+            }
+            if cluster == ClusterId::default() {
+                return Err(Status::NotRegistered);
+            }
+            if theirs.cluster == ClusterId::default() {
+                return Err(Status::NoCluster);
+            }
+        }
+        Ok(())
+    }
+
+    /// Answers a dialer with the acceptor's hello and this status.
+    pub(crate) async fn reply(
+        &self,
+        stream: &mut (impl AsyncWrite + Unpin),
+        theirs: &Hello,
+        status: Status,
+    ) -> io::Result<()> {
+        let mut hello = Hello::new(theirs.service, self.cluster.id()).with_store(self.store);
+        if supports(theirs.version) {
+            hello.version = theirs.version;
+        }
+        stream.write_all(&hello.encode(status)).await?;
+        stream.flush().await
+    }
+}
+
+/// Whether both clusters are known and differ.
+pub(crate) fn clusters_conflict(ours: ClusterId, theirs: ClusterId) -> bool {
+    ours != ClusterId::default() && theirs != ClusterId::default() && ours != theirs
+}

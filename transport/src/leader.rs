@@ -1,0 +1,88 @@
+//! Calls to the leader of the servers.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
+
+use crate::{CallError, ConnectError, Link};
+use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
+
+/// A link to a server.
+pub type RegistryLink = Link<RegistryRequest, RegistryResponse>;
+
+/// The delay before a server that does not lead is asked again.
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Sends a request to the leader, and returns the answer with the link to that server. Asks all `given` servers at
+/// once, since a dead one would take up all the time. The others name the leader's address, and `link` opens a link to
+/// it. So a request may arrive twice.
+///
+/// # Errors
+/// `None` if no server leads. Otherwise the most important error. An error after which the request may have been
+/// executed is more important than one before it was sent.
+pub async fn ask_leader(
+    given: impl IntoIterator<Item = RegistryLink>,
+    link: impl Fn(&str) -> RegistryLink,
+    request: RegistryRequest,
+    timeout: Duration,
+) -> Result<(RegistryLink, RegistryResponse), Option<CallError>> {
+    let deadline = Instant::now() + timeout;
+    let ask = |server: RegistryLink, delay: Duration| {
+        let request = request.clone();
+        async move {
+            sleep(delay).await;
+            let left = deadline.saturating_duration_since(Instant::now());
+            let answer = server.call(request, left).await;
+            (server, answer)
+        }
+    };
+    let (mut asked, mut asks) = (BTreeSet::new(), FuturesUnordered::new());
+    for server in given {
+        asked.insert(server.address().to_owned());
+        asks.push(ask(server, Duration::ZERO));
+    }
+    let (mut is_leaderless, mut worst) = (false, None);
+    while let Some((server, answer)) = asks.next().await {
+        let answer = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                // If another server names it as the leader, ask it again.
+                asked.remove(server.address());
+                worst = worst.into_iter().chain([error]).max_by_key(weight);
+                continue;
+            }
+        };
+        let Some(leader) = answer.not_leading() else {
+            // An earlier attempt may have been executed, and be the reason for this refusal.
+            return match worst {
+                Some(error) if answer.error().is_some() && !error.is_undelivered() => {
+                    Err(Some(error))
+                }
+                _ => Ok((server, answer)),
+            };
+        };
+        is_leaderless = true;
+        if let Some(leader) = leader.filter(|at| asked.insert((*at).to_owned())) {
+            asks.push(ask(link(leader), Duration::ZERO));
+        }
+        // An election may be under way, and this server may win it. Leave time for the answer: a call that times out
+        // may have been executed.
+        if Instant::now() + RETRY_INTERVAL + timeout / 10 < deadline {
+            asks.push(ask(server, RETRY_INTERVAL));
+        }
+    }
+    Err(worst.filter(|error| !is_leaderless || !error.is_undelivered()))
+}
+
+/// How important an error is: see [`ask_leader`].
+fn weight(error: &CallError) -> u8 {
+    match error {
+        // The address is a node's. Any other error is more useful.
+        CallError::Rejected(ConnectError::NotServed { .. }) => 0,
+        error if error.is_undelivered() => 1,
+        _ => 2,
+    }
+}

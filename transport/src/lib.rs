@@ -1,0 +1,142 @@
+//! The transport: carries the messages of [`rpc`](quorate_protocol::rpc) between processes.
+//!
+//! tarpc generates the request and response types of the services. The connections are our own, because input
+//! from the network must be checked before any other code sees it. So is the bookkeeping of calls, because
+//! tarpc's costs more than the rest of a call (see [`link`]).
+//!
+//! * An acceptor has a [`Listener`]. It passes each [`Accepted`] connection to [`serve_channel`], with the
+//!   message types of the connection's [`Service`]. `serve_channel` hands each request to an inbox, with a
+//!   [`Responder`].
+//! * A dialer has a [`Link`] for each service and address. It dials on the first call, and again after the
+//!   connection is lost. A [`CallError`] tells whether the request may have been executed.
+//! * Both share a [`KnownCluster`], which is set once the process knows its cluster.
+//!
+//! ```
+//! use std::time::Duration;
+//!
+//! use quorate_transport::{KnownCluster, Link, Listener, Service, Traced, serve_channel};
+//! # mod service {
+//! #[tarpc::service]
+//! pub trait Echo {
+//!     async fn echo(text: String) -> String;
+//! }
+//! # }
+//! # use service::{EchoRequest, EchoResponse};
+//!
+//! // What traces show of a message. The defaults show nothing.
+//! impl Traced for EchoRequest {}
+//! impl Traced for EchoResponse {}
+//!
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let cluster = KnownCluster::default();
+//! let mut listener = Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await?;
+//! let address = listener.local_address()?.to_string();
+//!
+//! tokio::spawn(async move {
+//!     loop {
+//!         // The error concerns one connection only.
+//!         let Ok(accepted) = listener.accept().await else { continue };
+//!         match accepted.service() {
+//!             Service::Store => {
+//!                 let connection = accepted.into_connection::<EchoRequest, EchoResponse>();
+//!                 tokio::spawn(serve_channel(connection, |request, responder| {
+//!                     // A real process puts both into its core's inbox and answers later.
+//!                     let EchoRequest::Echo { text } = request;
+//!                     responder.send(EchoResponse::Echo(text));
+//!                 }));
+//!             }
+//!             // To serve it on another thread, call `accepted.move_here()` there.
+//!             _ => drop(accepted),
+//!         }
+//!     }
+//! });
+//!
+//! let link = Link::<EchoRequest, EchoResponse>::new(address, Service::Store, cluster);
+//! let request = EchoRequest::Echo { text: "hello".to_owned() };
+//! let EchoResponse::Echo(text) = link.call(request, Duration::from_secs(5)).await?;
+//! assert_eq!(text, "hello");
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! The modules, in reading order:
+//!
+//! * [`hello`]: the handshake before the first frame.
+//! * [`tls`]: certificates, and the identities in them; [`password`]: the other way to log in.
+//! * `record_stream`: the socket below TLS.
+//! * [`cluster`]: the process's cluster and its credentials.
+//! * [`frame`]: bounded frames.
+//! * [`wire`]: the messages on a connection: calls and answers.
+//! * [`trace_context`]: what traces show of messages, and the stamps on them; `trace_fields`: the same for each message.
+//! * [`connection`]: a socket after its hello, as a stream and a sink of messages.
+//! * [`connection_limit`]: limits over all connections of a process.
+//! * `rate_limit`: the rate limit of a client.
+//! * [`dial`]: opening connections.
+//! * [`port`], [`accept`]: accepting them.
+//! * [`serve`]: the server side of a connection.
+//! * [`link`]: the client side: calls, and connections for them as needed.
+//! * [`leader`]: calls to whichever server leads.
+//!
+//! # Bounds
+//!
+//! | what | at most | beyond that |
+//! | --- | --- | --- |
+//! | a hello | [`HELLO_BYTES`](hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](hello::HELLO_TIMEOUT_MS) | the connection ends |
+//! | handshakes in progress | [`HANDSHAKES_MAX`](port::HANDSHAKES_MAX) | the oldest is aborted |
+//! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | the one that was idle longest is closed; if none is idle, the new one is refused as `Busy` |
+//! | peer connections | [`PEER_CONNECTIONS_MAX`](connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
+//! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](connection_limit::SERVICE_BYTES_MAX) | it reads only from connections that hold less than [`SHARE_BYTES`](connection_limit::SHARE_BYTES) |
+//! | a frame | [`FRAME_BYTES_MAX`] | a received one ends the connection; one of our own fails its call |
+//! | the lists in a message | a limit for each, see [`list`](quorate_protocol::list) | as for a frame |
+//! | time to receive a frame | [`FRAME_MS_MAX`](connection::FRAME_MS_MAX) | the connection ends |
+//! | unsent output | [`WRITE_BUFFER_BYTES`](connection::WRITE_BUFFER_BYTES) and one frame | further messages wait |
+//! | time in which a peer reads nothing | [`WRITE_STALL_MS_MAX`](connection::WRITE_STALL_MS_MAX) | the connection ends |
+//! | unanswered requests of a connection | [`IN_FLIGHT_MAX`], [`IN_FLIGHT_BYTES_MAX`](serve::IN_FLIGHT_BYTES_MAX) | reading stops; the dialer queues its calls, as long as their callers wait |
+//! | requests per second of a client connection | the setting `client_rate` | they are read later |
+//! | answers that a client has not read | [`QUEUED_ANSWER_BYTES_MAX`](serve::QUEUED_ANSWER_BYTES_MAX) | further ones are replaced by an error |
+//! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | it times out |
+//! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | it fails; the next one waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats |
+//!
+//! What is deliberately absent: retries, which only the caller can decide on, and access control: see
+//! [`access`](quorate_protocol::access).
+
+pub mod hello;
+pub mod tls;
+pub mod password;
+mod record_stream;
+pub mod cluster;
+pub mod frame;
+pub mod wire;
+pub mod trace_context;
+mod trace_fields;
+pub mod connection;
+pub mod connection_limit;
+mod rate_limit;
+pub mod dial;
+pub mod port;
+pub mod accept;
+pub mod serve;
+pub mod link;
+pub mod leader;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub use accept::{Accepted, Listener};
+pub use cluster::{Credentials, KnownCluster, Login};
+pub use connection::{ClientConnection, Connection, ServerConnection};
+pub use dial::{ConnectError, IN_FLIGHT_MAX, connect};
+pub use frame::{FRAME_BYTES_MAX, FrameError};
+pub use hello::{Hello, Service};
+pub use link::{CallError, Link};
+pub use port::{AcceptError, Port};
+pub use serve::{Responder, serve_channel};
+pub use tls::{Tls, TlsError};
+pub use trace_context::Traced;
+
+/// The request or response type of a service. All types that `tarpc::service` generates qualify, once they are
+/// [`Traced`].
+pub trait Message: Serialize + DeserializeOwned + Traced + Send + 'static {}
+
+impl<M: Serialize + DeserializeOwned + Traced + Send + 'static> Message for M {}

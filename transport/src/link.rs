@@ -1,0 +1,564 @@
+//! A link: a client for one service at one address that reconnects by itself.
+//!
+//! Calls wait in one queue, in the order in which they are first polled. The link's task dials when a call waits. Then
+//! it drives the connection: it hands out all answers that have arrived, sends the queued requests, and flushes once.
+//! At most [`IN_FLIGHT_MAX`] requests are unanswered. The queue has no limit of its own, because it holds only requests
+//! whose callers still wait: dropping a call takes it out. If it was sent already, its answer is ignored.
+//!
+//! After a failed dial the link pauses, longer each time up to [`REDIAL_MS_MAX`]. All calls that waited for the dial
+//! fail with it.
+//!
+//! A refused connection may count as proof that a process is dead, and the proof must be fresh. So a call fails with
+//! [`Refused`](ConnectError::Refused) only if the refused dial began after the call. A call that joins an older dial,
+//! or times out during a pause, proves nothing.
+//!
+//! A peer may vanish without closing the connection. If a call times out and nothing at all has arrived since it was
+//! queued, the next call dials again. Calls in flight on the old connection may still get their answers there.
+//!
+//! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
+//! call. `docs/speed.md` has the figures.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use futures::{Sink, Stream};
+use tokio::sync::{Notify, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::Message;
+use crate::cluster::KnownCluster;
+use crate::connection::ClientConnection;
+use crate::dial::{ConnectError, IN_FLIGHT_MAX, connect};
+use crate::frame::FrameError;
+use crate::hello::{Hello, Service};
+use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
+use quorate_protocol::ids::StoreId;
+
+/// The timeout of one dial, including the hello.
+pub const DIAL_TIMEOUT_MS: u64 = 3_000;
+
+/// The pause after a failed dial. It doubles with each further failure.
+pub const REDIAL_MS_MIN: u64 = 10;
+
+/// The longest pause after a failed dial.
+pub const REDIAL_MS_MAX: u64 = 500;
+
+/// The same for heartbeats. It is shorter than a heartbeat's timeout, so each heartbeat to a dead process dials anew
+/// and finds it dead.
+pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
+
+/// The longest timeout of a call.
+const TIMEOUT_MAX: Duration = Duration::from_millis(DEADLINE_MS_MAX as u64);
+
+/// Why a call failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CallError {
+    /// The request was not sent, because there was no connection, or the peer read no more requests.
+    #[error(transparent)]
+    NotSent(ConnectError),
+    /// A process answered and refused the connection. The request was not sent. Retries fail until an operator does
+    /// something.
+    #[error(transparent)]
+    Rejected(ConnectError),
+    /// The request cannot be encoded. It was not sent.
+    #[error("the request cannot be sent: {0}")]
+    Unsendable(FrameError),
+    /// There was no answer in time. The request may have been executed.
+    #[error(
+        "no answer from {address} within {after_ms} ms; the request may or may not have been done"
+    )]
+    TimedOut {
+        /// The address of the process.
+        address: String,
+        /// The timeout.
+        after_ms: u64,
+    },
+    /// The connection broke, or the peer gave up. The request may have been executed.
+    #[error("{address} gave no answer ({why}); the request may or may not have been done")]
+    Lost {
+        /// The address of the process.
+        address: String,
+        /// What happened.
+        why: String,
+    },
+}
+
+impl CallError {
+    fn lost(address: &str, why: impl Into<String>) -> Self {
+        Self::Lost { address: address.to_owned(), why: why.into() }
+    }
+
+    /// Whether the request was certainly not sent.
+    #[must_use]
+    pub fn is_undelivered(&self) -> bool {
+        matches!(self, Self::NotSent(_) | Self::Rejected(_) | Self::Unsendable(_))
+    }
+}
+
+impl From<ConnectError> for CallError {
+    fn from(error: ConnectError) -> Self {
+        if error.is_rejection() { Self::Rejected(error) } else { Self::NotSent(error) }
+    }
+}
+
+/// A client for one service at one address. Clones share the connection.
+pub struct Link<Req, Resp> {
+    shared: Arc<Shared<Req, Resp>>,
+}
+
+/// What links, calls and their task share. The task has only a weak reference, and ends when the others are gone.
+struct Shared<Req, Resp> {
+    address: String,
+    service: Service,
+    cluster: KnownCluster,
+    /// The store that must answer; zero for any.
+    store: StoreId,
+    /// Notified when a connection ends.
+    broken: Notify,
+    state: Mutex<State<Req, Resp>>,
+}
+
+struct State<Req, Resp> {
+    /// Started by the first call.
+    task: Option<JoinHandle<()>>,
+    /// Wakes the task when a call is queued, or no link is left.
+    waker: Option<Waker>,
+    next_id: u64,
+    /// The calls that were not sent yet, by id.
+    queue: BTreeMap<u64, QueuedCall<Req, Resp>>,
+    /// Why the last dial failed; `None` if it succeeded.
+    failed: Option<ConnectError>,
+    /// Whether there is a connection, and its peer not silent.
+    is_usable: bool,
+    /// The first call of this connection that was queued after its last answer.
+    first_unheard: u64,
+    /// See [`Link::dead_connections`].
+    dead_connections: u64,
+}
+
+struct QueuedCall<Req, Resp> {
+    request: Req,
+    deadline: Instant,
+    caller: Caller<Resp>,
+}
+
+type Caller<Resp> = oneshot::Sender<Result<Resp, CallError>>;
+
+impl<Req: Message, Resp: Message> Link<Req, Resp> {
+    /// A link to `service` at `address`, whatever store answers. It dials on the first call.
+    ///
+    /// # Panics
+    /// For peer services. They need [`to_store`](Self::to_store).
+    #[must_use]
+    pub fn new(address: impl Into<String>, service: Service, cluster: KnownCluster) -> Self {
+        assert!(!service.is_for_peers(), "a peer is named by its store");
+        Self::to_store(StoreId::default(), address, service, cluster)
+    }
+
+    /// A link to `service` of the process with this store. If another process answers at `address`, all calls fail with
+    /// [`OtherStore`](ConnectError::OtherStore).
+    #[must_use]
+    pub fn to_store(
+        store: StoreId,
+        address: impl Into<String>,
+        service: Service,
+        cluster: KnownCluster,
+    ) -> Self {
+        let state = State {
+            task: None,
+            waker: None,
+            next_id: 0,
+            queue: BTreeMap::new(),
+            failed: None,
+            is_usable: false,
+            first_unheard: 0,
+            dead_connections: 0,
+        };
+        let (address, broken, state) = (address.into(), Notify::new(), Mutex::new(state));
+        Self { shared: Arc::new(Shared { address, service, cluster, store, broken, state }) }
+    }
+
+    /// The address that it dials.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.shared.address
+    }
+
+    /// How many connections were given up because the peer was silent while a call waited. Other calls that were in
+    /// flight on them may never get an answer.
+    #[must_use]
+    pub fn dead_connections(&self) -> u64 {
+        self.shared.state().dead_connections
+    }
+
+    /// The store that must answer; zero for any.
+    #[must_use]
+    pub fn store(&self) -> StoreId {
+        self.shared.store
+    }
+
+    /// Sends a request and waits for its answer, for at most `timeout` (and at most [`DEADLINE_MS_MAX`]). The time
+    /// counts from the first poll, which must be in a tokio runtime. The call borrows nothing and can be spawned.
+    ///
+    /// Dropping the call does not stop its execution at the other end.
+    ///
+    /// # Errors
+    /// [`CallError`] tells whether the request may have been executed.
+    pub fn call(
+        &self,
+        request: Req,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Resp, CallError>> + Send + 'static + use<Req, Resp> {
+        let shared = Arc::clone(&self.shared);
+        async move {
+            let timeout = timeout.min(TIMEOUT_MAX);
+            let deadline = Instant::now() + timeout;
+            let (caller, answer) = oneshot::channel();
+            let call = shared.enqueue(QueuedCall { request, deadline, caller });
+            match timeout_at(deadline, answer).await {
+                Ok(Ok(outcome)) => outcome,
+                Ok(Err(_)) => Err(CallError::lost(&shared.address, "the connection was closed")),
+                Err(_) => Err(call.time_out(timeout)),
+            }
+        }
+    }
+
+    /// Returns when a connection ends, or at once if one has ended since the last time. That does not prove that the
+    /// peer is dead, but it is a reason to check.
+    pub async fn broken(&self) {
+        self.shared.broken.notified().await;
+    }
+
+    /// The error for an answer of the wrong type, which means that the peer runs another version.
+    #[must_use]
+    pub fn wrong_answer(&self) -> CallError {
+        let why = "it answered another call; both ends must run the same version";
+        CallError::lost(&self.shared.address, why)
+    }
+}
+
+impl<Req, Resp> Shared<Req, Resp> {
+    fn state(&self) -> MutexGuard<'_, State<Req, Resp>> {
+        // No code under this lock panics half-way.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<Req: Message, Resp: Message> Shared<Req, Resp> {
+    fn enqueue(self: &Arc<Self>, call: QueuedCall<Req, Resp>) -> WaitingCall<'_, Req, Resp> {
+        let mut state = self.state();
+        if state.task.as_ref().is_none_or(JoinHandle::is_finished) {
+            state.task = Some(tokio::spawn(run(Arc::downgrade(self))));
+        }
+        let id = state.next_id;
+        state.next_id += 1;
+        state.queue.insert(id, call);
+        let waker = state.waker.take();
+        drop(state);
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+        WaitingCall { shared: self, id }
+    }
+
+    /// Dials. If that fails, so do the calls that waited for it.
+    async fn dial(&self) -> Option<DialedConnection<Req, Resp>> {
+        let hello = Hello::new(self.service, self.cluster.id()).with_store(self.store);
+        let timeout = Duration::from_millis(DIAL_TIMEOUT_MS);
+        let next_id = self.state().next_id;
+        let dialed = connect(&self.address, hello, &self.cluster, timeout).await;
+        let mut state = self.state();
+        match dialed {
+            Ok(connection) => {
+                (state.failed, state.is_usable) = (None, true);
+                // Calls that were sent over an earlier connection say nothing about this one.
+                state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
+                let (address, in_flight) = (self.address.clone(), BTreeMap::new());
+                Some(DialedConnection { connection, address, in_flight, received: 0 })
+            }
+            Err(why) => {
+                let is_proof = matches!(why, ConnectError::Refused { .. });
+                let first_kept = if is_proof { next_id } else { state.next_id };
+                let kept = state.queue.split_off(&first_kept);
+                for call in std::mem::replace(&mut state.queue, kept).into_values() {
+                    let _ = call.caller.send(Err(why.clone().into()));
+                }
+                state.failed = Some(why);
+                None
+            }
+        }
+    }
+}
+
+impl<Req, Resp> Drop for Shared<Req, Resp> {
+    /// Ends the task.
+    fn drop(&mut self) {
+        if let Some(waker) = self.state().waker.take() {
+            waker.wake();
+        }
+    }
+}
+
+/// A call whose caller waits. Dropping it takes the call out of the queue.
+struct WaitingCall<'a, Req, Resp> {
+    shared: &'a Shared<Req, Resp>,
+    id: u64,
+}
+
+impl<Req, Resp> WaitingCall<'_, Req, Resp> {
+    /// Ends the call after its timeout.
+    fn time_out(&self, timeout: Duration) -> CallError {
+        let address = self.shared.address.clone();
+        let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let mut state = self.shared.state();
+        if state.is_usable && self.id >= state.first_unheard {
+            state.is_usable = false;
+            state.dead_connections += 1;
+            // Other calls may be queued.
+            if let Some(waker) = state.waker.take() {
+                waker.wake();
+            }
+        }
+        // Under the same lock, so that a call that counts as not sent is never sent later.
+        if state.queue.remove(&self.id).is_none() {
+            return CallError::TimedOut { address, after_ms };
+        }
+        CallError::from(match &state.failed {
+            // It proves nothing for this call, so it is included only as text.
+            Some(why @ ConnectError::Refused { .. }) => ConnectError::Failed(format!(
+                "{why}; {address} was not dialed again within {after_ms} ms"
+            )),
+            Some(why) => why.clone(),
+            None => ConnectError::timed_out(&address, after_ms),
+        })
+    }
+}
+
+impl<Req, Resp> Drop for WaitingCall<'_, Req, Resp> {
+    fn drop(&mut self) {
+        self.shared.state().queue.remove(&self.id);
+    }
+}
+
+/// The task of a link. It ends when no link and no call is left.
+async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
+    let mut failures = 0_u32;
+    while let Some(shared) = poll_fn(|cx| poll_queue(&link, cx)).await {
+        let redial_ms_max = match shared.service {
+            Service::Heartbeat => REDIAL_HEARTBEAT_MS_MAX,
+            _ => REDIAL_MS_MAX,
+        };
+        let dialed = shared.dial().await;
+        drop(shared);
+        // A peer that hangs up before any answer counts as a failed dial. Otherwise the link would redial it without a
+        // pause.
+        if let Some(connection) = dialed
+            && connection.run(&link).await
+        {
+            failures = 0;
+            continue;
+        }
+        let pause_ms = (REDIAL_MS_MIN << failures).min(redial_ms_max);
+        failures = (failures + 1).min(16);
+        sleep(Duration::from_millis(pause_ms)).await;
+    }
+}
+
+/// Ready when a call is queued, or with `None` when no link and no call is left.
+fn poll_queue<Req, Resp>(
+    link: &Weak<Shared<Req, Resp>>,
+    cx: &Context<'_>,
+) -> Poll<Option<Arc<Shared<Req, Resp>>>> {
+    let Some(shared) = link.upgrade() else { return Poll::Ready(None) };
+    let mut state = shared.state();
+    if state.queue.is_empty() {
+        state.waker = Some(cx.waker().clone());
+        return Poll::Pending;
+    }
+    drop(state);
+    Poll::Ready(Some(shared))
+}
+
+/// An open connection and the calls on it.
+struct DialedConnection<Req, Resp> {
+    connection: ClientConnection<Req, Resp>,
+    address: String,
+    /// The unanswered requests by id, at most [`IN_FLIGHT_MAX`]. Those whose callers have stopped waiting count while an
+    /// older caller waits: the acceptor counts them, too.
+    in_flight: BTreeMap<u64, Caller<Resp>>,
+    /// How many answers have arrived.
+    received: u64,
+}
+
+impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
+    /// Carries the calls of the link until the connection ends, or is silent while a call waits to be sent. Returns
+    /// whether anything has arrived.
+    async fn run(mut self, link: &Weak<Shared<Req, Resp>>) -> bool {
+        self.carry(link).await;
+        if let Some(shared) = link.upgrade() {
+            shared.state().is_usable = false;
+            shared.broken.notify_one();
+        }
+        let has_answered = self.received > 0;
+        if !self.in_flight.is_empty() {
+            // The connection is silent, but the answers may still come.
+            tokio::spawn(async move { self.carry(&Weak::new()).await });
+        }
+        has_answered
+    }
+
+    async fn carry(&mut self, link: &Weak<Shared<Req, Resp>>) {
+        if let Err(error) = poll_fn(|cx| self.poll(link, cx)).await {
+            for caller in std::mem::take(&mut self.in_flight).into_values() {
+                let _ = caller.send(Err(CallError::lost(&self.address, error.to_string())));
+            }
+        }
+    }
+
+    /// Hands out all answers, sends the queued requests, and flushes once. Ready when the connection has ended, or is
+    /// silent while a call is queued. Without a link it closes the connection once no caller waits.
+    fn poll(
+        &mut self,
+        link: &Weak<Shared<Req, Resp>>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Result<(), FrameError>> {
+        let before = self.received;
+        // Answers first, because they make room for requests.
+        while let Poll::Ready(answer) = Pin::new(&mut self.connection).poll_next(cx)? {
+            let (id, outcome) = match answer {
+                Some(Answer::Done { id, body }) => (id, Ok(body)),
+                Some(Answer::Failed { id, detail, .. }) => {
+                    (id, Err(CallError::lost(&self.address, detail)))
+                }
+                None => {
+                    self.in_flight.clear();
+                    return Poll::Ready(Ok(()));
+                }
+            };
+            self.received += 1;
+            if let Some(caller) = self.in_flight.remove(&id) {
+                // Fails if the caller has stopped waiting.
+                let _ = caller.send(outcome);
+            }
+        }
+        if let Some(shared) = link.upgrade() {
+            let mut state = shared.state();
+            if self.received > before {
+                (state.first_unheard, state.is_usable) = (state.next_id, true);
+            }
+            if !state.is_usable && !state.queue.is_empty() {
+                return Poll::Ready(Ok(()));
+            }
+            drop(state);
+            self.send_all(&shared, cx)?;
+        } else {
+            self.in_flight.retain(|_, caller| caller.poll_closed(cx).is_pending());
+            if self.in_flight.is_empty() {
+                return Pin::new(&mut self.connection).poll_close(cx);
+            }
+        }
+        // If the socket is full, the task is woken when it is not.
+        let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
+        Poll::Pending
+    }
+
+    /// Writes queued requests to the output buffer while there is room.
+    fn send_all(
+        &mut self,
+        shared: &Shared<Req, Resp>,
+        cx: &mut Context<'_>,
+    ) -> Result<(), FrameError> {
+        // Calls that the peer never answers must not use up the room.
+        while let Some(oldest) = self.in_flight.first_entry()
+            && oldest.get().is_closed()
+        {
+            oldest.remove();
+        }
+        loop {
+            let has_room = self.in_flight.len() < IN_FLIGHT_MAX
+                && Pin::new(&mut self.connection).poll_ready(cx)?.is_ready();
+            let mut state = shared.state();
+            let next = if has_room { state.queue.pop_first() } else { None };
+            let Some((id, QueuedCall { request, deadline, caller })) = next else {
+                state.waker = Some(cx.waker().clone());
+                return Ok(());
+            };
+            drop(state);
+            let left = deadline.saturating_duration_since(Instant::now()).as_millis();
+            let deadline_ms = u32::try_from(left).unwrap_or(DEADLINE_MS_MAX);
+            let call = Call::Request { id, deadline_ms, body: request };
+            match Pin::new(&mut self.connection).start_send(call) {
+                Ok(()) => drop(self.in_flight.insert(id, caller)),
+                // Nothing was written to the buffer.
+                Err(error) => drop(caller.send(Err(CallError::Unsendable(error)))),
+            }
+        }
+    }
+}
+
+impl<Req, Resp> Clone for Link<Req, Resp> {
+    fn clone(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared) }
+    }
+}
+
+impl<Req, Resp> fmt::Debug for Link<Req, Resp> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Link")
+            .field("address", &self.shared.address)
+            .field("service", &self.shared.service)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use futures::{SinkExt, StreamExt};
+
+    use super::*;
+    use crate::accept::Listener;
+    use quorate_protocol::ids::ClusterId;
+
+    #[tokio::test]
+    async fn requests_over_the_bound_wait_and_dropped_ones_are_never_sent() {
+        let cluster = KnownCluster::new(ClusterId(1));
+        let mut listener =
+            Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
+        let address = listener.local_address().unwrap().to_string();
+        let link = Link::<Bytes, Bytes>::new(address, Service::Store, cluster);
+        let mut calls: Vec<_> = (0..IN_FLIGHT_MAX + 3)
+            .map(|_| Box::pin(link.call(Bytes::new(), TIMEOUT_MAX)))
+            .collect();
+        for call in &mut calls {
+            assert!(futures::poll!(call).is_pending());
+        }
+        let accepted = listener.accept().await.unwrap();
+        let mut acceptor = accepted.into_connection::<Bytes, Bytes>();
+        for expected in 0..IN_FLIGHT_MAX as u64 {
+            let request = acceptor.next().await;
+            assert!(matches!(request, Some(Ok(Call::Request { id, .. })) if id == expected));
+        }
+        assert_eq!(link.shared.state().queue.len(), 3);
+
+        // An answer makes room for the next request.
+        drop(calls.remove(IN_FLIGHT_MAX));
+        acceptor.send(Answer::Done { id: 0, body: Bytes::new() }).await.unwrap();
+        assert_eq!(calls.remove(0).await, Ok(Bytes::new()));
+        let expected = IN_FLIGHT_MAX as u64 + 1;
+        let request = acceptor.next().await;
+        assert!(matches!(request, Some(Ok(Call::Request { id, .. })) if id == expected));
+
+        // The connection ends with the last call and the last link.
+        drop(calls);
+        assert!(link.shared.state().queue.is_empty());
+        drop(link);
+        assert!(acceptor.next().await.is_none());
+    }
+}

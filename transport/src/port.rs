@@ -1,0 +1,213 @@
+//! A listening port, and the handshakes in progress on it. Our own protocol, etcd's and HTTP all accept through it.
+//!
+//! A refusal goes to the audit log as soon as it is decided. The handshake may never end: the dialer can hang up or
+//! stall before it has heard the verdict.
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::fmt::Display;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::connection::prepare;
+use crate::hello::HELLO_TIMEOUT_MS;
+use crate::tls::{self, Socket, Tls};
+use quorate_protocol::access::{AUDIT, Peer};
+
+/// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
+pub const HANDSHAKES_MAX: usize = 128;
+
+/// How long each step of a handshake may take.
+const STEP_TIMEOUT: Duration = Duration::from_millis(HELLO_TIMEOUT_MS);
+
+/// The pause after the system failed to accept a connection (out of file descriptors, mostly).
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
+/// should queue instead of aborting one another.
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
+
+/// Why a connection was not accepted. The port stays open.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct AcceptError(String);
+
+impl AcceptError {
+    /// A failure that is no matter for the audit log, such as a port scan or a peer of another version.
+    pub(crate) fn new(dialer: SocketAddr, why: impl Display) -> Self {
+        Self(format!("turned {dialer} away: {why}"))
+    }
+
+    /// Writes a refusal to the audit log, and returns it.
+    pub(crate) fn audit(dialer: SocketAddr, why: impl Display) -> Self {
+        let error = Self::new(dialer, why);
+        tracing::warn!(target: AUDIT, "{error}");
+        error
+    }
+}
+
+impl From<io::Error> for AcceptError {
+    fn from(error: io::Error) -> Self {
+        Self(format!("the connection failed: {error}"))
+    }
+}
+
+/// A listening port whose handshakes end in a `T`.
+///
+/// It accepts connections only while [`accept`](Self::accept) is polled. Dropping it closes the port and aborts the
+/// handshakes.
+#[derive(Debug)]
+pub struct Port<T> {
+    pub(crate) listener: TcpListener,
+    handshakes: JoinSet<Result<T, AcceptError>>,
+    /// The handles of `handshakes`, oldest first; some may have finished.
+    handles: VecDeque<Handshake>,
+    /// How old a handshake must be before a new connection may abort it.
+    grace: Duration,
+    /// When the pause after a failure ends. Kept here because callers often drop [`accept`](Self::accept).
+    resume_at: Instant,
+}
+
+#[derive(Debug)]
+struct Handshake {
+    task: AbortHandle,
+    dialer: SocketAddr,
+    began: Instant,
+}
+
+impl<T: Send + 'static> Port<T> {
+    /// While [`HANDSHAKES_MAX`] handshakes are younger than `grace`, new connections wait in the system's queue.
+    #[must_use]
+    pub fn new(listener: TcpListener, grace: Duration) -> Self {
+        let (handshakes, handles, resume_at) = (JoinSet::new(), VecDeque::new(), Instant::now());
+        Self { listener, handshakes, handles, grace, resume_at }
+    }
+
+    /// Starts `handshake` for each new connection, and returns the outcome of the next one that ends. Cancel-safe.
+    ///
+    /// # Errors
+    /// Why one connection failed. Call again: the port goes on, after a pause if the system needs it.
+    pub async fn accept<H>(
+        &mut self,
+        handshake: impl Fn(TcpStream, SocketAddr) -> H,
+    ) -> Result<T, AcceptError>
+    where
+        H: Future<Output = Result<T, AcceptError>> + Send + 'static,
+    {
+        loop {
+            let began = self.oldest_if_full().map(|oldest| oldest.began);
+            let at = began.map_or(self.resume_at, |began| self.resume_at.max(began + self.grace));
+            let connection = async {
+                sleep_until(at).await;
+                self.listener.accept().await
+            };
+            tokio::select! {
+                Some(done) = self.handshakes.join_next() => {
+                    // An aborted handshake has no outcome.
+                    if let Ok(outcome) = done { return outcome }
+                }
+                incoming = connection => match incoming {
+                    Ok((stream, dialer)) => {
+                        self.make_room();
+                        let task = self.handshakes.spawn(handshake(stream, dialer));
+                        self.handles.push_back(Handshake { task, dialer, began: Instant::now() });
+                    }
+                    Err(error) => {
+                        self.resume_at = Instant::now() + PAUSE;
+                        return Err(AcceptError(format!(
+                            "cannot accept connections for the moment: {error}; if it lasts, raise \
+                             the limit of open files"
+                        )));
+                    }
+                },
+            }
+        }
+    }
+
+    /// The oldest handshake, if there is no room for another.
+    fn oldest_if_full(&mut self) -> Option<&Handshake> {
+        self.handles.retain(|handshake| !handshake.task.is_finished());
+        self.handles.front().filter(|_| self.handles.len() >= HANDSHAKES_MAX)
+    }
+
+    fn make_room(&mut self) {
+        if let Some(oldest) = self.oldest_if_full() {
+            oldest.task.abort();
+            AcceptError::audit(oldest.dialer, "too many handshakes are in progress");
+            self.handles.pop_front();
+        }
+    }
+}
+
+/// Serves each connection of another protocol in its own task, at most `connections_max` at once. Further ones wait.
+pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    connections_max: usize,
+    serve: impl Fn(Socket, Peer) -> S,
+) -> Infallible {
+    let permits = Arc::new(Semaphore::new(connections_max));
+    let mut port = Port::new(listener, HANDSHAKE_GRACE);
+    let handshake = |stream, dialer| {
+        let tls = tls.clone();
+        async move { secure(stream, dialer, tls.as_deref()).await }
+    };
+    loop {
+        let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
+        // An error concerns one connection. If that was refused, it is in the audit log already.
+        let Ok((socket, peer)) = port.accept(handshake).await else { continue };
+        let serving = serve(socket, peer);
+        tokio::spawn(async move {
+            serving.await;
+            drop(permit);
+        });
+    }
+}
+
+/// The first step of a handshake: starts TLS if it is on, and identifies the dialer by its certificate.
+///
+/// # Errors
+/// If the dialer is refused, is too slow, or hangs up.
+pub async fn secure(
+    stream: TcpStream,
+    dialer: SocketAddr,
+    tls: Option<&Tls>,
+) -> Result<(Socket, Peer), AcceptError> {
+    prepare(&stream)?;
+    let Some(tls) = tls else { return Ok((Socket::Left(stream), Peer::Unknown)) };
+    let (error, stream) = match in_time(dialer, tls.accept(stream)).await? {
+        Ok(secured) => return Ok(secured),
+        Err(failed) => failed,
+    };
+    let refusal = match tls::explain(&error) {
+        Some(why) => AcceptError::audit(dialer, format_args!("no secure connection: {why}")),
+        None => AcceptError::new(dialer, "it hung up"),
+    };
+    let _ = timeout(STEP_TIMEOUT, drain(stream)).await;
+    Err(refusal)
+}
+
+/// Limits the time of one step of a handshake.
+pub(crate) async fn in_time<T>(
+    dialer: SocketAddr,
+    step: impl Future<Output = T>,
+) -> Result<T, AcceptError> {
+    let late = |_| AcceptError::audit(dialer, format!("no hello within {HELLO_TIMEOUT_MS} ms"));
+    timeout(STEP_TIMEOUT, step).await.map_err(late)
+}
+
+/// Reads what a refused dialer still sends. Otherwise a TCP reset could destroy the alert that tells it why.
+async fn drain(mut stream: TcpStream) {
+    // Fails if the dialer is gone, which does not matter.
+    let _ = stream.shutdown().await;
+    let mut rest = [0; 1_024];
+    while matches!(stream.read(&mut rest).await, Ok(read) if read > 0) {}
+}

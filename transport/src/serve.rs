@@ -1,0 +1,492 @@
+//! Serving: the server side of a connection. Hands requests to an inbox, and sends the answers.
+//!
+//! Processes handle requests in batches, and answer in any order, at any time and from any thread. tarpc's server does
+//! not fit: it runs a task for each request and cancels it when the client disconnects, while here no started work is
+//! ever cancelled. It is also slow (see [`link`](crate::link)).
+//!
+//! Each request gets exactly one answer, even if its caller no longer waits: callers ignore answers that they do not
+//! need. A long answer that comes too late is replaced by a short error.
+
+use std::fmt;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::task::{Context, Poll, ready};
+use std::time::{Duration, Instant};
+
+use futures::{Sink, Stream};
+use postcard::ser_flavors::Size;
+use serde::Serialize;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::mpsc;
+
+use crate::Message;
+use crate::connection::ServerConnection;
+use crate::connection_limit::Slot;
+use crate::dial::IN_FLIGHT_MAX;
+use crate::frame::FrameError;
+use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
+
+/// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
+pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
+
+/// The most bytes of answers that may wait for one client. Further answers are replaced by an error. Without this
+/// limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
+pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// Longer answers are not sent after their deadline.
+const LATE_BYTES_MAX: usize = 1 << 10;
+
+/// The most answers sent before the socket and other tasks get a turn. Half of what tokio allows a task at a time.
+const ANSWERS_PER_TURN_MAX: usize = 64;
+
+/// Sends the answer to one request, from any thread and at any time. If it is dropped unused, the client gets an error.
+pub struct Responder<Resp> {
+    id: u64,
+    /// The length of the request's frame.
+    bytes: usize,
+    deadline: Instant,
+    answers: Arc<AnswerQueue<Resp>>,
+    is_used: bool,
+}
+
+/// Answers on their way from the responders to the connection.
+struct AnswerQueue<Resp> {
+    /// Never holds more than [`IN_FLIGHT_MAX`] answers.
+    sender: mpsc::UnboundedSender<QueuedAnswer<Resp>>,
+    /// The length of all queued answers: at most [`QUEUED_ANSWER_BYTES_MAX`], unless there is only one.
+    bytes: AtomicUsize,
+}
+
+struct QueuedAnswer<Resp> {
+    id: u64,
+    /// When the client stops waiting.
+    deadline: Instant,
+    /// The length of the request's frame.
+    request_bytes: usize,
+    bytes: usize,
+    /// `None` if the request was dropped.
+    body: Option<Resp>,
+}
+
+impl<Resp: Serialize> Responder<Resp> {
+    /// Answers the request. If too many earlier answers are still unread, the client gets an error instead.
+    pub fn send(mut self, answer: Resp) {
+        // Measuring does not read the contents of byte strings. If it fails, so does encoding, which reports the error.
+        let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
+        let add =
+            |held| (held == 0 || held + bytes <= QUEUED_ANSWER_BYTES_MAX).then_some(held + bytes);
+        if self.answers.bytes.fetch_update(Relaxed, Relaxed, add).is_ok() {
+            self.put(Some(answer), bytes);
+        }
+        // Otherwise `drop` sends the error.
+    }
+}
+
+impl<Resp> Responder<Resp> {
+    /// When the client stops waiting.
+    #[must_use]
+    pub fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Whether there is room for a long answer: less than half of [`QUEUED_ANSWER_BYTES_MAX`] is waiting. If not, drop
+    /// the responder instead of preparing one.
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.answers.bytes.load(Relaxed) < QUEUED_ANSWER_BYTES_MAX / 2
+    }
+
+    fn put(&mut self, body: Option<Resp>, bytes: usize) {
+        self.is_used = true;
+        let (id, deadline, request_bytes) = (self.id, self.deadline, self.bytes);
+        let answer = QueuedAnswer { id, deadline, request_bytes, bytes, body };
+        // Fails if the connection has ended.
+        let _ = self.answers.sender.send(answer);
+    }
+}
+
+impl<Resp> Drop for Responder<Resp> {
+    fn drop(&mut self) {
+        if !self.is_used {
+            self.put(None, 0);
+        }
+    }
+}
+
+impl<Resp> fmt::Debug for Responder<Resp> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Responder").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+/// Serves one connection until the client closes it or it fails. Each request goes to `inbox`, with the [`Responder`]
+/// for its answer. `inbox` runs on the connection's task and must not block.
+///
+/// Reading stops while
+/// * [`IN_FLIGHT_MAX`] requests or [`IN_FLIGHT_BYTES_MAX`] bytes of them are unanswered,
+/// * the client does not read its answers, or
+/// * the whole service holds too many bytes (see [`connection_limit`](crate::connection_limit)).
+///
+/// When the connection ends, requests continue and their answers are dropped.
+///
+/// # Errors
+/// Why the connection ended, unless the client closed it.
+pub async fn serve_channel<Req, Resp, S>(
+    connection: ServerConnection<Req, Resp, S>,
+    inbox: impl FnMut(Req, Responder<Resp>),
+) -> Result<(), FrameError>
+where
+    Req: Message,
+    Resp: Message,
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let (sender, answered) = mpsc::unbounded_channel();
+    let answers = Arc::new(AnswerQueue { sender, bytes: AtomicUsize::new(0) });
+    let (unanswered, unanswered_bytes) = (0, 0);
+    let mut served =
+        ServedConnection { connection, inbox, answers, answered, unanswered, unanswered_bytes };
+    poll_fn(|cx| served.poll(cx)).await
+}
+
+/// One connection being served.
+struct ServedConnection<Req, Resp, S, F> {
+    connection: ServerConnection<Req, Resp, S>,
+    inbox: F,
+    answers: Arc<AnswerQueue<Resp>>,
+    answered: mpsc::UnboundedReceiver<QueuedAnswer<Resp>>,
+    /// How many requests have no answer in the output yet. At most [`IN_FLIGHT_MAX`].
+    unanswered: usize,
+    /// The length of their frames.
+    unanswered_bytes: usize,
+}
+
+impl<Req, Resp, S, F> ServedConnection<Req, Resp, S, F>
+where
+    Req: Message,
+    Resp: Message,
+    S: AsyncRead + AsyncWrite + Unpin,
+    F: FnMut(Req, Responder<Resp>),
+{
+    /// Sends all answers that are ready, reads all requests that have arrived, and flushes once. Ready when the client
+    /// has closed the connection: it does so only when it waits for no answer.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        if self.slot().is_some_and(|slot| slot.is_evicted(cx)) {
+            let why = "it was idle longest, and closed to make room for another connection";
+            return Poll::Ready(Err(FrameError(why.to_owned())));
+        }
+        if !self.send_answers(cx)? {
+            self.connection.pause_reading();
+        } else if self.read_requests(cx)?.is_ready() {
+            return Poll::Ready(Ok(()));
+        }
+        // If the socket is full, the task is woken when it is not.
+        let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
+        Poll::Pending
+    }
+
+    /// Writes answers to the output buffer. `false` if it is full.
+    fn send_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, FrameError> {
+        let (mut sent, mut request_bytes) = (0, 0);
+        let has_space = loop {
+            if Pin::new(&mut self.connection).poll_ready(cx)?.is_pending() {
+                break false;
+            }
+            if sent == ANSWERS_PER_TURN_MAX {
+                cx.waker().wake_by_ref();
+                break true;
+            }
+            let Poll::Ready(Some(answer)) = self.answered.poll_recv(cx) else { break true };
+            sent += 1;
+            request_bytes += answer.request_bytes;
+            self.answers.bytes.fetch_sub(answer.bytes, Relaxed);
+            self.send(answer)?;
+        };
+        self.unanswered -= sent;
+        self.unanswered_bytes -= request_bytes;
+        if let (1.., Some(slot)) = (sent, self.slot()) {
+            slot.end_calls(sent, request_bytes, Instant::now());
+        }
+        Ok(has_space)
+    }
+
+    /// An answer that cannot be encoded fails its own request, not the connection.
+    fn send(&mut self, answer: QueuedAnswer<Resp>) -> Result<(), FrameError> {
+        let QueuedAnswer { id, deadline, bytes, body, .. } = answer;
+        // The client has stopped waiting, or is about to. A long answer would only delay the next ones.
+        let body = body.filter(|_| bytes <= LATE_BYTES_MAX || Instant::now() < deadline);
+        let mut connection = Pin::new(&mut self.connection);
+        let (kind, detail) = match body {
+            None => {
+                (0, "the request was dropped unanswered; it may or may not have been done".into())
+            }
+            Some(body) => match connection.as_mut().start_send(Answer::Done { id, body }) {
+                Ok(()) => return Ok(()),
+                Err(error) => (1, format!("the answer could not be sent: {error}")),
+            },
+        };
+        connection.start_send(Answer::Failed { id, kind, detail })
+    }
+
+    fn slot(&self) -> Option<&Slot> {
+        self.connection.slot.as_ref()
+    }
+
+    fn has_room(&self) -> bool {
+        self.unanswered < IN_FLIGHT_MAX && self.unanswered_bytes < IN_FLIGHT_BYTES_MAX
+    }
+
+    /// Reads all requests that have arrived. Ready at the end of the input.
+    fn read_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
+        // `may_hold` takes a lock: call it again only after a `false`.
+        let mut may_hold = false;
+        loop {
+            may_hold = may_hold || self.slot().is_none_or(|slot| slot.may_hold(1, cx));
+            let rate_limit = self.connection.rate_limit.as_mut();
+            let may_ask = rate_limit.is_none_or(|limit| limit.may_ask(cx));
+            if !may_hold || !may_ask || !self.has_room() {
+                self.connection.pause_reading();
+                return Poll::Pending;
+            }
+            match ready!(Pin::new(&mut self.connection).poll_next(cx)?) {
+                Some(Call::Request { id, deadline_ms, body }) => {
+                    may_hold = self.accept(id, deadline_ms, body);
+                }
+                None => return Poll::Ready(Ok(())),
+            }
+        }
+    }
+
+    /// Passes a request on. True if there is room for another: see [`Slot::begin_call`].
+    fn accept(&mut self, id: u64, deadline_ms: u32, request: Req) -> bool {
+        let timeout = Duration::from_millis(deadline_ms.min(DEADLINE_MS_MAX).into());
+        if let Some(rate_limit) = &mut self.connection.rate_limit {
+            rate_limit.count_request();
+        }
+        let bytes = self.connection.last_frame_bytes;
+        self.unanswered += 1;
+        self.unanswered_bytes += bytes;
+        let may_hold = self.slot().is_none_or(|slot| slot.begin_call(bytes));
+        let (deadline, answers) = (Instant::now() + timeout, Arc::clone(&self.answers));
+        (self.inbox)(request, Responder { id, bytes, deadline, answers, is_used: false });
+        may_hold
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::pin::pin;
+    use std::rc::Rc;
+
+    use bytes::{Bytes, BytesMut};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+
+    use super::*;
+    use crate::frame::{self, FRAME_BYTES_MAX};
+    use crate::hello::{Hello, Service};
+    use quorate_protocol::ids::ClusterId;
+
+    type Inbox = Rc<RefCell<Vec<(Bytes, Responder<Bytes>)>>>;
+    type Serving = Pin<Box<dyn Future<Output = Result<(), FrameError>>>>;
+
+    /// The client's end of a connection that buffers this many bytes, the requests that arrive, and the server's end.
+    fn connect(bytes: usize) -> (DuplexStream, Inbox, Serving) {
+        let ((client, stream), inbox) = (duplex(bytes), Inbox::default());
+        let hello = Hello::new(Service::Store, ClusterId(1));
+        let (connection, arrived) = (ServerConnection::new(stream, hello, None), Rc::clone(&inbox));
+        let arrive = move |request, responder| arrived.borrow_mut().push((request, responder));
+        (client, inbox, Box::pin(serve_channel(connection, arrive)))
+    }
+
+    fn requests(ids: std::ops::Range<u64>, body: &[u8]) -> BytesMut {
+        let body = Bytes::copy_from_slice(body);
+        calls(ids.map(|id| Call::Request { id, deadline_ms: u32::MAX, body: body.clone() }))
+    }
+
+    fn calls(calls: impl IntoIterator<Item = Call<Bytes>>) -> BytesMut {
+        let mut frames = BytesMut::new();
+        for call in calls {
+            frame::encode(&call, None, &mut frames).unwrap();
+        }
+        frames
+    }
+
+    /// Lets the connection do all it can for now.
+    async fn settle(serving: &mut Serving) {
+        for _ in 0..1000 {
+            assert!(futures::poll!(serving.as_mut()).is_pending());
+            tokio::task::yield_now().await;
+        }
+    }
+
+    async fn read_answer(client: &mut DuplexStream) -> Answer<Bytes> {
+        let length = client.read_u32_le().await.unwrap();
+        let mut frame = BytesMut::from(&length.to_le_bytes()[..]);
+        frame.resize(4 + length as usize, 0);
+        client.read_exact(&mut frame[4..]).await.unwrap();
+        frame::decode(&mut frame, None).unwrap().unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_late_answer_is_replaced_by_a_short_error() {
+        let (mut client, inbox, mut serving) = connect(1 << 16);
+        let late = Call::Request { id: 1, deadline_ms: 0, body: Bytes::new() };
+        client.write_all(&calls([late])).await.unwrap();
+        settle(&mut serving).await;
+        let (_, responder) = inbox.borrow_mut().pop().unwrap();
+        responder.send(Bytes::from(vec![0; LATE_BYTES_MAX + 1]));
+        settle(&mut serving).await;
+        assert!(matches!(read_answer(&mut client).await, Answer::Failed { id: 1, .. }));
+    }
+
+    #[tokio::test]
+    async fn requests_over_the_bound_wait_unread() {
+        let more = 10;
+        let (mut client, inbox, mut serving) = connect(1 << 20);
+        client.write_all(&requests(0..(IN_FLIGHT_MAX + more) as u64, b"")).await.unwrap();
+        settle(&mut serving).await;
+        assert_eq!(inbox.borrow().len(), IN_FLIGHT_MAX);
+
+        // Each answer makes room for one request.
+        let answered = inbox.borrow_mut().split_off(IN_FLIGHT_MAX - 3);
+        for (_, responder) in answered {
+            responder.send(Bytes::new());
+        }
+        settle(&mut serving).await;
+        assert_eq!(inbox.borrow().len(), IN_FLIGHT_MAX);
+    }
+
+    #[tokio::test]
+    async fn large_requests_are_bounded_by_their_bytes() {
+        let body = vec![0; 1 << 20];
+        let (mut client, inbox, mut serving) = connect(4 << 20);
+        let fits = IN_FLIGHT_BYTES_MAX / body.len();
+        let mut sending = pin!(async {
+            for id in 0..2 * fits as u64 {
+                client.write_all(&requests(id..id + 1, &body)).await.unwrap();
+            }
+        });
+        for _ in 0..10_000 {
+            assert!(futures::poll!(serving.as_mut()).is_pending());
+            assert!(futures::poll!(sending.as_mut()).is_pending());
+            tokio::task::yield_now().await;
+        }
+        assert_eq!(inbox.borrow().len(), fits);
+    }
+
+    #[tokio::test]
+    async fn reading_stops_while_a_client_reads_no_answers() {
+        let body = Bytes::from(vec![0; 100_000]);
+        let (mut client, inbox, mut serving) = connect(1024);
+        let mut id = 0;
+        loop {
+            let frame = requests(id..id + 1, b"");
+            if futures::poll!(pin!(client.write_all(&frame))).is_pending() {
+                break;
+            }
+            id += 1;
+            assert!(id < 1000, "nothing holds it back");
+            settle(&mut serving).await;
+            for (_, responder) in inbox.take() {
+                responder.send(body.clone());
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn answers_over_the_bound_are_replaced_by_errors() {
+        let body = Bytes::from(vec![0; 1 << 20]);
+        let more = 10;
+        let asked = QUEUED_ANSWER_BYTES_MAX / body.len() + more;
+        let (mut client, inbox, mut serving) = connect(1024);
+        let asking = requests(0..asked as u64, b"");
+        let mut sending = pin!(client.write_all(&asking));
+        while inbox.borrow().len() < asked {
+            assert!(futures::poll!(serving.as_mut()).is_pending());
+            let _ = futures::poll!(sending.as_mut());
+        }
+        for (n, (_, responder)) in inbox.take().into_iter().enumerate() {
+            assert_eq!(responder.has_room(), n * body.len() < QUEUED_ANSWER_BYTES_MAX / 2);
+            responder.send(body.clone());
+        }
+        let mut dropped = 0;
+        let reading = async {
+            for _ in 0..asked {
+                let answer = read_answer(&mut client).await;
+                dropped += usize::from(matches!(answer, Answer::Failed { .. }));
+            }
+            // The limit counts answers that wait, not all that were ever sent.
+            client.write_all(&requests(asked as u64..asked as u64 + 1, b"")).await.unwrap();
+            while inbox.borrow().is_empty() {
+                tokio::task::yield_now().await;
+            }
+            inbox.borrow_mut().pop().unwrap().1.send(body.clone());
+            let answer = Answer::Done { id: asked as u64, body: body.clone() };
+            assert_eq!(read_answer(&mut client).await, answer);
+        };
+        tokio::select! {
+            ended = serving => panic!("{ended:?}"),
+            () = reading => {}
+        }
+        assert!((more..=more + 1).contains(&dropped), "{dropped} of {asked} were dropped");
+    }
+
+    #[tokio::test]
+    async fn each_request_gets_one_answer_even_if_it_is_dropped() {
+        let (mut client, inbox, mut serving) = connect(1 << 16);
+        client.write_all(&requests(1..3, b"")).await.unwrap();
+        settle(&mut serving).await;
+        let mut taken = inbox.take();
+        drop(taken.pop());
+        let (body, responder) = taken.pop().unwrap();
+        responder.send(body);
+        settle(&mut serving).await;
+        assert!(matches!(read_answer(&mut client).await, Answer::Failed { id: 2, .. }));
+        assert_eq!(read_answer(&mut client).await, Answer::Done { id: 1, body: Bytes::new() });
+
+        client.write_all(&requests(3..4, b"")).await.unwrap();
+        client.shutdown().await.unwrap();
+        assert_eq!(serving.await, Ok(()), "nobody waits for the answer");
+        assert_eq!(inbox.borrow().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_hostile_deadline_is_clamped() {
+        let (mut client, inbox, mut serving) = connect(1 << 16);
+        client.write_all(&requests(1..2, b"")).await.unwrap();
+        settle(&mut serving).await;
+        let latest = Instant::now() + Duration::from_millis(DEADLINE_MS_MAX.into());
+        assert!(inbox.borrow()[0].1.deadline() <= latest);
+    }
+
+    #[tokio::test]
+    async fn an_answer_that_cannot_be_encoded_fails_its_own_request() {
+        let (mut client, inbox, mut serving) = connect(1 << 16);
+        client.write_all(&requests(1..3, b"")).await.unwrap();
+        settle(&mut serving).await;
+        let long = Bytes::from(vec![0; FRAME_BYTES_MAX]);
+        for ((_, responder), body) in inbox.borrow_mut().drain(..).zip([long, Bytes::new()]) {
+            responder.send(body);
+        }
+        settle(&mut serving).await;
+        let Answer::Failed { id: 1, detail, .. } = read_answer(&mut client).await else {
+            panic!("it was sent")
+        };
+        assert!(detail.contains("could not be sent"), "{detail}");
+        assert_eq!(read_answer(&mut client).await, Answer::Done { id: 2, body: Bytes::new() });
+    }
+
+    #[tokio::test]
+    async fn answers_outlive_the_connection_harmlessly() {
+        let (mut client, inbox, mut serving) = connect(1 << 16);
+        client.write_all(&requests(1..2, b"")).await.unwrap();
+        client.write_all(&[1, 0]).await.unwrap();
+        drop(client);
+        assert!(serving.as_mut().await.is_err());
+        for (_, responder) in inbox.take() {
+            responder.send(Bytes::new());
+        }
+    }
+}

@@ -1,0 +1,354 @@
+//! The names and fields with which messages appear in a trace.
+
+use quorate_traces::{Fields, Level};
+
+use crate::Traced;
+use quorate_protocol::command::{Answer, Command, Operation, Put, Txn};
+use quorate_protocol::entry::{Token, count_frames};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
+use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
+use quorate_protocol::rpc::replica::{Appended, Pulled, ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::store::{
+    ChangeReply, ReadReply, StoreRequest, StoreResponse, WatchReply,
+};
+
+impl Traced for StoreRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Read { .. } => "store.read",
+            Self::Change { change } => match &change.command {
+                Command::Txn(txn) => name_of_txn(txn),
+                Command::Grant { .. } => "store.grant",
+                Command::Revoke { .. } => "store.revoke",
+                Command::Compact { .. } => "store.compact",
+                Command::Barrier(_) => "store.barrier",
+            },
+            Self::Watch { .. } => "store.watch",
+            Self::KeepAlive { .. } => "store.keep_alive",
+            Self::Leases { .. } => "store.leases",
+            Self::Committed {} => "store.committed",
+            Self::Coordinator {} => "store.coordinator",
+            Self::Status {} => "store.status",
+            Self::Metrics {} => "store.metrics",
+        }
+    }
+
+    fn key(&self) -> Option<&Key> {
+        match self {
+            Self::Read { read } => read.txn.first_key(),
+            Self::Change { change } => change.command.first_key(),
+            Self::Watch { watch } => Some(watch.range.first()),
+            _ => None,
+        }
+    }
+
+    fn token(&self) -> Option<Token> {
+        match self {
+            Self::Change { change } => Some(change.token),
+            _ => None,
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Read { read } => out.field("level", format_args!("{:?}", read.level)),
+            Self::Change { change } => {
+                let Command::Txn(txn) = &change.command else { return out };
+                let mut bytes = 0;
+                txn.visit(&mut |operation| {
+                    if let Operation::Put(Put { value: Some(value), .. }) = operation {
+                        bytes += value.len();
+                    }
+                });
+                out.field("bytes", bytes)
+            }
+            Self::KeepAlive { lease, .. } => out.field("lease", lease),
+            _ => out,
+        }
+    }
+}
+
+/// A transaction with one operation has the name of that operation.
+fn name_of_txn(txn: &Txn) -> &'static str {
+    match txn.then.as_slice() {
+        [Operation::Put(_)] => "store.write",
+        [Operation::Delete(_)] => "store.delete",
+        [Operation::Txn(inner)] => name_of_txn(inner),
+        _ => "store.txn",
+    }
+}
+
+impl Traced for StoreResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        if let Some(why) = self.refused() {
+            return out.field("refused", why);
+        }
+        match self {
+            Self::Read(ReadReply::Found { answer, applied, .. }) => {
+                out.field("applied", applied);
+                match answer {
+                    Answer::Txn(outcome) => out.field("found", outcome.item().is_some()),
+                    _ => out,
+                }
+            }
+            Self::Change(ChangeReply::Applied { version, .. }) => out.field("version", version),
+            Self::Change(ChangeReply::Unknown) => out.field("outcome", "unknown"),
+            Self::Change(ChangeReply::Expired { .. }) => out.field("outcome", "expired"),
+            Self::Watch(WatchReply::Changes { changes, up_to }) => {
+                out.field("changes", changes.len()).field("revision", up_to.revision)
+            }
+            Self::Watch(WatchReply::Compacted { oldest }) => out.field("oldest", oldest),
+            Self::Committed(Ok(index)) => out.field("index", index),
+            Self::Coordinator(coordinator_info) => write_coordinator_info(coordinator_info, out),
+            Self::Status(status) => out.field("role", format_args!("{:?}", status.role)),
+            _ => out,
+        }
+    }
+}
+
+impl Traced for ReplicaRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Prepare { .. } => "replica.prepare",
+            Self::Append { append } if append.round.is_some() => "replica.confirm",
+            Self::Append { .. } => "replica.append",
+            Self::Pull { .. } => "replica.pull",
+            Self::Confirm {} => "replica.majority",
+            Self::CopyFrom { .. } => "replica.copy_from",
+            Self::ReportNode { .. } => "replica.report_node",
+            Self::Alert { .. } => "replica.alert",
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Prepare { prepare } => out.field("epoch", prepare.promise.epoch),
+            Self::Append { append } => {
+                out.field("epoch", append.promise.epoch).field("prev", append.prev);
+                out.field("entries", count_frames(&append.batch));
+                out.field("committed", append.committed);
+                match append.round {
+                    Some(round) => out.field("round", round),
+                    None => out,
+                }
+            }
+            Self::Pull { pull } => {
+                out.field("epoch", pull.promise.epoch).field("after", pull.after)
+            }
+            Self::Confirm {} => out,
+            Self::CopyFrom { order } => {
+                out.field("epoch", order.promise.epoch).field("source", order.source)
+            }
+            Self::ReportNode { report } => {
+                out.field("epoch", report.epoch).field("silent", report.silent)
+            }
+            Self::Alert { alert } => {
+                out.field("epoch", alert.view.epoch).field("view", &alert.view)
+            }
+        }
+    }
+}
+
+impl Traced for ReplicaResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Prepare(Ok(prepared)) => out.field("position", prepared.position),
+            Self::Append(Appended::Held { last, room, .. }) => {
+                out.field("held", last);
+                if *room { out } else { out.field("room", room) }
+            }
+            Self::Append(Appended::Gap { hint }) | Self::Pull(Pulled::Gap { hint }) => {
+                out.field("gap", hint)
+            }
+            Self::Pull(Pulled::Entries { batch }) => out.field("entries", count_frames(batch)),
+            Self::Pull(Pulled::TooOld { base }) => out.field("base", base),
+            Self::Confirm(Ok(confirmed)) => out.field("applied", confirmed.applied),
+            Self::Confirm(Err(why)) => out.field("refused", why),
+            Self::Prepare(Err(why))
+            | Self::Append(Appended::Declined(why))
+            | Self::Pull(Pulled::Declined(why))
+            | Self::CopyFrom(Err(why)) => out.field("declined", why),
+            Self::CopyFrom(Ok(())) | Self::ReportNode(()) | Self::Alert(()) => out,
+        }
+    }
+}
+
+impl Traced for HeartbeatRequest {
+    fn rpc(&self) -> &'static str {
+        "heartbeat.beat"
+    }
+
+    fn level(&self) -> Level {
+        Level::Trace
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        let Self::Beat { beat } = self;
+        write_beat(beat, out)
+    }
+}
+
+impl Traced for HeartbeatResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        let Self::Beat(beat) = self;
+        write_beat(beat, out)
+    }
+}
+
+fn write_beat<'a, 'b>(beat: &Beat, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+    out.field("of", beat.node).field("epoch", beat.view.epoch);
+    if beat.leaving { out.field("leaving", true) } else { out }
+}
+
+impl Traced for AppointeeRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Survey {} => "appointee.survey",
+            Self::Appoint { .. } => "appointee.appoint",
+            Self::Announce { .. } => "appointee.announce",
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Survey {} => out,
+            Self::Appoint { appointment } => {
+                out.field("epoch", appointment.view.epoch).field("view", &appointment.view)
+            }
+            Self::Announce { announcement } => {
+                out.field("epoch", announcement.newest.epoch);
+                match &announcement.active {
+                    Some(view) => out.field("view", view),
+                    None => out,
+                }
+            }
+        }
+    }
+}
+
+impl Traced for AppointeeResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Survey(survey) => {
+                out.field("promised", survey.promised).field("position", survey.position)
+            }
+            Self::Appoint(Err(why)) => out.field("refused", why),
+            Self::Appoint(Ok(())) | Self::Announce(()) => out,
+        }
+    }
+}
+
+impl Traced for BulkRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Open { .. } => "bulk.open",
+            Self::Page { .. } => "bulk.page",
+            Self::Close { .. } => "bulk.close",
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Open { open } => out.field("node", open.node),
+            Self::Page { session, .. } | Self::Close { session } => out.field("session", session),
+        }
+    }
+}
+
+impl Traced for BulkResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Open(Ok(opened)) => {
+                out.field("session", opened.session).field("snapshot", opened.snapshot)
+            }
+            Self::Page(Ok(page)) => out.field("bytes", page.parts.len()),
+            Self::Open(Err(why)) | Self::Page(Err(why)) => out.field("refused", why),
+            Self::Close(()) => out,
+        }
+    }
+}
+
+impl Traced for RegistryRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::Register { .. } => "registry.register",
+            Self::Nodes {} => "registry.nodes",
+            Self::Coordinator {} => "registry.coordinator",
+            Self::ReportCoordinator { .. } => "registry.report_coordinator",
+            Self::Resign { .. } => "registry.resign",
+            Self::ProposeMembers { .. } => "registry.propose_members",
+            Self::Progress { .. } => "registry.progress",
+            Self::Activate { .. } => "registry.activate",
+            Self::ReportLive { .. } => "registry.report_live",
+            Self::Settings {} => "registry.settings",
+            Self::Set { .. } => "registry.set",
+            Self::Admin { .. } => "registry.admin",
+            Self::Status {} => "registry.status",
+            Self::CheckIn { .. } => "registry.check_in",
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Register { registering } => {
+                out.field("address", &registering.address);
+                match &registering.identity {
+                    Some(identity) => out.field("node", identity.node),
+                    None => out,
+                }
+            }
+            Self::ReportCoordinator { report } => {
+                out.field("epoch", report.epoch).field("reporter", report.reporter);
+                out.field("vote", report.vote)
+            }
+            Self::Resign { resignation } => {
+                out.field("epoch", resignation.epoch).field("node", resignation.node)
+            }
+            Self::ProposeMembers { proposal } => {
+                out.field("epoch", proposal.epoch).field("members", &proposal.members)
+            }
+            Self::Progress { view } | Self::Activate { view } => out.field("epoch", view.epoch),
+            Self::ReportLive { live } => out.field("epoch", live.claim.epoch),
+            Self::Set { change } => {
+                out.field("setting", &change.name).field("to_value", &change.value)
+            }
+            Self::CheckIn { node } => out.field("node", node),
+            Self::Admin { command } => out.field("command", format!("{command:?}")),
+            Self::Nodes {} | Self::Coordinator {} | Self::Settings {} | Self::Status {} => out,
+        }
+    }
+}
+
+impl Traced for RegistryResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        if let Some(why) = self.error() {
+            return out.field("refused", why);
+        }
+        match self {
+            Self::Register(Ok(registered)) => {
+                out.field("node", registered.node).field("epoch", registered.newest.epoch)
+            }
+            Self::Nodes(nodes) => out.field("nodes", nodes.len()),
+            Self::Coordinator(coordinator_info) => write_coordinator_info(coordinator_info, out),
+            Self::ProposeMembers(Ok(view)) | Self::Activate(Ok(view)) => {
+                out.field("epoch", view.epoch).field("view", view)
+            }
+            Self::ReportLive(Ok(answer)) => out.field("epoch", answer.newest.epoch),
+            _ => out,
+        }
+    }
+}
+
+fn write_coordinator_info<'a, 'b>(
+    coordinator_info: &CoordinatorInfo,
+    out: &'a mut Fields<'b>,
+) -> &'a mut Fields<'b> {
+    out.field("epoch", coordinator_info.epoch);
+    if let Some((node, _)) = &coordinator_info.coordinator {
+        out.field("coordinator", node);
+    }
+    if coordinator_info.electing { out.field("electing", true) } else { out }
+}

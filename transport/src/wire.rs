@@ -1,0 +1,93 @@
+//! The two messages on a connection after its hello: calls and answers.
+//!
+//! tarpc has such messages, too, but its decoder panics on extreme deadlines: it adds them to the current time
+//! unchecked. So these send the time left, and [`serve`](crate::serve) cuts it to [`DEADLINE_MS_MAX`].
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::trace_context::{LoggedMessage, Traced};
+
+/// The longest deadline of a call. Both ends cut longer ones to this.
+pub const DEADLINE_MS_MAX: u32 = 60_000;
+
+/// A message from the dialer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Call<B> {
+    /// A request. The acceptor answers it exactly once.
+    Request {
+        /// The id of the call on its connection.
+        id: u64,
+        /// How long the caller still waits.
+        deadline_ms: u32,
+        /// The request.
+        body: B,
+    },
+}
+
+/// A message from the acceptor.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer<B> {
+    /// The answer.
+    Done {
+        /// The id of the call.
+        id: u64,
+        /// The answer.
+        body: B,
+    },
+    /// There will be no answer. The request may have been executed.
+    Failed {
+        /// The id of the call.
+        id: u64,
+        /// 0 if the request was dropped, 1 if its answer could not be encoded. Nobody reads it.
+        kind: u8,
+        /// The reason.
+        detail: String,
+    },
+}
+
+/// A message that a connection carries.
+pub trait Wire: Serialize + DeserializeOwned {
+    /// The message as it appears in traces, if it does.
+    fn logged(&self) -> Option<LoggedMessage<'_>>;
+}
+
+impl<B: Serialize + DeserializeOwned + Traced> Wire for Call<B> {
+    fn logged(&self) -> Option<LoggedMessage<'_>> {
+        let Self::Request { id, body, .. } = self;
+        Some(LoggedMessage::Request { id: *id, body })
+    }
+}
+
+impl<B: Serialize + DeserializeOwned + Traced> Wire for Answer<B> {
+    fn logged(&self) -> Option<LoggedMessage<'_>> {
+        Some(match self {
+            Self::Done { id, body } => LoggedMessage::Reply { id: *id, body: Ok(body) },
+            Self::Failed { id, detail, .. } => LoggedMessage::Reply { id: *id, body: Err(detail) },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    impl Traced for u32 {}
+    impl Traced for bytes::Bytes {}
+
+    fn check<M: Wire + std::fmt::Debug + PartialEq>(message: &M, bytes: &[u8]) {
+        assert_eq!(postcard::to_stdvec(message).unwrap(), bytes);
+        assert_eq!(postcard::from_bytes::<M>(bytes).unwrap(), *message);
+    }
+
+    /// Releases of neighbouring versions talk to each other.
+    #[test]
+    fn messages_have_the_same_bytes_in_all_versions() {
+        check(&Call::Request { id: 300, deadline_ms: 1_000, body: 7_u32 }, &[0, 172, 2, 232, 7, 7]);
+        check(&Answer::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
+        for kind in [0, 1] {
+            let failed = Answer::<u32>::Failed { id: 3, kind, detail: "no".to_owned() };
+            check(&failed, &[1, 3, kind, 2, b'n', b'o']);
+        }
+    }
+}
