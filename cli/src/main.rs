@@ -1,53 +1,45 @@
 //! The `quorate` binary: the command line, the shell, and the processes of a cluster.
 //!
-//! * `args`: command-line arguments; `discover`: finds the cluster to connect to.
-//! * `session`: runs commands; `grammar`, `shell`, `terminal`: read them from a prompt or a script; `value`: parses
-//!   values.
-//! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands on keys.
-//! * `daemon`, `serve`: run a server, a node, or both; `http`: the dashboard, health checks and metrics.
-//! * `admin`, `machine`, `status`, `doctor`, `users`, `certs`: administration.
-//! * `bench`: measures a cluster; `trace`: shows recorded traces.
-//! * `up`: runs a whole cluster on this machine, as real processes.
-//! * `output`, `exit`, `logging`, `signals`: output, exit codes, logs and traces, Unix signals.
+//! The commands, by who types them:
+//!
+//! * [`data`]: applications and their developers: read, write, watch, lock and the like.
+//! * [`shell`]: the same people, at a prompt or in a script.
+//! * [`admin`]: operators.
+//! * [`daemon`]: service managers: a server, a node, or both.
+//! * [`up`], [`mod@bench`], [`trace`]: people who try Quorate out, measure it, or look into it.
+//!
+//! Below them, each using only those after it:
+//!
+//! * [`connect`]: finds the cluster to connect to.
+//! * [`supervisor`]: the processes and files of a cluster on this machine.
+//! * [`common`]: output, exit codes, logs, signals.
+//! * [`args`]: the command line.
 //!
 //! The protocol is in the libraries, not here.
 
-mod args;
-mod discover;
-mod session;
-mod grammar;
+mod data;
 mod shell;
-mod terminal;
-mod value;
-mod keys;
-mod txn;
-mod watch;
-mod lock;
-mod backup;
-mod daemon;
-mod serve;
-mod http;
 mod admin;
-mod machine;
-mod status;
-mod doctor;
-mod users;
-mod certs;
+mod daemon;
+mod up;
 mod bench;
 mod trace;
-mod up;
-mod output;
-mod exit;
-mod logging;
-mod signals;
+mod connect;
+mod supervisor;
+mod common;
+mod args;
 
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
 
+use admin::{certs, doctor, machine, recovery, settings, status, users};
 use args::{Cli, Command, ConnectArgs};
-use exit::{Code, Failure};
+use common::exit::{Code, Failure};
+use common::process::block_on;
+use common::{logging, output};
+use data::{backup, lock};
 
 fn main() -> ExitCode {
     let typed = Cli::try_parse().unwrap_or_else(|mut error| {
@@ -80,8 +72,10 @@ fn main() -> ExitCode {
 fn run(command: Command) -> Result<Code, Failure> {
     match command {
         Command::Up(typed) => up::up(typed),
-        Command::Down { data } => block_on(up::down(&data.unwrap_or_else(discover::data_dir))),
-        Command::Serve(typed) => serve::serve(&typed),
+        Command::Down { data } => {
+            block_on(supervisor::control::down(&data.unwrap_or_else(connect::data_dir)))
+        }
+        Command::Serve(typed) => daemon::serve(&typed),
         Command::Server(typed) => daemon::server(typed),
         Command::Node(typed) => daemon::node(typed),
         Command::Completions { shell } => {
@@ -113,7 +107,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Trace(typed) => trace::trace(&typed),
         Command::Data(mut typed) => {
             let connect = typed.common().connect.clone();
-            client(&connect, session::data(&connect, *typed))
+            client(&connect, data::data(&connect, *typed))
         }
         Command::Verify { file, output } => backup::verify(&file, output.format()),
         Command::Shell(typed) => client(&typed.connect.clone(), shell::shell(typed)),
@@ -122,11 +116,13 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
         }
-        Command::Rebuild(typed) => client(&typed.operator.connect.clone(), admin::rebuild(typed)),
-        Command::AbandonData { yes, operator } => {
-            client(&operator.connect, admin::abandon_data(yes, &operator))
+        Command::Rebuild(typed) => {
+            client(&typed.operator.connect.clone(), recovery::rebuild(typed))
         }
-        Command::Settings(typed) => client(&typed.connect.clone(), admin::settings(typed)),
+        Command::AbandonData { yes, operator } => {
+            client(&operator.connect, recovery::abandon_data(yes, &operator))
+        }
+        Command::Settings(typed) => client(&typed.connect.clone(), settings::settings(typed)),
     }
 }
 
@@ -137,10 +133,4 @@ fn client(
 ) -> Result<Code, Failure> {
     let _trace = logging::trace_only("client", &connect.tracing);
     block_on(work)
-}
-
-/// Runs `work` on this thread.
-fn block_on<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(Failure::cannot("start"))?.block_on(work)
 }

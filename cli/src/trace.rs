@@ -9,8 +9,8 @@ use quorate_trace_viewer::print::{Question, explain, merge, page, shiviz, slowes
 use quorate_trace_viewer::{Limits, Trace, view};
 
 use crate::args::TraceCommand;
-use crate::exit::{Code, Failure};
-use crate::output::{print_data, print_message};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message};
 
 /// How many findings are printed one by one.
 const FINDINGS_PRINTED_MAX: usize = 20;

@@ -39,7 +39,7 @@
 //!
 //! The modules, in reading order:
 //!
-//! * `client`: the client itself; `operator`: looking at a cluster and changing its settings.
+//! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
 //! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`: what it offers beyond one read or change.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
@@ -53,6 +53,7 @@
 
 mod client;
 mod operator;
+mod health;
 mod read;
 mod watch;
 mod lease;
@@ -74,6 +75,7 @@ pub use address::{BadAddress, DEFAULT_PORT, parse_address};
 pub use backup::{Backup, BackupReader, BadBackup, item_json, put_bytes, take_bytes};
 pub use client::{ADDRESSES_MAX, CONNECT_TIMEOUT, Client, ConnectError, REQUESTS_IN_FLIGHT_MAX};
 pub use error::{Error, OperatorError};
+pub use health::{Health, Warning};
 pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};

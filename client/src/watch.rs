@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_protocol::command::Outcome;
 use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
@@ -27,6 +28,39 @@ pub struct Changes {
 }
 
 impl Client {
+    /// Calls `each` with the changes of a key, and returns the oldest revision that is kept if older ones were dropped.
+    /// `now` is a read of the key: it has the last change even if the history no longer does.
+    pub async fn history<E: From<Error>>(
+        &self,
+        key: &str,
+        now: &Outcome,
+        mut each: impl FnMut(Vec<KeyChange>) -> Result<(), E>,
+    ) -> Result<Option<Revision>, E> {
+        let range = || Range::Key(key.into());
+        // Revision 1 is the empty state, so there are no changes before it.
+        let mut changes = self.changes(range(), Revision(1));
+        let (mut dropped, mut last) = (None, Revision(0));
+        loop {
+            match changes.next_until(now.revision).await {
+                Ok(None) => break,
+                Ok(Some(changes)) => {
+                    last = changes.last().map_or(last, |change| change.revision);
+                    each(changes)?;
+                }
+                Err(Error::Compacted { oldest }) => {
+                    dropped = Some(oldest);
+                    changes = self.changes(range(), oldest);
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+        if let Some(item) = now.item().filter(|item| item.modified > last) {
+            let (revision, key, item) = (item.modified, item.key.clone(), Some(item.clone()));
+            each(vec![KeyChange { revision, key, item, previous: None }])?;
+        }
+        Ok(dropped)
+    }
+
     /// Watches a range: returns each change after a revision exactly once, in order. A failed node only
     /// delays changes.
     ///

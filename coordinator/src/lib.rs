@@ -1,8 +1,585 @@
-//! The coordinator of Quorate: it orders every write, replicates it to the nodes, and answers reads
-//! with what a majority holds.
+//! The coordinator of Quorate: it orders every write, replicates it to the nodes, and answers reads with what a
+//! majority holds.
 //!
-//! Any node can be appointed; its process then runs a [`core::Core`] beside its own replica. The
-//! core decides, and the node's shell acts: this crate has no socket, thread, file or lock. The
-//! server elects the coordinator, and the node's own replica keeps the log.
+//! The server can appoint any node. Its process then runs a [`Core`] beside its own replica, which keeps the log.
+//!
+//! The core is pure: `(now, event, own replica) -> effects`.
+//! It has no clock, socket, thread or randomness. The same events in the same order give the same
+//! effects: in production, in the golden scripts and in a simulation.
+//!
+//! * [`event`]: the inputs, and what the core may read.
+//! * [`effect`]: the outputs.
+//! * [`takeover`]: from an appointment to an active view.
+//! * [`order`]: turns requests into entries, and the results of entries into answers.
+//! * [`streams`], [`stream`], [`recent`]: send entries to members and learners.
+//! * [`round`]: has a majority confirm reads and keepalives.
+//! * `leases`, `history`: end leases, and drop old history.
+//! * [`members`]: which nodes to evict and which to admit.
+//!
+//! This file holds the rest: what is committed, and when to resign.
 
-pub mod core;
+pub mod event;
+pub mod effect;
+pub mod takeover;
+pub mod order;
+pub mod streams;
+pub mod stream;
+pub mod recent;
+pub mod round;
+mod leases;
+mod history;
+pub mod members;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::invariant;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::registry::{
+    Live, LiveAnswer, RegistryError, RegistryRequest, RegistryResponse, Resignation,
+};
+use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
+use quorate_protocol::rpc::store::{ChangeReply, Refused};
+use quorate_protocol::settings::{Patterns, Settings};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::view::{Directory, Members, View};
+
+use effect::Effect;
+use event::{Event, OwnReplica, Sequence};
+use history::History;
+use leases::Leases;
+use members::Membership;
+use order::Orderer;
+use round::Rounds;
+use stream::Stream;
+use streams::Streams;
+use takeover::Phase;
+
+/// The shortest time between two small batches, and between the starts of two small read rounds.
+pub const BATCH_INTERVAL_MIN: Millis = Millis(1);
+
+/// One step of the core: its time, our own replica as it is now, and the effects so far.
+struct Step<'a> {
+    now: Moment,
+    replica: &'a OwnReplica<'a>,
+    effects: &'a mut Vec<Effect>,
+}
+
+/// The coordinator of one node. It lives as long as the node's process, through any number of appointments.
+#[derive(Clone, Debug)]
+pub struct Core {
+    me: NodeId,
+    settings: Settings,
+    patterns: Patterns,
+    phase: Phase,
+    /// When to repeat the last question of a takeover. `None` while our own log writes what was pulled.
+    retry_at: Option<Moment>,
+    /// The newest view we were appointed to.
+    view: View,
+    /// The promises for that view so far.
+    prepared: BTreeMap<NodeId, Prepared>,
+    /// The members of the active view, which is the previous one until ours is activated.
+    active: Members,
+    /// The first entry of our epoch.
+    barrier: Version,
+    /// Everything up to here is committed (INV-5). Never falls.
+    committed: Version,
+    /// What our own state had applied when we took over. Until activation, we call only this committed.
+    applied_before: Version,
+    /// When the last batch left.
+    ordered_at: Moment,
+    orderer: Orderer,
+    streams: Streams,
+    rounds: Rounds,
+    leases: Leases,
+    history: History,
+    membership: Membership,
+    /// When something was last committed, a member came closer, or there was last nothing to wait for.
+    progress_at: Moment,
+    reported_at: Moment,
+    resigned_at: Option<Moment>,
+    server_failures: u32,
+    stopping: bool,
+}
+
+impl Core {
+    /// A coordinator that was not appointed yet.
+    #[must_use]
+    pub fn new(me: NodeId, settings: Settings) -> Self {
+        Self {
+            me,
+            patterns: Patterns::compile(&settings)
+                .expect("settings are checked where they are set"),
+            settings,
+            phase: Phase::default(),
+            retry_at: None,
+            view: View::default(),
+            prepared: BTreeMap::new(),
+            active: Members::default(),
+            barrier: Version::ZERO,
+            committed: Version::ZERO,
+            applied_before: Version::ZERO,
+            ordered_at: Moment::default(),
+            orderer: Orderer::default(),
+            streams: Streams::new(me),
+            rounds: Rounds::default(),
+            leases: Leases::default(),
+            history: History::default(),
+            membership: Membership::default(),
+            progress_at: Moment::default(),
+            reported_at: Moment::default(),
+            resigned_at: None,
+            server_failures: 0,
+            stopping: false,
+        }
+    }
+
+    /// Handles one event and appends the resulting effects.
+    pub fn step(
+        &mut self,
+        now: Moment,
+        event: Event,
+        replica: &OwnReplica<'_>,
+        effects: &mut Vec<Effect>,
+    ) {
+        let step = &mut Step { now, replica, effects };
+        match event {
+            // Ignore answers to questions of an earlier epoch.
+            Event::Prepared { epoch, .. } | Event::Pulled { epoch, .. }
+                if epoch != self.view.epoch => {}
+            Event::Appointed(appointment) => self.appointed(step, *appointment),
+            Event::Change { call, change, deadline } => {
+                if matches!(self.phase, Phase::Idle) {
+                    step.effects.push(order::refuse(call, Refused::NotCoordinator { hint: None }));
+                } else {
+                    self.orderer.enqueue(call, change, deadline, step.effects);
+                }
+            }
+            Event::Query { call, query, deadline } => self.query(step, call, query, deadline),
+            Event::Prepared { from, answer: Some(answer), .. } => self.prepared(step, from, answer),
+            // Asked again at a tick.
+            Event::Prepared { answer: None, .. } => {}
+            Event::Appended { from, sequence, epoch, answer } => {
+                self.appended(step, from, sequence, epoch, answer.as_ref());
+            }
+            Event::Pulled { from, answer, .. } => self.pulled(step, from, answer),
+            Event::Copied { done } => self.copied(step, done),
+            Event::CopiesFromUs { node } => self.catches_up(step, node),
+            Event::Applied { through, replies } => self.applied(step, through, replies),
+            Event::ServerAnswered(request, answer) => {
+                self.server_answered(step, request, answer.map(|answer| *answer));
+            }
+            Event::Reported(report) => self.reported(step, report),
+            Event::Leaving { node, leaving } => self.leaving(now, node, leaving),
+            Event::Stop => self.stop(step),
+            Event::Drained => self.drained(step),
+            Event::Tick => self.tick(step),
+        }
+    }
+
+    /// The template for appends. The caller fills in `prev`, `batch` and `round`.
+    fn header(&self) -> Append {
+        Append {
+            history: self.view.history,
+            promise: self.view.promise(),
+            prev: Version::ZERO,
+            batch: Bytes::new(),
+            committed: if self.is_activated() || mutant::is_on(Mutant::CommitByCount) {
+                self.committed
+            } else {
+                self.applied_before
+            },
+            round: None,
+        }
+    }
+
+    /// The same for the other nodes. None of them may apply an entry before our own state has
+    /// (INV-11). Otherwise a nearby read could be newer than a later one here.
+    fn header_for_others(&self, replica: &OwnReplica<'_>) -> Append {
+        let header = self.header();
+        Append { committed: header.committed.min(replica.applied), ..header }
+    }
+
+    /// Our own state has applied more.
+    fn applied(
+        &mut self,
+        step: &mut Step<'_>,
+        through: Version,
+        replies: Vec<(Version, ChangeReply)>,
+    ) {
+        if matches!(self.phase, Phase::Finishing) {
+            // After a restart there may be a long log to apply. Another node would need as long.
+            self.progress_at = step.now;
+        }
+        for lease in self.orderer.applied(through, replies, step.effects) {
+            self.leases.learn(step.now, lease, step.replica.store);
+        }
+        self.try_serve(step);
+    }
+
+    /// The server answered. Ignores answers to questions of an earlier epoch.
+    fn server_answered(
+        &mut self,
+        step: &mut Step<'_>,
+        request: RegistryRequest,
+        answer: Option<RegistryResponse>,
+    ) {
+        use {RegistryRequest as Asked, RegistryResponse as Answer};
+        let epoch = self.view.epoch;
+        match (request, answer) {
+            (Asked::Activate { view }, Some(Answer::Activate(answer))) if view.epoch == epoch => {
+                self.activation(step, answer);
+            }
+            (Asked::ProposeMembers { proposal }, Some(Answer::ProposeMembers(answer)))
+                if proposal.epoch == epoch =>
+            {
+                self.proposed(step, answer);
+            }
+            (Asked::ReportLive { live }, answer)
+                if live.claim.epoch == epoch && self.is_activated() =>
+            {
+                match answer {
+                    Some(Answer::ReportLive(answer)) => self.live(step, answer),
+                    _ => self.server_failures = self.server_failures.saturating_add(1),
+                }
+            }
+            (_, Some(Answer::Settings(Ok(settings)))) => self.learn_settings(settings),
+            // A lost answer: the question is asked again at a tick.
+            _ => {}
+        }
+    }
+
+    /// A node answered an append, perhaps one of an earlier epoch. Only `Held` counts towards a
+    /// quorum (INV-4).
+    fn appended(
+        &mut self,
+        step: &mut Step<'_>,
+        from: NodeId,
+        sequence: Sequence,
+        epoch: Epoch,
+        answer: Option<&Appended>,
+    ) {
+        if let Some(Appended::Held { last, round, .. }) = answer {
+            if let Some(round) = *round
+                && self.view.members.contains(from)
+            {
+                let header = self.header();
+                self.rounds.answer(step, from, &header, round);
+            }
+            if from == self.me && matches!(self.phase, Phase::Pulling { .. }) {
+                return self.continue_pull(step);
+            }
+            if self.streams.answered(step, from, sequence, answer) {
+                if from != self.me && *last < self.barrier.max(self.committed) {
+                    self.catches_up(step, from);
+                }
+                self.try_activate(step);
+                self.advance(step);
+            }
+            return;
+        }
+        self.streams.answered(step, from, sequence, answer);
+        if from == self.me && epoch == self.view.epoch {
+            self.retry_pull(step);
+        }
+        if let Some(Appended::Declined(declined)) = answer {
+            self.declined(step, *declined);
+        }
+    }
+
+    /// A node that lags has come closer. If it is a member, a commit may depend on it, so this is progress: any other
+    /// coordinator would have to wait for it as well.
+    fn catches_up(&mut self, step: &mut Step<'_>, node: NodeId) {
+        if !self.view.members.contains(node) {
+            return;
+        }
+        if self.is_activated() {
+            self.progress_at = step.now;
+        } else {
+            self.barrier_progresses(step);
+        }
+    }
+
+    /// Steps down if our own replica has promised another coordinator. Its state must not count any
+    /// more, or a read round could miss newer writes.
+    fn step_down_if_fenced(&mut self, step: &mut Step<'_>) -> bool {
+        let promised = step.replica.promised;
+        let fenced = !promised.admits(&self.view.promise());
+        if fenced {
+            self.step_down(Some(promised), step.effects);
+        }
+        fenced
+    }
+
+    /// A node declined. If it has promised a higher epoch, we are deposed.
+    fn declined(&mut self, step: &mut Step<'_>, declined: Declined) {
+        let Declined::Fenced { promised } = declined else { return };
+        let ours = self.view.promise();
+        if promised.coordinator == self.me && promised.epoch > ours.epoch {
+            // The higher epoch is our own proposal, whose answer is late or was lost: ask for it again.
+            return self.propose_again(step);
+        }
+        let deposed = promised.epoch > ours.epoch
+            || promised.epoch == ours.epoch && promised.coordinator != ours.coordinator;
+        if deposed {
+            self.step_down(Some(promised), step.effects);
+        }
+    }
+
+    /// Computes what is committed, and tells our own replica to apply it.
+    fn advance(&mut self, step: &mut Step<'_>) {
+        if !self.is_activated() && !mutant::is_on(Mutant::CommitByCount) {
+            return;
+        }
+        let held = self.streams.held_by_quorum(&self.view.members);
+        // Entries of older epochs are committed by the barrier behind them, never by counting copies.
+        let by_count = mutant::is_on(Mutant::CommitByCount);
+        if (held >= self.barrier || by_count) && held > self.committed {
+            let holds = |node| self.streams.peers.get(&node).is_some_and(|it| it.acked >= held);
+            let (holders, members) = (self.view.members.filter(holds), &self.view.members);
+            invariant!(
+                holders.len() >= members.write_quorum(),
+                "INV-4: only {holders} hold {held}"
+            );
+            invariant!(self.active == *members, "INV-5: only an active view commits");
+            self.committed = held;
+            self.progress_at = step.now;
+            let header = self.header();
+            self.streams.notify_own_replica(step, &header);
+        }
+        self.try_serve(step);
+    }
+
+    /// All ready events were handled: batches and read rounds leave.
+    fn drained(&mut self, step: &mut Step<'_>) {
+        if self.step_down_if_fenced(step) {
+            return;
+        }
+        if matches!(self.phase, Phase::Idle | Phase::Preparing | Phase::Pulling { .. }) {
+            return;
+        }
+        if self.is_activated() && step.replica.fingerprint().is_none() {
+            return self.resign_damaged(step);
+        }
+        let header = self.header_for_others(step.replica);
+        if self.is_serving() {
+            if !self.run_rounds(step, &header) {
+                return self.resign_damaged(step);
+            }
+            if self.may_order(step) {
+                let tail = Version { epoch: self.view.epoch, ..self.streams.tail };
+                invariant!(self.streams.tail == tail, "INV-1: an epoch continues from its barrier");
+                let full = step.replica.is_full();
+                let batch = self.orderer.order(step, tail, &self.patterns, full);
+                self.ordered_at = step.now;
+                self.streams.push(step, &header, batch);
+            }
+        }
+        self.streams.pump_all(step, &header);
+    }
+
+    /// Our own state is damaged or differs from the majority's: another node must coordinate.
+    fn resign_damaged(&mut self, step: &mut Step<'_>) {
+        step.effects.push(Effect::DiscardState);
+        self.resign(step, false);
+        self.step_down(None, step.effects);
+    }
+
+    /// Whether to send the waiting requests as a batch now.
+    ///
+    /// Each batch costs every member a sync. So a batch is sent when at least as many requests wait
+    /// as are in flight. If members are far away and commits take long, a small batch also leaves
+    /// once our own log has everything and [`BATCH_INTERVAL_MIN`] has passed. A stalled local log does not
+    /// block commits while the other members form a majority. [`Recent`](recent::Recent) limits how
+    /// far it may lag.
+    fn may_order(&self, step: &mut Step<'_>) -> bool {
+        if !self.orderer.has_work() || !step.replica.has_room || self.waits_for_room(step.now) {
+            return false;
+        }
+        let in_own_log = self.streams.own_acked();
+        let has_rested =
+            in_own_log >= self.streams.tail && step.now >= self.ordered_at + BATCH_INTERVAL_MIN;
+        (has_rested || self.orderer.has_as_many_as_in_flight(self.committed))
+            && !self.streams.recent.is_too_far_behind(in_own_log)
+    }
+
+    fn tick(&mut self, step: &mut Step<'_>) {
+        if self.step_down_if_fenced(step) {
+            return;
+        }
+        self.orderer.expire(step);
+        self.rounds.expire(step);
+        self.tick_takeover(step);
+        if matches!(self.phase, Phase::Idle | Phase::Preparing | Phase::Pulling { .. }) {
+            return;
+        }
+        let header = self.header_for_others(step.replica);
+        let idle_after = self.settings.heartbeat_ms;
+        self.streams.tick(step, idle_after, &header);
+        if self.is_activated() {
+            self.resign_if_stuck(step);
+        }
+        if !self.is_serving() {
+            return;
+        }
+        self.repeat_rounds(step, &header);
+        let history = self.history.compact(step.now, step.replica, &self.settings);
+        self.orderer.own.extend(self.leases.expired(step.now).into_iter().chain(history));
+        if step.now >= self.reported_at + self.settings.update_interval_ms {
+            self.report_live(step);
+        }
+        self.consider_members(step);
+    }
+
+    /// Reports to the server which nodes are live, with the floor of each.
+    fn report_live(&mut self, step: &mut Step<'_>) {
+        self.reported_at = step.now;
+        let fresh = self.settings.suspect_after_ms;
+        let is_fresh = |stream: &Stream| stream.last_ack.is_some_and(|at| step.now <= at + fresh);
+        let live = self.streams.peers.iter().filter(|(_, stream)| is_fresh(stream));
+        let positions = live.map(|(node, stream)| (*node, stream.acked.min(self.committed)));
+        let live = Live { claim: self.claim(), positions: positions.collect() };
+        step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
+    }
+
+    fn live(&mut self, step: &mut Step<'_>, answer: Result<LiveAnswer, RegistryError>) {
+        self.server_failures = 0;
+        match answer {
+            Err(RegistryError::Stale { newest, .. }) if newest != self.view.promise() => {
+                self.step_down(Some(newest), step.effects);
+            }
+            Err(_) => {}
+            Ok(LiveAnswer { settings, nodes, newest }) => {
+                self.learn_settings(settings);
+                self.learn_nodes(nodes);
+                for node in self.membership.nodes.keys() {
+                    self.streams.open(*node, step.replica.log.last());
+                }
+                if newest.epoch > self.view.epoch && newest.coordinator != self.me {
+                    self.step_down(Some(newest), step.effects);
+                }
+            }
+        }
+    }
+
+    /// Whether the server has left `reconnect_attempts` reports unanswered. Heartbeats carry this,
+    /// so that nodes that still reach the server can depose us.
+    #[must_use]
+    pub fn has_lost_server(&self) -> bool {
+        self.is_serving() && self.server_failures >= self.settings.reconnect_attempts
+    }
+
+    fn learn_settings(&mut self, settings: Settings) {
+        if settings.version > self.settings.version
+            && let Ok(patterns) = Patterns::compile(&settings)
+        {
+            self.patterns = patterns;
+            self.settings = settings;
+        }
+    }
+
+    /// Updates the directory, and closes the streams to nodes that were removed.
+    fn learn_nodes(&mut self, nodes: Directory) {
+        let members = &self.view.members;
+        self.streams.peers.retain(|node, _| nodes.contains_key(node) || members.contains(*node));
+        self.membership.nodes = nodes;
+    }
+
+    /// Whether so many members have a full log that no write quorum is left. Then writes wait,
+    /// because no other coordinator could do better.
+    fn waits_for_room(&self, now: Moment) -> bool {
+        let fresh = self.settings.suspect_after_ms;
+        let has_room = |node: &NodeId| {
+            let full_at = self.streams.peers.get(node).and_then(|stream| stream.full_at);
+            full_at.is_none_or(|at| now > at + fresh)
+        };
+        self.view.members.iter().filter(has_room).count() < self.view.members.write_quorum()
+    }
+
+    /// Resigns if for `resign_after` nothing was committed or no round was finished, or if our own log does not answer.
+    /// It does so even if no member answers: an election also asks the other nodes, and may find a majority.
+    fn resign_if_stuck(&mut self, step: &mut Step<'_>) {
+        let own_log = self.streams.peers.get(&self.me).and_then(|stream| stream.waiting_since);
+        // Until it serves, it always waits for something, at least for its own state.
+        let all_committed = self.is_serving() && self.orderer.is_all_committed(self.committed);
+        if all_committed {
+            self.progress_at =
+                self.progress_at.max(self.rounds.unfinished_since.unwrap_or(step.now));
+        }
+        if self.waits_for_room(step.now) {
+            self.progress_at = step.now;
+        }
+        let is_long_ago = |at: Moment| step.now >= at + self.settings.resign_after_ms;
+        if is_long_ago(self.progress_at) || own_log.is_some_and(is_long_ago) {
+            self.resign_once(step, false);
+        }
+    }
+
+    /// Resigns, unless it has just done so.
+    fn resign_once(&mut self, step: &mut Step<'_>, leaving: bool) {
+        if self.resigned_at.is_none_or(|at| step.now >= at + self.settings.resign_after_ms) {
+            self.resign(step, leaving);
+        }
+    }
+
+    fn resign(&mut self, step: &mut Step<'_>, leaving: bool) {
+        self.resigned_at = Some(step.now);
+        let resignation = Resignation { epoch: self.view.epoch, node: self.me, leaving };
+        step.effects.push(Effect::AskServer(RegistryRequest::Resign { resignation }));
+    }
+
+    /// A planned stop: resigns, and serves on until the successor's `prepare` fences it off.
+    fn stop(&mut self, step: &mut Step<'_>) {
+        self.stopping = true;
+        if !matches!(self.phase, Phase::Idle) {
+            self.resign(step, true);
+        }
+    }
+
+    /// Stops coordinating. Ordered requests may still be committed; waiting ones are refused.
+    fn step_down(&mut self, by: Option<Promise>, effects: &mut Vec<Effect>) {
+        if matches!(self.phase, Phase::Idle) {
+            return;
+        }
+        self.phase = Phase::Idle;
+        let hint = by.and_then(|promise| {
+            let known = self.membership.nodes.get(&promise.coordinator)?;
+            Some((promise.coordinator, known.address.clone()))
+        });
+        let refused = Refused::NotCoordinator { hint };
+        // In this order, because a waiting request may be the retry of an ordered one.
+        self.orderer.refuse_waiting(&refused, effects);
+        self.orderer.abandon_ordered(effects);
+        self.rounds.refuse_all(&refused, effects);
+        self.streams.reset();
+        self.leases = Leases::default();
+        self.history = History::default();
+        self.membership.reset();
+        self.resigned_at = None;
+        self.server_failures = 0;
+        effects.push(Effect::SteppedDown { epoch: self.view.epoch });
+    }
+
+    /// The node that this coordinator runs on.
+    #[must_use]
+    pub fn me(&self) -> NodeId {
+        self.me
+    }
+
+    /// The newest view this coordinator was appointed to.
+    #[must_use]
+    pub fn view(&self) -> &View {
+        &self.view
+    }
+
+    /// Everything up to here is committed, as far as this coordinator knows.
+    #[must_use]
+    pub fn committed(&self) -> Version {
+        self.committed
+    }
+}

@@ -5,7 +5,7 @@
 //! * [`log`]: entries and promises, durable before they are acknowledged.
 //! * [`checkpoint`]: the state on disk.
 //! * [`driver`]: runs the cores over the state. The simulator runs it too.
-//! * [`shell`]: sockets, threads and files around the driver.
+//! * [`shell`]: sockets, threads and files around the driver. The simulator builds without it.
 //!
 //! Deliberately absent: elections and membership (the server decides), the order of requests (the crate
 //! `coordinator`), what a request does (the crate `store`), and process-wide state, so that one process may host
@@ -15,8 +15,10 @@ pub mod core;
 pub mod log;
 pub mod checkpoint;
 pub mod driver;
+#[cfg(feature = "shell")]
 pub mod shell;
 
+#[cfg(feature = "shell")]
 pub use shell::{
     Config, DirectoryError, Error, LOG_SEGMENT_BYTES_DEFAULT, OpenFailed, RegisterFailed, run,
 };

@@ -9,20 +9,17 @@
 //!
 //! * [`core`]: every decision, as a pure state machine. Start there.
 //! * [`seat`]: how several servers act as one: which of them leads, and what a majority has stored.
-//! * [`store`]: the state file, checksummed and replaced as a whole, in a locked directory.
 //! * [`rebuild`]: a new registry from what the nodes hold, if the servers' disks are lost.
-//! * [`mod@run`]: the shell around the seat: the event loop, the sockets and the disk thread.
+//! * [`shell`]: the event loop, the sockets and the state file around the seat. The simulator builds without it.
 //!
 //! The files on a majority of the servers are the cluster's root of trust. Never restore an older
 //! copy: the registry then stops as soon as it meets an epoch that it never issued.
 
 pub mod core;
 pub mod seat;
-pub mod store;
-mod disk;
-mod node_calls;
-mod seat_links;
 pub mod rebuild;
-pub mod run;
+#[cfg(feature = "shell")]
+pub mod shell;
 
-pub use run::{Config, Error, Server};
+#[cfg(feature = "shell")]
+pub use shell::{Config, Error, Server};

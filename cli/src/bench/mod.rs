@@ -20,11 +20,11 @@ use rustix::process::Signal;
 use tokio::time::timeout;
 
 use crate::args::{Bench, Format, Workload};
-use crate::daemon;
-use crate::discover::Target;
-use crate::exit::{Code, Failure};
-use crate::output::{print_data, print_message, progress};
-use crate::signals::Signals;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message, progress};
+use crate::common::process::raise_open_files;
+use crate::common::signals::Signals;
+use crate::connect::Target;
 use load::{Load, Run};
 use report::Report;
 
@@ -96,7 +96,7 @@ async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
     let mut load = Load::new(plan, target.connect(timeout).await?);
     load.write_first(0).await.map_err(explain)?;
 
-    daemon::raise_open_files();
+    raise_open_files();
     progress("connecting");
     for _ in 1..connections {
         load.clients.push(target.connect(timeout).await?);

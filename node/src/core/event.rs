@@ -1,6 +1,6 @@
 //! The inputs of a node's core.
 
-pub use quorate_coordinator::core::event::CallId;
+pub use quorate_coordinator::event::CallId;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::ids::{History, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};

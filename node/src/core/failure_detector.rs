@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_coordinator::core::order::BATCH_ENTRIES_MAX;
+use quorate_coordinator::order::BATCH_ENTRIES_MAX;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryRequest, Report};

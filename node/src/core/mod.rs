@@ -7,7 +7,7 @@
 //! * `freshness`: how old the state may be.
 //!
 //! This file joins them, and handles registration, views, appointments and stopping. The process's coordinator is a
-//! core of its own ([`quorate_coordinator::core`]). The driver passes calls between the two as if they ran on
+//! core of its own ([`quorate_coordinator`]). The driver passes calls between the two as if they ran on
 //! different machines.
 
 pub mod effect;

@@ -7,7 +7,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
-use quorate_coordinator::core::event::OwnReplica;
+use quorate_coordinator::event::OwnReplica;
 use quorate_protocol::command::{Command, RULES};
 use quorate_protocol::entry::{Entry, Frame, decode_frames};
 use quorate_protocol::ids::Index;

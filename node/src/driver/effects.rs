@@ -2,9 +2,9 @@
 //! machines.
 
 use bytes::Bytes;
-use quorate_coordinator::core::effect::Effect as CoordinatorEffect;
-use quorate_coordinator::core::streams::FEED_BYTES_MAX;
-use quorate_coordinator::core::takeover::PULL_BYTES_MAX;
+use quorate_coordinator::effect::Effect as CoordinatorEffect;
+use quorate_coordinator::streams::FEED_BYTES_MAX;
+use quorate_coordinator::takeover::PULL_BYTES_MAX;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::replica::{

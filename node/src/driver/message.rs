@@ -1,7 +1,7 @@
 //! What goes into a driver and what comes out of it.
 
 use bytes::Bytes;
-use quorate_coordinator::core::event::{self as coordination, Sequence};
+use quorate_coordinator::event::{self as coordination, Sequence};
 use quorate_protocol::ids::{ClusterId, Epoch, Index, NodeId, StoreId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};

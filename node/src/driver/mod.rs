@@ -28,8 +28,8 @@ mod tests;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_coordinator::core::Core as Coordinator;
-use quorate_coordinator::core::effect::Effect as CoordinatorEffect;
+use quorate_coordinator::Core as Coordinator;
+use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_protocol::entry::Entry;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;

@@ -9,7 +9,7 @@
 
 use std::mem;
 
-use quorate_coordinator::core::event::Query;
+use quorate_coordinator::event::Query;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};

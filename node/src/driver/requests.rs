@@ -1,6 +1,6 @@
 //! Incoming calls.
 
-use quorate_coordinator::core::event::Query;
+use quorate_coordinator::event::Query;
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
@@ -164,9 +164,9 @@ impl Driver {
         let is_member = self.node.view().is_some_and(|view| view.members.contains(self.me()));
         if !self.node.is_registered() {
             Role::Joining
-        } else if coordinator.is_some_and(quorate_coordinator::core::Core::is_serving) {
+        } else if coordinator.is_some_and(quorate_coordinator::Core::is_serving) {
             Role::Coordinator
-        } else if coordinator.is_some_and(quorate_coordinator::core::Core::is_taking_over) {
+        } else if coordinator.is_some_and(quorate_coordinator::Core::is_taking_over) {
             Role::TakingOver
         } else if is_member {
             Role::Member

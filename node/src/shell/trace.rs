@@ -10,9 +10,9 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use quorate_coordinator::core::Core as Coordinator;
-use quorate_coordinator::core::effect::Effect as CoordinatorEffect;
-use quorate_coordinator::core::event::{CallId, Event as CoordinatorEvent};
+use quorate_coordinator::Core as Coordinator;
+use quorate_coordinator::effect::Effect as CoordinatorEffect;
+use quorate_coordinator::event::{CallId, Event as CoordinatorEvent};
 use quorate_protocol::entry::{Frame, TokenId, decode_frames};
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;

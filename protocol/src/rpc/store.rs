@@ -317,6 +317,12 @@ pub struct NodeStatus {
 }
 
 impl NodeStatus {
+    /// Days until its certificate expires.
+    #[must_use]
+    pub fn certificate_days(&self) -> Option<u64> {
+        Some(self.certificate_valid_s? / (24 * 3_600))
+    }
+
     /// Whether the state is full, so that this node would refuse writes as coordinator.
     #[must_use]
     pub fn is_full(&self) -> bool {

@@ -9,10 +9,10 @@ use std::path::Path;
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{checksums, choose};
 use quorate_server::seat::record::Record;
-use quorate_server::store;
+use quorate_server::shell::state_file;
 
 fn decode(file: &[u8]) -> Option<Record> {
-    store::decode(Path::new("server.state"), file).ok()
+    state_file::decode(Path::new("server.state"), file).ok()
 }
 
 fuzz_target!(|data: &[u8]| {
@@ -22,7 +22,7 @@ fuzz_target!(|data: &[u8]| {
         checksums::server_state(&mut file);
     }
     let Some(state) = decode(&file) else { return };
-    let again = store::encode(&state);
+    let again = state_file::encode(&state);
     assert_eq!(decode(&again).as_ref(), Some(&state));
     // Decoding sorts members and removes duplicates, so the input may be longer. The previous format lacks some fields,
     // so it may also be shorter.

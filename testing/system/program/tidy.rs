@@ -28,7 +28,7 @@ const IMPURE: &[&str] = &[
 ];
 
 /// The core folders.
-const CORES: &[&str] = &["server/src/core", "coordinator/src/core", "node/src/core", "store/src"];
+const CORES: &[&str] = &["server/src/core", "coordinator/src", "node/src/core", "store/src"];
 
 /// Room for one concept with its types, impls and unit tests. Most files are half as long.
 const FILE_LINES_MAX: usize = 640;
@@ -117,7 +117,11 @@ fn the_scripts_that_the_protocol_names_exist() {
 }
 
 fn is_script(package: &str, name: &str) -> bool {
-    let dir = if package == "store" { "src/testscripts" } else { "src/core/testscripts" };
+    let dir = if matches!(package, "store" | "coordinator") {
+        "src/testscripts"
+    } else {
+        "src/core/testscripts"
+    };
     root().join(package).join(dir).join(name).is_file()
 }
 

@@ -27,7 +27,7 @@ use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};
 use quorate_server::seat::record::Record;
-use quorate_server::store;
+use quorate_server::shell::state_file;
 use quorate_store::Store;
 use quorate_faulty_disk::TornDisk;
 
@@ -244,7 +244,7 @@ fn server_states(seeds: &Seeds) {
     for (name, state) in [("young", young), ("grown", grown)] {
         for mended in [0, 1] {
             let record = Record::alone(StoreId(3), "h:1".to_owned(), state.clone());
-            let file = store::encode(&record);
+            let file = state_file::encode(&record);
             seeds.put("server_state", &format!("{name}-{mended}"), &[&[mended], &file]);
         }
     }

@@ -18,9 +18,9 @@ pub(crate) mod leases;
 pub(crate) mod order;
 pub(crate) mod promises;
 
-use quorate_coordinator::core::Core as Coordinator;
-use quorate_coordinator::core::effect::Effect as CoordinatorEffect;
-use quorate_coordinator::core::event::Event as CoordinatorEvent;
+use quorate_coordinator::Core as Coordinator;
+use quorate_coordinator::effect::Effect as CoordinatorEffect;
+use quorate_coordinator::event::Event as CoordinatorEvent;
 use quorate_node::core::Core;
 use quorate_node::core::effect::Effect;
 use quorate_node::core::event::Event;

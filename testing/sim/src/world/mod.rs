@@ -14,7 +14,7 @@ mod net;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-use quorate_coordinator::core::Core as Coordinator;
+use quorate_coordinator::Core as Coordinator;
 use quorate_node::driver::{Driver, Input};
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::ids::StoreId;

@@ -1,0 +1,297 @@
+//! `quorate doctor`: checks a cluster for common problems, and suggests remedies.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use quorate_client::Health;
+use quorate_client::{Client, ClusterStatus, ConnectError, NodeReport};
+use quorate_protocol::metrics::{Metrics, now_ms};
+use quorate_protocol::rpc::registry::ServerStatus;
+use quorate_protocol::rpc::store::NodeStatus;
+use quorate_protocol::settings::Settings;
+
+use super::recovery::REBUILD_STEPS;
+use super::status::WARN_DAYS;
+use crate::args::OperatorArgs;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message};
+use crate::connect::Target;
+
+/// A larger clock difference makes logs hard to compare, and certificates expire early.
+const CLOCK_MS_MAX: u64 = 1_000;
+
+/// How much of the disk should be free when the log has its maximum size.
+const DISK_FREE_MIN: u64 = 1 << 30;
+
+const MAKE_ROOM: &str =
+    "delete what is not needed, or raise state_bytes_max if every machine has the memory";
+
+/// The result of one check. A problem has a remedy.
+struct Finding {
+    what: String,
+    remedy: Option<String>,
+}
+
+pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
+    let timeout = typed.timeout;
+    let target = Target::with_login(&typed.connect)?;
+    let client = target.client_of(&target.addresses)?;
+    let health = Health::take(&client, timeout).await;
+    if let Err(why @ ConnectError::LoginRefused(_)) = &health.found.server {
+        return Err(why.clone().into());
+    }
+    let mut findings = vec![servers(&health.found)];
+    let outage = health.outage();
+    if let Some(why) = &outage {
+        let waits = health.server().and_then(|server| server.waiting_for.as_deref());
+        let waits = waits.map(|what| format!("the cluster waits for {what}"));
+        let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
+        findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
+    }
+    findings.extend(cluster_findings(&health));
+    let settings = client.settings(timeout).await.unwrap_or_else(|why| {
+        findings.push(bad(
+            format!("the settings cannot be read: {why}"),
+            "start a majority of the machines; until then, the checks assume the default settings",
+        ));
+        Settings::default()
+    });
+    let mut versions = Vec::new();
+    for node in &health.found.nodes {
+        let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
+        let answer = match &node.status {
+            Ok(status) => {
+                let measured = measure(&client, &node.address, timeout).await;
+                measured.map(|measured| (status, measured)).map_err(|why| why.to_string())
+            }
+            Err(why) => Err(why.clone()),
+        };
+        match answer {
+            Err(why) => {
+                let remedy = remedy_for_silence(&health, node);
+                findings.push(bad(format!("{name} does not answer: {why}"), remedy));
+            }
+            Ok((status, (metrics, clock_ms))) => {
+                findings.extend(node_findings(&name, status, &metrics, clock_ms, &settings));
+                if has_reported(&metrics) {
+                    versions.push(format!("{name} {}", metrics.version));
+                }
+                versions.dedup_by_key(|it| it.rsplit(' ').next().map(str::to_owned));
+            }
+        }
+    }
+    findings.push(match versions.len() {
+        0 | 1 => good("all nodes that answer run the same version".to_owned()),
+        _ => bad(
+            format!("nodes run different versions: {}", versions.join(", ")),
+            "finish the upgrade: a release works only with the one before it and the one after it",
+        ),
+    });
+    if target.credentials.tls.is_none() && !is_local(&target, &health) {
+        findings.push(bad(
+            "connections are not encrypted".to_owned(),
+            "make certificates with `quorate certs`, and use them with --tls",
+        ));
+    }
+    let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
+    for Finding { what, remedy } in &findings {
+        let mark = if remedy.is_some() { "!" } else { "ok" };
+        print_data(format!("{mark:<3} {what}\n"))?;
+        if let Some(remedy) = remedy {
+            print_data(format!("    -> {remedy}\n"))?;
+        }
+    }
+    print_message(&match troubles {
+        0 => "all is well".to_owned(),
+        _ => format!("{troubles} of {} findings need attention", findings.len()),
+    });
+    Ok(match outage {
+        Some(_) => Code::Unavailable,
+        None if troubles == 0 => Code::Done,
+        None => Code::Degraded,
+    })
+}
+
+fn remedy_for_silence(health: &Health, node: &NodeReport) -> &'static str {
+    // Only a server that leads knows all machines, and can change them.
+    if health.server().is_none_or(ServerStatus::is_leaderless) {
+        return "start it";
+    }
+    match node.node {
+        None => "it is no machine of this cluster: take it out of --server",
+        Some(_) => {
+            "start it (on one machine with `quorate up restart`); if it is gone for good, use `quorate \
+             machine replace` or `quorate machine remove`"
+        }
+    }
+}
+
+/// Whether all servers and nodes are on this machine, where connections need no encryption.
+fn is_local(target: &Target, health: &Health) -> bool {
+    let servers = health.server().into_iter().flat_map(|server| &server.servers);
+    let nodes = health.found.nodes.iter().map(|node| &node.address);
+    let all = servers.map(|seat| &seat.address).chain(nodes).chain(&target.addresses);
+    // The address of a node that does not answer may be unknown.
+    all.filter(|address| !address.is_empty()).all(|address| is_loopback(address))
+}
+
+fn is_loopback(address: &str) -> bool {
+    address.starts_with("localhost:")
+        || address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_loopback())
+}
+
+/// The metrics of a node, and the difference between its clock and ours in milliseconds.
+async fn measure(
+    client: &Client,
+    address: &str,
+    timeout: Duration,
+) -> Result<(Metrics, u64), Failure> {
+    let before = now_ms();
+    let metrics = client.metrics_of(address, timeout).await?;
+    // The node read its clock somewhere between: assume the middle.
+    let between = before.midpoint(now_ms());
+    let differs = metrics.now_ms.abs_diff(between);
+    Ok((metrics, differs))
+}
+
+/// Whether these are measurements. A node sends empty ones until it has joined, and to users who may not see them.
+fn has_reported(metrics: &Metrics) -> bool {
+    !metrics.version.is_empty()
+}
+
+fn servers(status: &ClusterStatus) -> Finding {
+    let start = format!(
+        "start a majority of the machines; if their disks are lost for good, {REBUILD_STEPS}"
+    );
+    match &status.server {
+        Err(why @ ConnectError::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
+        Err(why) => bad(format!("no server answers: {why}"), &start),
+        Ok((_, server)) if server.is_leaderless() => {
+            let waiting = server.waiting_for.as_deref().unwrap_or_default();
+            bad(format!("none of the servers leads; they wait for {waiting}"), &start)
+        }
+        Ok((_, server)) => {
+            let silent = server.servers.iter().filter(|seat| !seat.votes);
+            let silent: Vec<_> = silent.map(|seat| seat.address.as_str()).collect();
+            match silent.is_empty() {
+                true => good(format!("all {} servers answer", server.servers.len().max(1))),
+                false => bad(
+                    format!("servers do not answer, or have no vote yet: {}", silent.join(", ")),
+                    "start them, or replace them with `quorate machine replace`",
+                ),
+            }
+        }
+    }
+}
+
+/// What the cluster as a whole survives, and whether it takes writes.
+fn cluster_findings(health: &Health) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if health.outage().is_none() && health.server().is_some() {
+        findings.push(match health.degraded() {
+            Some(why) => {
+                bad(why, "start what is missing, check the network, or wait until it has caught up")
+            }
+            None => good(format!("the cluster has {}", health.tolerance())),
+        });
+    }
+    findings.extend(health.one_copy_risk().map(|risk| match health.has_one_copy() {
+        true => bad(risk, "start another machine with data"),
+        false => good(risk),
+    }));
+    findings.extend(health.list_warnings().map(|it| bad(it.what, &it.remedy)));
+    findings.extend(health.full().map(|what| bad(what, MAKE_ROOM)));
+    findings
+}
+
+fn node_findings(
+    name: &str,
+    status: &NodeStatus,
+    metrics: &Metrics,
+    clock_ms: u64,
+    settings: &Settings,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
+        findings.push(bad(
+            format!("{name}: its certificate expires in {days} days"),
+            "run `quorate certs renew`, and copy the new files to the machine",
+        ));
+    }
+    if !has_reported(metrics) {
+        findings.push(bad(
+            format!("{name}: sends no measurements"),
+            "wait until it has joined; if it has, log in with --user root",
+        ));
+        return findings;
+    }
+    let sync_ms = metrics.log.quantile_us(0.99).map(|us| us.div_ceil(1_000));
+    let suspect_ms = settings.suspect_after_ms.0;
+    findings.push(match sync_ms {
+        Some(ms) if ms * 4 > suspect_ms => bad(
+            format!("{name}: 1 of 100 writes to its disk takes {ms} ms or more"),
+            "use a faster disk; or raise suspect_after and activation_timeout with `quorate \
+             settings set`, so that a slow disk is not mistaken for a dead machine",
+        ),
+        Some(ms) => good(format!("{name}: 99 of 100 writes to its disk take at most {ms} ms")),
+        None => good(format!("{name}: has written nothing since it started")),
+    });
+    if clock_ms > CLOCK_MS_MAX {
+        findings.push(bad(
+            format!("{name}: its clock differs from this one by {} s", clock_ms / 1_000),
+            "run a time service such as chrony on every machine",
+        ));
+    }
+    let wanted = settings.log_bytes_max.saturating_sub(status.log_bytes) + DISK_FREE_MIN;
+    if metrics.disk_free_bytes < wanted {
+        findings.push(bad(
+            format!("{name}: its disk has {} MiB free", metrics.disk_free_bytes >> 20),
+            "make room: the log may grow up to log_bytes_max, and each checkpoint is as large as \
+             the state",
+        ));
+    }
+    let state_max = metrics.state_bytes_max.min(status.state_bytes_max);
+    if status.live_bytes.saturating_mul(10) > state_max.saturating_mul(8) {
+        let (bytes, max) = (status.live_bytes >> 20, state_max >> 20);
+        let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
+        findings.push(bad(what, MAKE_ROOM));
+    }
+    if status.marked || status.needs_copy {
+        findings.push(bad(
+            format!("{name}: lost data, and is catching up"),
+            "wait; if it lasts, look at its log",
+        ));
+    }
+    findings
+}
+
+fn good(what: String) -> Finding {
+    Finding { what, remedy: None }
+}
+
+fn bad(what: String, remedy: &str) -> Finding {
+    Finding { what, remedy: Some(remedy.to_owned()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_that_is_still_joining_is_not_judged_by_empty_measurements() {
+        let (status, settings) = (NodeStatus::default(), Settings::default());
+        let findings = node_findings("n2", &status, &Metrics::default(), u64::MAX, &settings);
+        let found: Vec<_> = findings.iter().map(|finding| finding.what.as_str()).collect();
+        assert_eq!(found, ["n2: sends no measurements"]);
+    }
+
+    #[test]
+    fn only_loopback_addresses_need_no_encryption() {
+        for address in ["127.0.0.1:4747", "[::1]:4747", "localhost:4747"] {
+            assert!(is_loopback(address), "{address}");
+        }
+        for address in ["10.0.0.1:4747", "localhost.example:4747", ""] {
+            assert!(!is_loopback(address), "{address}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! The commands that an operator types.
+
+pub(crate) mod status;
+pub(crate) mod doctor;
+pub(crate) mod settings;
+pub(crate) mod machine;
+pub(crate) mod recovery;
+pub(crate) mod users;
+pub(crate) mod certs;

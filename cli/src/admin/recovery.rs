@@ -1,0 +1,198 @@
+//! `rebuild` and `abandon-data`: the ways out of a disaster. They can lose data, so they ask for confirmation.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
+use quorate_protocol::rpc::store::NodeStatus;
+use quorate_protocol::view::{Members, node_beside};
+use quorate_server::rebuild;
+
+use crate::args::{OperatorArgs, Rebuild};
+use crate::common::address::server_address;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{confirm, print_message};
+use crate::connect::Target;
+
+/// What to do if the disks of most machines are lost, and with them the registry.
+pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \
+    data directory, start them all with the same --cluster list of one, three or five machines that \
+    are there (new, empty ones may be among them), and run `quorate rebuild` with that list in --server";
+
+/// Gives up the data of the lost majority, and continues with that of one node.
+pub(crate) async fn abandon_data(yes: bool, typed: &OperatorArgs) -> Result<Code, Failure> {
+    let (client, server, timeout) = ask_registry(typed).await?;
+    if server.is_leaderless() {
+        return Err(Failure::unavailable(format!(
+            "none of the servers leads: start a majority of the machines. If their disks are lost \
+             for good, {REBUILD_STEPS}"
+        )));
+    }
+    print_message(&what_is_lost(&server));
+    // A new or rebuilt registry has no view yet, but may wait for nodes that never come.
+    let waits = server.nodes.values().any(|known| known.counted || known.marked);
+    if server.active.is_none() && !waits {
+        return Ok(Code::Done);
+    }
+    confirm(yes, "Go on without the majority?")?;
+    client.admin(AdminCommand::AbandonData { history: server.history }, timeout).await?;
+    print_message("done; `quorate status` shows which node the cluster continues with");
+    Ok(Code::Done)
+}
+
+/// Makes a new registry from the nodes that are left.
+pub(crate) async fn rebuild(typed: Rebuild) -> Result<Code, Failure> {
+    let OperatorArgs { timeout, connect } = typed.operator;
+    let target = Target::with_login(&connect)?;
+    check_servers(&target, timeout).await?;
+    let servers = &target.addresses;
+    let machines = if typed.machines.is_empty() { servers } else { &typed.machines };
+    let client = target.client_of(machines)?;
+    node_statuses(&client, machines, timeout).await?;
+    // Ask again: now that all have restarted, none of them coordinates, and their data no longer changes.
+    let statuses = node_statuses(&client, machines, timeout).await?;
+    let cluster = statuses.iter().find_map(|(_, status)| status.cluster);
+    let cluster = cluster.ok_or_else(|| Failure::usage("these nodes belong to no cluster"))?;
+    print_message(&format!("cluster {cluster}:"));
+    for (address, status) in &statuses {
+        let Some((theirs, node)) = status.cluster.zip(status.node) else {
+            print_message(&format!(
+                "  the node at {address} is new and empty; data that only its old disk had is lost"
+            ));
+            continue;
+        };
+        if theirs != cluster {
+            return Err(Failure::usage(format!(
+                "the node at {address} is of cluster {theirs}, and others here are of {cluster}; name \
+                 the machines of one cluster"
+            )));
+        }
+        let is_whole = rebuild::holds(status) == status.position;
+        let damaged = if is_whole { "" } else { ", but lost data, so it is not relied on" };
+        print_message(&format!(
+            "  {node} at {address} has a log up to {}{damaged}",
+            status.position
+        ));
+    }
+    print_message(
+        "The new registry starts from the node with the most data, and the others copy what they lack. \
+         Writes that only other nodes had, or lost disks, are lost. The old servers must never run \
+         again. Settings return to their defaults. The users are gone: until you add them again, every \
+         client certificate may do everything.",
+    );
+    confirm(typed.yes, "Make a new registry?")?;
+    // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
+    // empty registry, unless it has the command by then.
+    let knows_cluster = |server: &&String| {
+        let node = node_beside(server);
+        let of_cluster = statuses.iter().filter(|(_, status)| status.cluster.is_some());
+        of_cluster.map(|(address, _)| address).any(|address| Some(address) == node.as_ref())
+    };
+    let (last, first): (Vec<_>, Vec<_>) = servers.iter().partition(knows_cluster);
+    for server in first.into_iter().chain(last) {
+        let command = rebuild::command(cluster, &statuses);
+        target.client_of(std::slice::from_ref(server))?.admin(command, timeout).await?;
+    }
+    print_message("done; `quorate status` shows when it serves");
+    Ok(Code::Done)
+}
+
+/// Refuses if a registry works, or if a server of the `--cluster` lists is not in `target`. Each of them needs the
+/// command: an empty server without it would create another, empty cluster.
+async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure> {
+    for address in &target.addresses {
+        let client = target.client_of(std::slice::from_ref(address))?;
+        let status = client.status(timeout).await;
+        let (_, server) = status.server.map_err(|why| target.explain(why))?;
+        if !server.is_leaderless() {
+            return Err(Failure::usage(format!(
+                "the server at {address} has a registry that works: there is nothing to rebuild"
+            )));
+        }
+        let all = &server.servers;
+        if all.len() > target.addresses.len() || all.iter().any(|it| !it.heard) {
+            let all: Vec<_> = all.iter().map(|it| it.address.as_str()).collect();
+            return Err(Failure::usage(format!(
+                "the server at {address} waits for {}: all must run and be named in --server. If some \
+                 are gone for good, {REBUILD_STEPS}",
+                all.join(", ")
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The status of the nodes on these machines. All must have restarted since the registry was lost.
+async fn node_statuses(
+    client: &Client,
+    machines: &[String],
+    timeout: Duration,
+) -> Result<Vec<(String, NodeStatus)>, Failure> {
+    let mut statuses = Vec::new();
+    for machine in machines {
+        let machine = server_address(machine)?;
+        // The address may be that of a node, or that of a server with its node at the next port.
+        let (address, status) = match client.status_of(&machine, timeout).await {
+            Ok(status) => (machine, Ok(status)),
+            Err(_) => {
+                let node = node_beside(&machine).unwrap_or_default();
+                let status = client.status_of(&node, timeout).await;
+                (node, status)
+            }
+        };
+        let status = status.map_err(|why| {
+            Failure::unavailable(format!(
+                "the node at {address} does not answer ({why}); start it, or name the other machines \
+                 and lose what it alone holds"
+            ))
+        })?;
+        if status.cluster.is_some() && !rebuild::has_restarted(&status) {
+            return Err(Failure::usage(format!(
+                "the node at {address} has not restarted since the registry was lost: {REBUILD_STEPS}"
+            )));
+        }
+        statuses.push((address, status));
+    }
+    Ok(statuses)
+}
+
+/// A client, the status of the registry, and the timeout.
+async fn ask_registry(typed: &OperatorArgs) -> Result<(Client, ServerStatus, Duration), Failure> {
+    let client = Target::with_login(&typed.connect)?.connect(typed.timeout).await?;
+    let (_, server) = client.status(typed.timeout).await.server?;
+    Ok((client, server, typed.timeout))
+}
+
+/// Describes which data `abandon-data` keeps and loses.
+fn what_is_lost(server: &ServerStatus) -> String {
+    let members: Members = match &server.active {
+        Some(view) => view.members.clone(),
+        None => server.nodes.keys().copied().collect(),
+    };
+    let mut text = format!(
+        "Cluster {}, history {}.\n\
+         One node begins a new history with its own data: of the running nodes, the one with the \
+         most data; if none runs, the next one that starts. All others copy that data, and drop \
+         everything else. The members:\n",
+        server.cluster, server.history
+    );
+    for node in members.iter() {
+        let Some(known) = server.nodes.get(&node) else { continue };
+        let marked = if known.marked { ", damaged" } else { "" };
+        let _ = writeln!(
+            text,
+            "  {node} at {}{marked}, last known to hold everything up to {}",
+            known.address, known.floor
+        );
+    }
+    let _ = write!(
+        text,
+        "Acknowledged writes that this node lacks are LOST: all writes, if it is new or empty. A \
+         write with an unknown outcome may turn out to be applied.\n\
+         So start the node with the most data before you go on. If {} of the members can still be \
+         started, start them instead of going on: nothing is lost then.",
+        members.takeover_quorum()
+    );
+    text
+}

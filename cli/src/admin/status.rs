@@ -1,0 +1,193 @@
+//! `quorate status`: the state of the cluster, as reported by all processes that answer.
+//!
+//! It is printed in any case; the exit code says whether the cluster serves.
+
+use std::time::Duration;
+
+use quorate_client::Health;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::store::NodeStatus;
+use quorate_protocol::view::View;
+use serde_json::Value as Json;
+
+use crate::args::{Format, Status};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message, table};
+use crate::connect::Target;
+
+/// How often `status --watch` refreshes.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Warn about certificates that expire within this many days.
+pub(crate) const WARN_DAYS: u64 = 30;
+
+pub(crate) async fn status(typed: Status) -> Result<Code, Failure> {
+    let target = Target::with_login(&typed.connect)?;
+    let client = target.client_of(&target.addresses)?;
+    let format = typed.output.format();
+    loop {
+        let health = Health::take(&client, typed.timeout).await;
+        let shown = print(&health, format).map_err(|failure| match failure.code {
+            Code::Unavailable if !health.reached() => failure.hint(target.hint),
+            _ => failure,
+        });
+        match shown {
+            shown if !typed.watch => return shown.map(|()| Code::Done),
+            Err(failure) if failure.is_stdout_closed() => return Err(failure),
+            Err(failure) => print_message(&failure.to_string()),
+            Ok(()) => {}
+        }
+        if format == Format::Text {
+            print_data("\n")?;
+        }
+        tokio::select! {
+            () = tokio::time::sleep(WATCH_INTERVAL) => {}
+            _ = tokio::signal::ctrl_c() => return Ok(Code::Done),
+        }
+    }
+}
+
+/// Prints everything. Fails if the cluster does not serve or is degraded, so that the exit code is a health check.
+pub(crate) fn print(health: &Health, format: Format) -> Result<(), Failure> {
+    print_data(match format {
+        Format::Json => format!("{}\n", health.json()),
+        Format::Text => format!("{}\n{}", head_text(health), nodes_text(health)),
+    })?;
+    check_serves(health)?;
+    let trouble = health.degraded().or_else(|| health.full());
+    trouble.map_or(Ok(()), |why| Err(Failure::new(Code::Degraded, why)))
+}
+
+fn check_serves(health: &Health) -> Result<(), Failure> {
+    if let (Err(why), false) = (&health.found.server, health.reached()) {
+        return Err(why.clone().into());
+    }
+    let Some(why) = health.outage() else { return Ok(()) };
+    let failure = Failure::unavailable(format!("the cluster does not serve: {why}"));
+    Err(failure.hint("`quorate doctor` says what to do"))
+}
+
+fn head_text(health: &Health) -> String {
+    let mut lines = Vec::new();
+    lines.extend(health.found.cluster.map(|cluster| format!("cluster {cluster}")));
+    lines.push(format!("size    {}", health.tolerance()));
+    lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
+    lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
+    lines.push(match &health.found.server {
+        Ok((address, server)) => {
+            let others = server.servers.iter().filter(|seat| seat.address != server.address);
+            let others = others.map(|seat| match (seat.heard, seat.votes) {
+                (false, _) => format!(", {} (does not answer)", seat.address),
+                (true, false) => format!(", {} (has no vote)", seat.address),
+                (true, true) => format!(", {}", seat.address),
+            });
+            let leads = if server.servers.len() > 1 && server.leads { " (leads)" } else { "" };
+            format!("server  {address}{leads}{}", others.collect::<String>())
+        }
+        Err(why) => format!("server  {why}"),
+    });
+    lines.push(match &health.view {
+        Some(View { epoch, coordinator, members, .. }) => {
+            format!("view    epoch {}, coordinator {coordinator}, members {members}", epoch.0)
+        }
+        None => "view    none is active".to_owned(),
+    });
+    if let Some(server) = health.server() {
+        lines.extend(server.proposed.as_ref().map(|view| {
+            format!("next    epoch {} under {}, not active yet", view.epoch.0, view.coordinator)
+        }));
+        if !server.reporters.is_empty() {
+            let who = names(&server.reporters);
+            lines.push(format!("reports {who} cannot hear the coordinator"));
+        }
+        lines.extend(server.waiting_for.as_ref().map(|what| format!("waiting {what}")));
+    }
+    lines.join("\n") + "\n"
+}
+
+fn nodes_text(health: &Health) -> String {
+    if health.found.nodes.is_empty() {
+        return "no nodes are known\n".to_owned();
+    }
+    let head =
+        ["node", "role", "address", "pid", "position", "applied", "lag", "heard ms", "notes"];
+    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    for (node, json) in health.found.nodes.iter().zip(health.nodes_json()) {
+        let mut row = vec![node.node.map_or_else(|| "-".to_owned(), |id| id.to_string())];
+        let cells = ["role", "address", "pid", "position", "applied", "lag", "last_heard_ms"];
+        row.extend(cells.map(|name| match &json[name] {
+            Json::Null => "-".to_owned(),
+            Json::String(text) => text.clone(),
+            number => number.to_string(),
+        }));
+        row.push(notes(node.status.as_ref().ok()).join("; "));
+        rows.push(row);
+    }
+    table(&rows)
+}
+
+/// What an operator should know about a node.
+fn notes(status: Option<&NodeStatus>) -> Vec<String> {
+    let Some(status) = status else { return vec!["does not answer".to_owned()] };
+    let mut notes = Vec::new();
+    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
+        notes.push(format!("certificate expires in {days} days: `quorate certs renew`"));
+    }
+    if status.marked {
+        notes.push("marked: lost acknowledged data".to_owned());
+    }
+    if status.needs_copy && status.node.is_some() {
+        notes.push("its state is being copied".to_owned());
+    }
+    if !status.suspects.is_empty() {
+        notes.push(format!("suspects {}", names(&status.suspects)));
+    }
+    notes
+}
+
+fn names(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::{ClusterStatus, ConnectError};
+    use quorate_protocol::ids::{Epoch, History};
+    use quorate_protocol::rpc::registry::ServerStatus;
+
+    use super::*;
+
+    fn health_of(server: Result<ServerStatus, ConnectError>) -> Health {
+        Health::of(ClusterStatus {
+            cluster: None,
+            server: server.map(|status| ("127.0.0.1:4747".to_owned(), status)),
+            alone_in_list: Vec::new(),
+            nodes: Vec::new(),
+            silent: Default::default(),
+        })
+    }
+
+    #[test]
+    fn a_proposed_view_and_a_silent_member_are_labelled() {
+        let view = |epoch| View {
+            history: History(0),
+            epoch: Epoch(epoch),
+            coordinator: NodeId(1),
+            members: [NodeId(1)].into_iter().collect(),
+        };
+        let health = health_of(Ok(ServerStatus {
+            active: Some(view(3)),
+            proposed: Some(view(4)),
+            ..ServerStatus::default()
+        }));
+        assert!(head_text(&health).contains("epoch 4 under n1, not active yet"));
+        assert!(nodes_text(&health).contains("does not answer"));
+        assert_eq!(check_serves(&health).unwrap_err().code, Code::Unavailable);
+    }
+
+    #[test]
+    fn a_silent_server_is_shown_with_the_reason() {
+        let health = health_of(Err(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
+        assert!(head_text(&health).contains("server  nobody answers: nobody listens"));
+    }
+}

@@ -1,0 +1,41 @@
+//! Addresses as they are typed.
+
+use quorate_client::parse_address;
+
+use super::exit::Failure;
+
+/// The default port of etcd.
+pub(crate) const ETCD_PORT: u16 = 2_379;
+
+/// Parses the address of a server, and adds the default port if there is none.
+pub(crate) fn server_address(typed: &str) -> Result<String, Failure> {
+    parse_address(typed.trim()).map_err(Failure::usage)
+}
+
+/// Adds a port to an address that has none.
+pub(crate) fn with_port(typed: &str, port: u16) -> String {
+    if let Ok(ip) = typed.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
+        return format!("[{ip}]:{port}");
+    }
+    if typed.contains(':') { typed.to_owned() } else { format!("{typed}:{port}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_port_is_added() {
+        let table = [
+            ("127.0.0.1", "127.0.0.1:9"),
+            ("127.0.0.1:5", "127.0.0.1:5"),
+            ("host", "host:9"),
+            ("::1", "[::1]:9"),
+            ("[::1]", "[::1]:9"),
+            ("[::1]:5", "[::1]:5"),
+        ];
+        for (typed, meant) in table {
+            assert_eq!(with_port(typed, 9), meant);
+        }
+    }
+}

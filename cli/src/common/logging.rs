@@ -1,0 +1,181 @@
+//! Logs of servers and nodes, on standard error, and the optional trace of any process.
+//!
+//! If a trace cannot be written, the process prints one warning and continues without it.
+
+use std::io::IsTerminal;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use quorate_traces::chrome::{SpanLayer, SpanOptions};
+use quorate_traces::record::OnError;
+use quorate_traces::{ChromeTrace, EventLayer, Identity, Options, Recorder};
+use quorate_transport::trace_context;
+use tracing::Dispatch;
+use tracing_subscriber::filter::{FilterExt, filter_fn};
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::util::SubscriberInitExt;
+use tracing_subscriber::{EnvFilter, Layer, Registry};
+
+use super::exit::Failure;
+use super::output::print_message;
+use crate::args::{Format, ProcessArgs, Tracing};
+
+/// Traces have only our own spans and events.
+const SPANS: &str = "off,quorate=trace";
+const EVENTS: &str = "off,quorate=debug";
+
+/// Longer names of processes are cut. The recorder appends a number for each start: `node-1.2`.
+const NAME_BYTES_MAX: usize = 48;
+
+/// Completes the trace when dropped.
+#[derive(Default)]
+pub(crate) struct Guard {
+    recorder: Option<Recorder>,
+    spans: Option<ChromeTrace>,
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        drop(self.spans.take());
+        if let Some(recorder) = &self.recorder {
+            recorder.stop();
+        }
+    }
+}
+
+/// Starts logging, and the trace if `--trace` is given.
+pub(crate) fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<Guard, Failure> {
+    let filter = parse_filter(&process.log)?;
+    let identity = Identity { address: Some(address.to_owned()), ..identity_of(role) };
+    let (layers, guard) = start_trace(&process.tracing, &format!("{role}@{address}"), identity);
+    subscriber(layers, filter, process.log_format).init();
+    Ok(guard)
+}
+
+/// Combines the trace and the log. Without a trace there must be no layer for it, not even an empty one: that would
+/// enable every span and event.
+fn subscriber(layers: Option<Layers>, filter: EnvFilter, format: Format) -> Dispatch {
+    match layers {
+        Some(layers) => {
+            tracing_subscriber::registry().with(layers).with(to_stderr(filter, format)).into()
+        }
+        None => tracing_subscriber::registry().with(to_stderr(filter, format)).into(),
+    }
+}
+
+fn to_stderr<S>(filter: EnvFilter, format: Format) -> impl Layer<S>
+where
+    S: tracing::Subscriber + for<'span> LookupSpan<'span> + Send + Sync,
+{
+    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let layer = match format {
+        Format::Json => layer.json().boxed(),
+        Format::Text => layer.with_ansi(std::io::stderr().is_terminal()).boxed(),
+    };
+    layer.with_filter(filter)
+}
+
+/// Starts the trace of a process that does not log, if `--trace` is given.
+pub(crate) fn trace_only(role: &str, asked: &Tracing) -> Guard {
+    let mut number = [0; 4];
+    getrandom::fill(&mut number).expect("the system gives out randomness");
+    let name = format!("{role}-{:08x}", u32::from_le_bytes(number));
+    let (layers, guard) = start_trace(asked, &name, identity_of(role));
+    if let Some(layers) = layers {
+        tracing_subscriber::registry().with(layers).init();
+    }
+    guard
+}
+
+fn identity_of(role: &str) -> Identity {
+    Identity { role: role.to_owned(), ..Identity::default() }
+}
+
+/// The layers that write the trace.
+type Layers = Box<dyn Layer<Registry> + Send + Sync>;
+
+fn start_trace(asked: &Tracing, name: &str, identity: Identity) -> (Option<Layers>, Guard) {
+    let Some(dir) = &asked.trace else { return Default::default() };
+    if cfg!(not(feature = "trace")) {
+        print_message("warning: this quorate was built without traces; there will be none");
+        return Default::default();
+    }
+    let name = file_name(asked.trace_name.as_deref().unwrap_or(name));
+    match open_trace(dir, &name, identity) {
+        Ok((layers, guard)) => (Some(layers), guard),
+        Err(error) => {
+            print_message(&format!("warning: there will be no trace: {error}"));
+            Default::default()
+        }
+    }
+}
+
+fn open_trace(
+    dir: &Path,
+    name: &str,
+    identity: Identity,
+) -> Result<(Layers, Guard), quorate_traces::TraceError> {
+    let is_reported = AtomicBool::new(false);
+    // Spans and events are on the same disk: report an error of both only once.
+    let on_error: OnError = Arc::new(move |why| {
+        if !is_reported.swap(true, Ordering::Relaxed) {
+            print_message(&format!("warning: {why}"));
+        }
+    });
+    let options = Options { on_error: Some(on_error.clone()), ..Options::default() };
+    let recorder = Recorder::start(dir, name, identity, options)?;
+    let options = SpanOptions { on_error: Some(on_error), ..SpanOptions::default() };
+    let (spans, trace): (SpanLayer<Registry>, _) = ChromeTrace::beside(&recorder, options)?;
+    let events = EventLayer::new(recorder.clone());
+    // Spans go to the timeline, events to the log.
+    let of_spans = filter_fn(|metadata| !metadata.is_event()).and(EnvFilter::new(SPANS));
+    let of_events = filter_fn(|metadata| !metadata.is_span()).and(EnvFilter::new(EVENTS));
+    let layers = spans.with_filter(of_spans).and_then(events.with_filter(of_events)).boxed();
+    trace_context::record(recorder.clone());
+    Ok((layers, Guard { recorder: Some(recorder), spans: Some(trace) }))
+}
+
+/// Replaces what is not allowed in file names and vector clocks.
+fn file_name(name: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "._-@:%[]".contains(c);
+    name.chars().map(|c| if plain(c) { c } else { '_' }).take(NAME_BYTES_MAX).collect()
+}
+
+/// Parses `--log`.
+pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
+    // tarpc's channels would log every call, and every missed deadline as an error.
+    let filter = match level {
+        "error" | "warn" | "info" | "debug" | "trace" | "off" => format!("{level},tarpc=off"),
+        filter => filter.to_owned(),
+    };
+    EnvFilter::try_new(&filter).map_err(|error| {
+        Failure::usage(format!(
+            "--log {level}: {error}; write error, warn, info, debug, trace, or a tracing filter \
+             such as info,quorate_node=debug"
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_are_made_safe_for_files() {
+        assert_eq!(file_name("node@[::1]:4747"), "node@[::1]:4747");
+        assert_eq!(file_name("a/../é b"), "a_..___b");
+        assert_eq!(file_name(&"x".repeat(100)).len(), NAME_BYTES_MAX);
+    }
+
+    #[test]
+    fn without_a_trace_unlogged_spans_are_disabled() {
+        let filter = parse_filter("info").unwrap();
+        tracing::dispatcher::with_default(&subscriber(None, filter, Format::Text), || {
+            assert!(tracing::info_span!(target: "tarpc::server", "RPC").is_disabled());
+            assert!(tracing::debug_span!(target: "quorate_node", "order").is_disabled());
+            assert!(!tracing::info_span!(target: "quorate_node", "copy").is_disabled());
+        });
+    }
+}

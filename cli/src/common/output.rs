@@ -1,0 +1,157 @@
+//! Printing: data goes to standard output, messages for people go to standard error.
+//!
+//! A single command prints only its data, such as a value. In scripts and in the shell, every command prints one line,
+//! and what is not data is in parentheses.
+
+use std::io::{self, IsTerminal, Write};
+
+use serde_json::Value as Json;
+
+use super::exit::{Code, Failure};
+use crate::args::Format;
+
+/// The result of a command.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Reply {
+    /// The data asked for, such as a value.
+    pub(crate) data: Option<Vec<u8>>,
+    /// A script prints this if there is no data.
+    pub(crate) note: String,
+    pub(crate) json: Json,
+    pub(crate) code: Code,
+    /// The node that answered, and its revision: for `--verbose`.
+    pub(crate) origin: String,
+}
+
+impl Reply {
+    /// Done, without data.
+    pub(crate) fn done(note: impl Into<String>, json: Json) -> Self {
+        let (note, origin) = (note.into(), String::new());
+        Self { data: None, note, json, code: Code::Done, origin }
+    }
+
+    /// Done, with this text as data.
+    pub(crate) fn text(text: impl Into<Vec<u8>>, json: Json) -> Self {
+        Self { data: Some(text.into()), ..Self::done("", json) }
+    }
+
+    pub(crate) fn missing(key: &str, json: Json) -> Self {
+        Self { code: Code::Missing, ..Self::done(format!("no such key: {key}"), json) }
+    }
+
+    /// A condition does not hold.
+    pub(crate) fn unmet(why: String, json: Json) -> Self {
+        Self { code: Code::Unmet, ..Self::done(why, json) }
+    }
+
+    pub(crate) fn with_origin(self, origin: String) -> Self {
+        Self { origin, ..self }
+    }
+
+    /// What a single command prints on standard output.
+    pub(crate) fn for_command(&self, format: Format) -> Option<Vec<u8>> {
+        match format {
+            Format::Json => Some(line(self.json.to_string().as_bytes())),
+            Format::Text => self.data.as_deref().map(line),
+        }
+    }
+
+    /// What a command of a script or of the shell prints.
+    pub(crate) fn for_script(&self, format: Format) -> Vec<u8> {
+        self.for_command(format).unwrap_or_else(|| match self.code {
+            Code::Missing => line(b"(no such key)"),
+            _ => line(format!("({})", self.note).as_bytes()),
+        })
+    }
+}
+
+/// Escapes control characters and bytes that are not UTF-8.
+pub(crate) fn escaped(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) if !text.contains(char::is_control) => text.to_owned(),
+        Ok(text) => text.chars().fold(String::new(), |mut escaped, letter| {
+            match letter.is_control() || letter == '\\' {
+                true => escaped.extend(letter.escape_default()),
+                false => escaped.push(letter),
+            }
+            escaped
+        }),
+        _ => bytes.escape_ascii().to_string(),
+    }
+}
+
+/// Prints data on standard output. See [`Failure::is_stdout_closed`].
+pub(crate) fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
+    let mut out = io::stdout().lock();
+    let printed = out.write_all(data.as_ref()).and_then(|()| out.flush());
+    printed.map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Failure::new(Code::Done, error),
+        _ => Failure::cannot("write to standard output")(error),
+    })
+}
+
+/// Prints a message on standard error. Ignores errors.
+pub(crate) fn print_message(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{text}");
+}
+
+/// Replaces the progress line on the terminal. Prints nothing if standard error is no terminal.
+pub(crate) fn progress(text: &str) {
+    let mut out = io::stderr().lock();
+    if out.is_terminal() {
+        let _ = write!(out, "\r\x1b[K{text}").and_then(|()| out.flush());
+    }
+}
+
+/// Continues if `--yes` was given, or if the user confirms.
+pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
+    if yes || io::stdin().is_terminal() && ask(question)? {
+        return Ok(());
+    }
+    Err(Failure::usage("nothing was changed; add --yes to do it without being asked"))
+}
+
+/// Asks a yes/no question. The default is no.
+pub(crate) fn ask(question: &str) -> Result<bool, Failure> {
+    print_message(&format!("{question} [y/N]"));
+    let mut answer = String::new();
+    let read = io::stdin().read_line(&mut answer);
+    read.map_err(|error| Failure::usage(format!("no answer: {error}")))?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+/// Aligns the columns, with two spaces in between.
+pub(crate) fn table(rows: &[impl AsRef<[String]>]) -> String {
+    let mut widths = Vec::new();
+    for row in rows.iter().map(AsRef::as_ref) {
+        widths.resize(row.len(), 0);
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.chars().count().max(*width);
+        }
+    }
+    let mut text = String::new();
+    for row in rows {
+        let cells = row.as_ref().iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        text.push_str(cells.collect::<Vec<_>>().join("  ").trim_end());
+        text.push('\n');
+    }
+    text
+}
+
+fn line(text: &[u8]) -> Vec<u8> {
+    let mut line = text.to_vec();
+    line.push(b'\n');
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_and_binary_data_are_escaped() {
+        assert_eq!(escaped(b"a b"), "a b");
+        assert_eq!(escaped("ä \"b\"\n".as_bytes()), r#"ä "b"\n"#);
+        assert_eq!(escaped(b"a\n\xff"), r"a\n\xff");
+    }
+}

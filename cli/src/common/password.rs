@@ -1,0 +1,33 @@
+//! Asks for a password.
+
+use std::io::{self, BufRead as _, IsTerminal as _};
+
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+
+use super::exit::Failure;
+use super::output::print_message;
+
+/// Reads a password from an environment variable, or from the terminal without echo.
+///
+/// A login and a new user have different variables. Otherwise, a script would give the new user its own password.
+pub(crate) fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
+    if let Ok(password) = std::env::var(variable) {
+        return Ok(password);
+    }
+    let stdin = io::stdin();
+    if !stdin.is_terminal() {
+        let why = format!("no terminal to ask for the password; set {variable}");
+        return Err(Failure::usage(why));
+    }
+    print_message(&format!("{prompt}:"));
+    let found = tcgetattr(&stdin).map_err(Failure::usage)?;
+    let mut silent = found.clone();
+    silent.local_modes.remove(LocalModes::ECHO);
+    tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(Failure::usage)?;
+    let mut password = String::new();
+    let read = stdin.lock().read_line(&mut password);
+    // If the terminal is gone, there is nothing to restore.
+    let _ = tcsetattr(&stdin, OptionalActions::Flush, &found);
+    read.map_err(Failure::usage)?;
+    Ok(password.trim_end_matches(['\n', '\r']).to_owned())
+}

@@ -1,0 +1,41 @@
+//! Unix signals.
+
+use std::io;
+use std::task::Poll;
+
+use rustix::process::Signal;
+use tokio::signal::unix::{self, SignalKind};
+
+use super::exit::Failure;
+
+/// Catches some signals, so that they no longer end the process.
+pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+
+impl Signals {
+    pub(crate) fn listen(to: &[Signal]) -> Result<Self, Failure> {
+        let listen =
+            |signal: &Signal| Ok((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
+        let all: io::Result<_> = to.iter().map(listen).collect();
+        all.map(Self).map_err(Failure::cannot("listen for signals"))
+    }
+
+    /// Waits for the next signal.
+    pub(crate) async fn next(&mut self) -> Signal {
+        std::future::poll_fn(|cx| {
+            let came = |(signal, listener): &mut (Signal, unix::Signal)| {
+                listener.poll_recv(cx).is_ready().then_some(*signal)
+            };
+            self.0.iter_mut().find_map(came).map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
+
+pub(crate) fn name(signal: Signal) -> &'static str {
+    match signal {
+        Signal::TERM => "SIGTERM",
+        Signal::INT => "SIGINT",
+        Signal::HUP => "SIGHUP",
+        _ => "a signal",
+    }
+}

@@ -1,0 +1,127 @@
+//! Finds the cluster to connect to: `--server`, else the cluster of `quorate up` in this directory or a parent, else
+//! the default port on this machine.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_client::{Client, ConnectError, Credentials, DEFAULT_PORT, Login, Tls};
+use rustix::process::getuid;
+
+use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
+use crate::common::exit::Failure;
+use crate::common::password::ask_password;
+use crate::supervisor::{self, runtime::RuntimeFile};
+
+/// How long a command waits for the status of processes that do not answer.
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The cluster to connect to.
+#[derive(Debug)]
+pub(crate) struct Target {
+    pub(crate) addresses: Vec<String>,
+    /// What to do if no process answers.
+    pub(crate) hint: &'static str,
+    pub(crate) credentials: Credentials,
+}
+
+impl Target {
+    /// Uses the given addresses, else the cluster in `dir`, else the default.
+    ///
+    /// An empty `--server` and a stopped cluster in `dir` are errors, not fallbacks: the command would reach another
+    /// cluster.
+    pub(crate) fn find(cluster: &ClusterArgs, dir: &Path) -> Result<Self, Failure> {
+        let tls = cluster.secure.tls.as_deref().map(Tls::open).transpose();
+        let credentials =
+            Credentials { tls: tls.map_err(Failure::usage)?, ..Credentials::default() };
+        let (addresses, hint) = if !cluster.server.is_empty() {
+            let texts = cluster.server.iter().map(|text| text.trim());
+            let addresses =
+                texts.filter(|text| !text.is_empty()).map(quorate_client::parse_address);
+            let addresses: Vec<_> = addresses.collect::<Result<_, _>>().map_err(Failure::usage)?;
+            if addresses.is_empty() {
+                return Err(Failure::usage(
+                    "--server, or QUORATE_SERVER, is empty; name an address, or leave it out",
+                ));
+            }
+            (addresses, "check --server or QUORATE_SERVER")
+        } else {
+            match RuntimeFile::read(dir)? {
+                Some(runtime) if runtime.is_running() => (
+                    runtime.addresses(),
+                    "the cluster of `quorate up` runs, but does not answer; see the logs in its \
+                     directory, or name another with --server ADDR",
+                ),
+                None if supervisor::existing_nodes(dir) == 0 => (
+                    vec![format!("127.0.0.1:{DEFAULT_PORT}")],
+                    "start a cluster with `quorate up`, or name one with --server ADDR or \
+                     QUORATE_SERVER",
+                ),
+                _ => {
+                    return Err(Failure::unavailable(format!(
+                        "the cluster in {} is stopped; start it with `quorate up{}`, or name \
+                         another with --server ADDR",
+                        dir.display(),
+                        supervisor::data_flag(dir)
+                    )));
+                }
+            }
+        };
+        Ok(Self { addresses, hint, credentials })
+    }
+
+    /// As [`Target::find`], with the login of `--user`. May ask for the password.
+    pub(crate) fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
+        let mut target = Self::find(&connect.cluster, &data_dir())?;
+        if let Some(user) = &connect.user {
+            let password = ask_password(&format!("Password for {user}"), "QUORATE_PASSWORD")?;
+            target.credentials.login = Some(Login::new(user.clone(), password));
+        }
+        Ok(target)
+    }
+
+    /// Connects. If that fails, the error says what to do.
+    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
+        let connecting = Client::connect_as(&self.addresses, self.credentials.clone());
+        let connected = tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {
+            let why = format!("no answer within {timeout:?} from {}", self.addresses.join(", "));
+            Err(ConnectError::Unavailable { why })
+        });
+        connected.map_err(|error| self.explain(error))
+    }
+
+    /// Why no process answered, and what to do.
+    pub(crate) fn explain(&self, error: ConnectError) -> Failure {
+        match error {
+            ConnectError::Unavailable { .. } => Failure::from(error).hint(self.hint),
+            error => error.into(),
+        }
+    }
+
+    /// A client for these addresses. Does not connect yet.
+    pub(crate) fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
+        Ok(Client::connect_lazily(addresses, self.credentials.clone())?)
+    }
+}
+
+/// The directory of a local `quorate up`: `QUORATE_DATA`, else [`nearest_dir`].
+pub(crate) fn data_dir() -> PathBuf {
+    let given = std::env::var_os("QUORATE_DATA").filter(|dir| !dir.is_empty());
+    given.map_or_else(nearest_dir, PathBuf::from)
+}
+
+/// `.quorate` here, else in the nearest parent directory that has one, as git finds its repository.
+pub(crate) fn nearest_dir() -> PathBuf {
+    let here = PathBuf::from(DATA_DEFAULT);
+    if here.exists() {
+        return here;
+    }
+    // Everybody can write to /tmp. A `.quorate` of another user there must not redirect our commands, nor may a link to
+    // another directory of ours.
+    let is_ours = |dir: &PathBuf| {
+        dir.is_dir() && dir.symlink_metadata().is_ok_and(|found| found.uid() == getuid().as_raw())
+    };
+    let current = std::env::current_dir().unwrap_or_default();
+    let mut parents = current.ancestors().skip(1).map(|dir| dir.join(DATA_DEFAULT));
+    parents.find(is_ours).unwrap_or(here)
+}

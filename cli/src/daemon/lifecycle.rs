@@ -1,0 +1,73 @@
+//! How a server or a node starts and stops as a process.
+//!
+//! SIGTERM and SIGINT request a planned stop. So does the end of standard input, for a child of `quorate up`. A second
+//! signal, or [`STOP_TIMEOUT`], ends the process at once.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tokio::sync::oneshot;
+
+use crate::args::Child;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message};
+use crate::common::signals::{self, Signals};
+
+use crate::common::process::raise_open_files;
+
+/// Above the upper limit of the setting `stop_timeout`.
+const STOP_TIMEOUT: Duration = Duration::from_secs(660);
+
+pub(crate) fn prepare_child(child: Child) -> Result<(), Failure> {
+    raise_open_files();
+    if child.own_session {
+        rustix::process::setsid().map_err(Failure::cannot("start a session"))?;
+    }
+    Ok(())
+}
+
+/// Prints the listening address, for people and for a parent process that waits for it.
+pub(crate) fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<(), Failure> {
+    print_message(&format!("quorate {role} listens at {bound}"));
+    if child.announce {
+        print_data(format!("{bound}\n"))?;
+    }
+    Ok(())
+}
+
+/// A future that completes when the process should stop.
+pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    // `parent_gone` completes when `alive` is dropped: when the parent's pipe closes, or never without one.
+    let (alive, parent_gone) = oneshot::channel::<()>();
+    let alive = match child.parent_pipe {
+        true => {
+            std::thread::spawn(move || {
+                // The parent never writes: the pipe only closes when the parent ends.
+                let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+                drop(alive);
+            });
+            None
+        }
+        false => Some(alive),
+    };
+    Ok(async move {
+        let _alive = alive;
+        let why = tokio::select! {
+            signal = signals.next() => signals::name(signal),
+            _ = parent_gone => "the parent is gone",
+        };
+        print_message(&format!("stopping: {why}"));
+        tokio::spawn(async move {
+            let why = tokio::select! {
+                signal = signals.next() => format!("{} again", signals::name(signal)),
+                () = tokio::time::sleep(STOP_TIMEOUT) => {
+                    format!("the stop took over {} s", STOP_TIMEOUT.as_secs())
+                }
+            };
+            print_message(&format!("ending at once: {why}"));
+            std::process::exit(i32::from(Code::Unavailable as u8));
+        });
+    })
+}

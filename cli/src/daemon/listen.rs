@@ -1,0 +1,99 @@
+//! Where a process listens, how that is secured, and which addresses it tells others.
+
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::sync::Arc;
+
+use quorate_client::parse_address;
+use quorate_protocol::access::Peer;
+use quorate_protocol::rpc::registry::SERVERS_MAX;
+use quorate_transport::Tls;
+
+use crate::args::{NodeOptions, ProcessArgs, TlsArgs};
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+use crate::common::address::{server_address, with_port};
+
+/// How many connections the system holds until they are accepted.
+const BACKLOG: i32 = 1_024;
+
+/// Parses `--cluster`: the servers of a new cluster.
+pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
+    let seats = cluster.iter().map(|typed| server_address(typed));
+    let mut seats: Vec<String> = seats.collect::<Result<_, _>>()?;
+    seats.sort();
+    seats.dedup();
+    if seats.len() > SERVERS_MAX {
+        return Err(Failure::usage(format!(
+            "--cluster names {} machines, and at most {SERVERS_MAX} can have a seat; name three or five. A \
+             further machine needs only some of the others in its list",
+            seats.len()
+        )));
+    }
+    if !seats.is_empty() && seats.len().is_multiple_of(2) {
+        print_message(&format!(
+            "warning: --cluster names {} machines, which survive no more losses than one fewer",
+            seats.len()
+        ));
+    }
+    Ok(seats)
+}
+
+/// Loads the certificates of a server or node. Without certificates it may only listen on this machine, unless
+/// `--insecure` is given.
+pub(crate) fn open_tls(
+    typed: &TlsArgs,
+    process: &ProcessArgs,
+    listen: &str,
+) -> Result<Option<Arc<Tls>>, Failure> {
+    let Some(directory) = &typed.tls else {
+        // An invalid address is reported when the process tries to listen.
+        let mut found = listen.to_socket_addrs().into_iter().flatten();
+        if found.all(|at| at.ip().is_loopback()) {
+            return Ok(None);
+        }
+        if !process.insecure {
+            return Err(Failure::usage(format!(
+                "{listen} can be reached from other machines, and nothing protects it: give certificates \
+                 with --tls DIR (see `quorate certs`), or add --insecure if the network is private"
+            )));
+        }
+        tracing::warn!(listen, "not secure: anyone who can connect may read and change everything");
+        return Ok(None);
+    };
+    let tls = Tls::open(directory).map_err(Failure::usage)?;
+    if tls.owner() != Peer::Machine {
+        return Err(Failure::usage(format!(
+            "{} has no machine certificate; make one with `quorate certs issue NAME`",
+            directory.display()
+        )));
+    }
+    Ok(Some(tls))
+}
+
+/// Listens on an address that was given with `flag`. Not a listener of tokio, because that would belong to one runtime.
+pub(crate) fn listen(
+    address: &str,
+    flag: &str,
+) -> Result<(std::net::TcpListener, SocketAddr), Failure> {
+    let listen = || {
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        // The standard library's queue is too short for many clients that reconnect at once.
+        socket2::SockRef::from(&listener).listen(BACKLOG)?;
+        let bound = listener.local_addr()?;
+        Ok((listener, bound))
+    };
+    listen().map_err(|error: std::io::Error| {
+        Failure::usage(format!(
+            "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
+        ))
+    })
+}
+
+/// The address of the node for clients outside the network of the machines.
+pub(crate) fn public_address(typed: &NodeOptions, port: u16) -> Result<Option<String>, Failure> {
+    let typed = typed.advertise_clients.as_deref();
+    let address = typed.map(|typed| parse_address(&with_port(typed, port))).transpose();
+    address.map_err(Failure::usage)
+}

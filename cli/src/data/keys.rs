@@ -1,0 +1,278 @@
+//! The commands on keys: read, write, delete, list, ttl and keep.
+
+use quorate_client::command::{
+    Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn,
+};
+use quorate_client::{
+    ChangeOptions, Client, Committed, Found, Key, LeaseId, ReadOptions, Revision, Value,
+    held_condition, item_json, put_bytes,
+};
+use serde_json::{Value as Json, json};
+
+use crate::args::{self, Consistency, Format, Holding, RequestArgs};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{Reply, escaped, print_data, print_message};
+
+pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
+    ReadOptions::default().level(consistency.level).timeout(request.timeout)
+}
+
+/// Finds the first key of a range, without its value.
+pub(crate) async fn first(
+    client: &Client,
+    request: RequestArgs,
+    range: Range,
+) -> Result<Found, Failure> {
+    let get = Get { limit: Some(1), keys_only: true, ..Get::of(range) };
+    let options = ReadOptions::default().timeout(request.timeout);
+    Ok(client.query(Txn::of([Operation::Get(get)]), options).await?)
+}
+
+/// All keys with this prefix.
+pub(crate) fn prefix_range(prefix: &str) -> Range {
+    Range::prefix(&prefix.into())
+}
+
+pub(crate) async fn read(client: &Client, typed: args::Read) -> Result<Reply, Failure> {
+    let args::Read { key, at, consistency, common, .. } = typed;
+    let get = Get { at: at.map(Revision), ..Get::of(Range::Key(key.as_str().into())) };
+    let txn = Txn::of([Operation::Get(get)]);
+    let found = client.query(txn, read_options(common.request, consistency)).await?;
+    let Some(item) = found.outcome.item() else {
+        let json = json!({ "key": key, "value": null, "revision": null });
+        return Ok(Reply::missing(&key, json).with_origin(origin(&found, "nothing there")));
+    };
+    let origin = origin(&found, &format!("revision {}", item.modified));
+    Ok(Reply::text(item.value.as_bytes(), item_json(item, Some(&item.value))).with_origin(origin))
+}
+
+/// Which node answered a read, for `--verbose`.
+fn origin(found: &Found, what: &str) -> String {
+    let heard = match found.heard_ms_ago {
+        Some(ms) => format!(", in touch with the cluster {ms} ms before"),
+        None => String::new(),
+    };
+    format!("{} answered: {what}, applied {}{heard}", found.by, found.applied)
+}
+
+/// Wraps a transaction in one that first checks that the locks are held. `--holding` has one `KEY@TOKEN` per line.
+pub(crate) fn fenced(txn: Txn, holding: &Holding) -> Result<Txn, Failure> {
+    let lines = holding.holding.as_deref().unwrap_or_default().lines();
+    let compares = lines.map(|line| {
+        let parts = line.rsplit_once('@').and_then(|(key, token)| Some((key, token.parse().ok()?)));
+        let (key, token) = parts.ok_or_else(|| {
+            Failure::usage(format!(
+                "--holding, or QUORATE_HOLDING, is '{line}'; `quorate lock NAME -- COMMAND` sets it \
+                 for its command"
+            ))
+        })?;
+        Ok(held_condition(key.into(), Revision(token)))
+    });
+    let compares = compares.collect::<Result<_, Failure>>()?;
+    let then = vec![Operation::Txn(Box::new(txn))];
+    Ok(Txn { compares, then, otherwise: Vec::new() })
+}
+
+/// The outcome of a [`fenced`] transaction; `None` if a lock was lost.
+pub(crate) fn unfenced(committed: &Committed) -> Option<(bool, &[OperationResult])> {
+    match committed.outcome.results.first() {
+        Some(OperationResult::Txn { held, results }) => Some((*held, results)),
+        _ => None,
+    }
+}
+
+pub(crate) const LOCK_LOST: &str = "not done: the lock is lost";
+
+/// Applies an operation if the conditions hold. Otherwise the inner error says at which revision the key is.
+async fn change(
+    client: &Client,
+    request: RequestArgs,
+    (key, holding): (&Key, &Holding),
+    compares: Vec<Compare>,
+    then: Operation,
+) -> Result<Result<Committed, Reply>, Failure> {
+    let look = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
+    let otherwise = if compares.is_empty() { Vec::new() } else { vec![Operation::Get(look)] };
+    let txn = fenced(Txn { compares, then: vec![then], otherwise }, holding)?;
+    let options = ChangeOptions::default().timeout(request.timeout);
+    let committed = client.txn_with(txn, options).await?;
+    let (found, is_lost) = match unfenced(&committed) {
+        Some((true, _)) => return Ok(Ok(committed)),
+        Some((false, results)) => match results.first() {
+            Some(OperationResult::Got(got)) => (got.items.first(), false),
+            _ => (None, false),
+        },
+        None => (None, true),
+    };
+    let why = match found {
+        _ if is_lost => LOCK_LOST.to_owned(),
+        Some(item) => format!("not done: {key} is at revision {}", item.modified),
+        None => format!("not done: there is no {key}"),
+    };
+    let revision = found.map(|item| item.modified.0);
+    let mut json = json!({ "done": false, "revision": revision, "lock_lost": is_lost });
+    put_bytes(&mut json, "key", key.as_bytes());
+    Ok(Err(Reply::unmet(why, json)))
+}
+
+fn compare(key: &Key, target: Target) -> Compare {
+    Compare { range: Range::Key(key.clone()), relation: Relation::Equal, target }
+}
+
+pub(crate) fn reply_to(committed: &Committed, note: impl Into<String>, mut json: Json) -> Reply {
+    let (revision, by) = (committed.outcome.revision, committed.by);
+    json["revision"] = json!(revision.0);
+    Reply::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
+}
+
+pub(crate) async fn write(
+    client: &Client,
+    typed: args::Write,
+    value: Vec<u8>,
+    if_value: Option<Vec<u8>>,
+) -> Result<Reply, Failure> {
+    let args::Write { key, if_absent, if_revision, ttl, holding, common, .. } = typed;
+    let name = key;
+    let key = Key::from(name.as_str());
+    let value = Value::from(value);
+    let mut compares = Vec::new();
+    compares.extend(if_absent.then(|| compare(&key, Target::Created(Revision(0)))));
+    compares.extend(if_revision.map(|it| compare(&key, Target::Modified(Revision(it)))));
+    compares.extend(if_value.map(|it| compare(&key, Target::Value(it.into()))));
+    // Nothing renews the lease after this command, so the key expires.
+    let lease = match ttl {
+        Some(ttl) => {
+            // `lease` takes no deadline. So first wait for a coordinator, at most until ours.
+            client.committed(common.request.timeout).await?;
+            Some(client.lease(ttl).await?)
+        }
+        None => None,
+    };
+    let id = lease.as_ref().map_or(LeaseId::NONE, quorate_client::Lease::id);
+    let put = Operation::Put(Put { lease: Some(id), ..Put::of(key.clone(), value) });
+    match change(client, common.request, (&key, &holding), compares, put).await? {
+        Ok(committed) => Ok(reply_to(&committed, "written", json!({ "key": name }))),
+        Err(unmet) => {
+            if let Some(lease) = lease {
+                // The lease has no key. If this fails, it expires by itself.
+                let _ = lease.revoke().await;
+            }
+            Ok(unmet)
+        }
+    }
+}
+
+pub(crate) async fn delete(client: &Client, typed: args::Delete) -> Result<Reply, Failure> {
+    let args::Delete { key, prefix, if_revision, holding, common, .. } = typed;
+    let (name, range) = match (key, prefix) {
+        (Some(key), _) => (key.clone(), Range::Key(key.into())),
+        (None, prefix) => {
+            // `--all` has none.
+            let prefix = prefix.unwrap_or_default();
+            (prefix.clone(), prefix_range(&prefix))
+        }
+    };
+    let first = range.first().clone();
+    let compares = if_revision.map(|it| compare(&first, Target::Modified(Revision(it))));
+    let delete = Operation::Delete(Delete::of(range.clone()));
+    let compares = compares.into_iter().collect();
+    let outcome = change(client, common.request, (&first, &holding), compares, delete).await?;
+    let committed = match outcome {
+        Ok(committed) => committed,
+        Err(unmet) => return Ok(unmet),
+    };
+    let count = match unfenced(&committed) {
+        Some((_, [OperationResult::Deleted { count, .. }])) => *count,
+        _ => 0,
+    };
+    match range {
+        Range::Span(..) => {
+            let reply = reply_to(&committed, "", json!({ "prefix": name, "deleted": count }));
+            Ok(Reply { data: Some(count.to_string().into()), ..reply })
+        }
+        Range::Key(_) => {
+            let reply =
+                reply_to(&committed, "deleted", json!({ "key": name, "deleted": count > 0 }));
+            if count > 0 {
+                return Ok(reply);
+            }
+            let mut missing = Reply::missing(&name, reply.json).with_origin(reply.origin);
+            if name.ends_with('/') {
+                let hint = format!("for all keys below it, use --prefix {name}");
+                missing.note = format!("{}; {hint}", missing.note);
+            }
+            Ok(missing)
+        }
+    }
+}
+
+/// Prints page by page, to keep only one page in memory.
+pub(crate) async fn list(client: &Client, typed: args::List) -> Result<Option<Reply>, Failure> {
+    let args::List { keys, count, limit, reverse, consistency, common, .. } = typed;
+    let range = match typed.prefix.or(typed.prefix_flag) {
+        Some(prefix) => prefix_range(&prefix),
+        None => Range::Span(typed.from.unwrap_or_default().into(), typed.to.map(Key::from)),
+    };
+    let (at, keys_only) = (typed.at.map(Revision), keys || count);
+    let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
+    let mut listing = client.list(get, read_options(common.request, consistency));
+    let mut counted = 0;
+    while let Some(items) = listing.next().await? {
+        counted += items.len();
+        if count {
+            continue;
+        }
+        let mut lines = Vec::new();
+        for item in &items {
+            let value = (!keys).then_some(&item.value);
+            let line = match (common.request.format(), value) {
+                (Format::Json, _) => item_json(item, value).to_string(),
+                (Format::Text, None) => escaped(item.key.as_bytes()),
+                (Format::Text, Some(value)) => {
+                    format!("{}\t{}", escaped(item.key.as_bytes()), escaped(value.as_bytes()))
+                }
+            };
+            lines.extend(line.into_bytes());
+            lines.push(b'\n');
+        }
+        print_data(lines)?;
+    }
+    if let Some(found) = listing.first().filter(|_| common.request.verbose) {
+        let revision = at.unwrap_or(found.outcome.revision);
+        print_message(&origin(found, &format!("revision {revision}")));
+    }
+    Ok(count.then(|| Reply::text(counted.to_string(), json!({ "count": counted }))))
+}
+
+pub(crate) async fn ttl(client: &Client, typed: args::KeyArgs) -> Result<Reply, Failure> {
+    let args::KeyArgs { key, common } = typed;
+    let missing = || Reply::missing(&key, json!({ "key": key, "ttl_ms": null, "stays": false }));
+    let found = first(client, common.request, Range::Key(key.as_str().into())).await?;
+    let Some(item) = found.outcome.item() else { return Ok(missing()) };
+    if item.lease == LeaseId::NONE {
+        let json = json!({ "key": key, "ttl_ms": null, "stays": true });
+        return Ok(Reply::text("does not expire", json));
+    }
+    let ends = client.lease_ends(item.lease, common.request.timeout).await?;
+    Ok(ends.map_or_else(missing, |ends| {
+        let left = ends.saturating_duration_since(tokio::time::Instant::now());
+        let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
+        let json = json!({ "key": key, "ttl_ms": ms, "stays": false });
+        Reply::text(format!("{:.1}s", left.as_secs_f64()), json)
+    }))
+}
+
+pub(crate) async fn keep(client: &Client, typed: args::Keep) -> Result<Reply, Failure> {
+    let args::Keep { key: name, holding, common } = typed;
+    let key = Key::from(name.as_str());
+    let lease = Some(LeaseId::NONE);
+    let put = Operation::Put(Put { key: key.clone(), value: None, lease, previous: false });
+    match change(client, common.request, (&key, &holding), Vec::new(), put).await {
+        Ok(Ok(committed)) => Ok(reply_to(&committed, "kept", json!({ "key": name }))),
+        Ok(Err(unmet)) => Ok(unmet),
+        Err(failure) if failure.code == Code::Missing => {
+            Ok(Reply::missing(&name, json!({ "key": name, "revision": null })))
+        }
+        Err(failure) => Err(failure),
+    }
+}

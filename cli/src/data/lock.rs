@@ -1,0 +1,392 @@
+//! `lock`, `elect` and `register`: run a command while holding a lock, being the leader, or keeping a key.
+
+use std::io::IsTerminal;
+use std::os::unix::process::{CommandExt, parent_id};
+use std::pin::pin;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use quorate_client::command::{Get, Item, Operation, Put, Txn};
+use quorate_client::{
+    Broken, ChangeOptions, Client, Key, Lease, LeaseId, Lock, Loss, ReadOptions, Value, is_in_queue,
+};
+use rustix::process::{
+    Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
+    set_parent_process_death_signal, waitpgid,
+};
+use rustix::system::uname;
+use serde_json::json;
+
+use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
+use crate::args::{self, Format, LeaseTime, RequestArgs};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{Reply, escaped, print_data, print_message};
+use crate::common::signals::Signals;
+
+/// Prefixes of the keys of locks and elections.
+const LOCKS: &str = "locks/";
+const ELECTIONS: &str = "elections/";
+
+/// How often to check whether the command has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a command may take to stop after its lock is lost, before it is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `register` pauses before it writes its key once more.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(crate) async fn lock(client: &Client, typed: args::Lock) -> Result<Option<Reply>, Failure> {
+    let args::Lock { name, command, break_lock, lease, common, .. } = typed;
+    if typed.list {
+        return list(client, LOCKS, name.as_deref(), common.request).await.map(|()| None);
+    }
+    let name = name.expect("clap requires one");
+    let (key, what) = (format!("{LOCKS}{name}"), format!("the lock {name}"));
+    if break_lock {
+        return take_away(client, &key, &what, lease.wait).await.map(Some);
+    }
+    hold(client, &key, &what, &process_name(), lease, &command).await.map(|()| None)
+}
+
+pub(crate) async fn elect(client: &Client, typed: args::Elect) -> Result<Option<Reply>, Failure> {
+    let args::Elect { name, command, value, resign, lease, common, .. } = typed;
+    if typed.list {
+        return list(client, ELECTIONS, name.as_deref(), common.request).await.map(|()| None);
+    }
+    let name = name.expect("clap requires one");
+    let (key, what) = (format!("{ELECTIONS}{name}"), format!("the election {name}"));
+    if resign {
+        return take_away(client, &key, &what, lease.wait).await.map(Some);
+    }
+    let value = value.unwrap_or_else(process_name);
+    hold(client, &key, &what, &value, lease, &command).await.map(|()| None)
+}
+
+/// `lock --break` and `elect --resign`.
+async fn take_away(
+    client: &Client,
+    key: &str,
+    what: &str,
+    wait: Option<Duration>,
+) -> Result<Reply, Failure> {
+    let mut breaking = pin!(client.break_lock(key, wait));
+    let broken = match tokio::time::timeout(STOP_TIMEOUT * 2, &mut breaking).await {
+        Ok(broken) => broken,
+        Err(_) => {
+            print_message(&format!(
+                "waiting until {what} is released or expires; --wait 0 takes it by force"
+            ));
+            breaking.await
+        }
+    };
+    let Some(Broken { holder, is_forced }) = broken? else {
+        return Ok(Reply::unmet(format!("nobody has {what}"), json!({ "by": null })));
+    };
+    let (by, token) = (escaped(holder.value.as_bytes()), holder.created.0);
+    if is_forced {
+        print_message(&format!(
+            "warning: {what} was taken by force; the command of {by} may still run"
+        ));
+    }
+    Ok(Reply::done("released", json!({ "by": by, "token": token, "forced": is_forced })))
+}
+
+/// The default name of this process in the queue of a lock.
+fn process_name() -> String {
+    let host = uname();
+    format!("{} process {}", host.nodename().to_string_lossy(), std::process::id())
+}
+
+/// Runs a command while holding the lock. Its environment has the fencing token, so that `quorate` refuses its changes
+/// after the lock is lost.
+async fn hold(
+    client: &Client,
+    key: &str,
+    what: &str,
+    value: &str,
+    LeaseTime { ttl, wait }: LeaseTime,
+    command: &[String],
+) -> Result<(), Failure> {
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    let mut interrupted = false;
+    let give_up = async {
+        signals.next().await;
+        interrupted = true;
+    };
+    let taken = client.acquire_lock(key, value.into(), ttl, wait, give_up).await?;
+    let Some(mut lock) = taken else {
+        return Err(match interrupted {
+            true => Failure::unavailable("interrupted"),
+            false => Failure::new(Code::Unmet, format!("not run: another process has {what}")),
+        });
+    };
+    let mut running = match RunningCommand::start(command, Some(&lock)) {
+        Ok(running) => running,
+        Err(failure) => {
+            let _ = lock.unlock().await;
+            return Err(failure);
+        }
+    };
+    // The command must have ended before the lease expires, when another process gets the lock.
+    let timeout = STOP_TIMEOUT.min(ttl / 3);
+    let ended = loop {
+        tokio::select! {
+            ended = running.wait() => break ended,
+            loss = lock.lost_within(timeout) => {
+                let lost = Failure::unavailable(format!("{what} was lost; the command was ended"));
+                match loss {
+                    // The next holder may run already.
+                    Loss::Gone => running.kill(),
+                    Loss::Asked | Loss::Expiring => running.stop(timeout).await,
+                }
+                if loss == Loss::Expiring {
+                    // The cluster does not answer, so an unlock would only wait.
+                    return Err(lost);
+                }
+                break Err(lost);
+            }
+            signal = signals.next() => running.forward(signal),
+        }
+    };
+    if let Err(error) = lock.unlock().await {
+        print_message(&format!("cannot release {what}, so it expires after --ttl: {error}"));
+    }
+    ended
+}
+
+/// Keeps a key for as long as a command runs. An outage of the cluster does not stop the command.
+pub(crate) async fn register(
+    client: &Client,
+    typed: &args::Register,
+    value: Vec<u8>,
+) -> Result<(), Failure> {
+    let value = Value::from(value);
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    let begin = async {
+        // `Client::lease` takes no timeout. So first wait for a coordinator, with ours.
+        client.committed(typed.common.request.timeout).await?;
+        let lease = client.lease(typed.ttl).await?;
+        write_leased(client, typed, &value, &lease).await?;
+        Ok::<_, Failure>(lease)
+    };
+    let mut lease = tokio::select! {
+        lease = begin => lease?,
+        _ = signals.next() => return Err(Failure::unavailable("interrupted")),
+    };
+    let ended = match RunningCommand::start(&typed.command, None) {
+        Ok(mut running) => {
+            // Pinned, so that a signal does not cancel a write of the key.
+            let mut replacing = pin!(replace_lost(client, typed, &value, &mut lease));
+            loop {
+                tokio::select! {
+                    ended = running.wait() => break ended,
+                    () = &mut replacing => {}
+                    signal = signals.next() => running.forward(signal),
+                }
+            }
+        }
+        Err(failure) => Err(failure),
+    };
+    if let Err(error) = lease.revoke().await {
+        let key = &typed.key;
+        print_message(&format!("cannot delete {key}, so it expires after --ttl: {error}"));
+    }
+    ended
+}
+
+/// Writes the key of `register` with this lease.
+async fn write_leased(
+    client: &Client,
+    typed: &args::Register,
+    value: &Value,
+    lease: &Lease,
+) -> Result<(), Failure> {
+    let timeout = typed.common.request.timeout;
+    let put = Put { lease: Some(lease.id()), ..Put::of(typed.key.as_str().into(), value.clone()) };
+    let txn = fenced(Txn::of([Operation::Put(put)]), &typed.holding)?;
+    let committed = client.txn_with(txn, ChangeOptions::default().timeout(timeout)).await?;
+    match unfenced(&committed) {
+        Some(_) => Ok(()),
+        None => Err(Failure::new(Code::Unmet, LOCK_LOST)),
+    }
+}
+
+/// Writes the key again whenever it is deleted or no longer expires, with a new lease if that was lost. Never returns.
+async fn replace_lost(client: &Client, typed: &args::Register, value: &Value, lease: &mut Lease) {
+    let key = Key::from(typed.key.as_str());
+    // Another lease means another process that registers it, and the two must not take turns for ever.
+    let is_lost =
+        |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
+    let mut is_written = true;
+    loop {
+        if is_written {
+            tokio::select! {
+                () = lease.ended() => {}
+                // A user who may only write the key cannot watch it.
+                Ok(()) = client.wait_for_key(&key, is_lost) => {
+                    is_written = false;
+                }
+            }
+        }
+        // Ask, because it may have survived: leases do not end without a coordinator.
+        if let Ok(None) = client.keep_alive(lease.id(), typed.common.request.timeout).await
+            && let Ok(new) = client.lease(typed.ttl).await
+        {
+            // Even if the command ends during the write, `register` revokes this one.
+            *lease = new;
+            is_written = false;
+        }
+        if !is_written {
+            is_written = write_leased(client, typed, value, lease).await.is_ok();
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Becomes the command of `lock`, `elect` or `register`, which the kernel kills when its parent dies. Otherwise it
+/// would still run when another process gets the lock, or when its key has expired.
+pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Failure> {
+    let (program, rest) = command.split_first().expect("clap requires one");
+    set_parent_process_death_signal(Some(Signal::KILL))
+        .map_err(Failure::cannot("run a command"))?;
+    // The parent may have died before that call.
+    if parent_id() != parent {
+        return Err(Failure::unavailable(format!("{program} was not run: its parent has died")));
+    }
+    Err(Failure::cannot_run(program, &Command::new(program).args(rest).exec()))
+}
+
+struct RunningCommand {
+    child: Child,
+    /// Whether the command has its own process group, so that signals reach its children too. Not on a terminal, which
+    /// only the foreground group may read.
+    has_group: bool,
+    /// It was sent a signal. From then on it has ended only when its whole group has.
+    is_signalled: bool,
+}
+
+impl RunningCommand {
+    /// Starts it by way of [`held_command`]. This must be the main thread: the kernel kills the command when the thread
+    /// that started it ends.
+    fn start(command: &[String], lock: Option<&Lock>) -> Result<Self, Failure> {
+        let has_group = !std::io::stdin().is_terminal();
+        // This program, even if an upgrade has replaced its file.
+        let mut starter = Command::new("/proc/self/exe");
+        starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
+        if let Some(lock) = lock {
+            let token = lock.token().to_string();
+            let mut holding = format!("{}@{token}", String::from_utf8_lossy(lock.key().as_bytes()));
+            // If this process itself runs under a lock, the command needs both.
+            let outer = std::env::var("QUORATE_HOLDING").unwrap_or_default();
+            if !outer.is_empty() {
+                holding = format!("{outer}\n{holding}");
+            }
+            starter.env("QUORATE_TOKEN", &token).env("QUORATE_HOLDING", holding);
+        }
+        if has_group {
+            starter.process_group(0);
+        }
+        let child = starter.spawn().map_err(|error| {
+            // Without /proc, it is not the command that is missing.
+            Failure::cannot_run(&format!("{} through /proc/self/exe", command[0]), &error)
+        })?;
+        Ok(Self { child, has_group, is_signalled: false })
+    }
+
+    /// Waits until the command has ended. If it fails, so does this process.
+    async fn wait(&mut self) -> Result<(), Failure> {
+        loop {
+            match self.child.try_wait().map_err(Failure::cannot("wait for the command"))? {
+                Some(_) if self.is_signalled && self.reap_group() => {}
+                Some(status) if status.success() => return Ok(()),
+                Some(status) => return Err(Failure::command_failed(status)),
+                None => {}
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Collects the command's children that have ended after it. Returns whether others still run.
+    fn reap_group(&self) -> bool {
+        loop {
+            match waitpgid(Pid::from_child(&self.child), WaitOptions::NOHANG) {
+                Ok(Some(_)) => {}
+                Ok(None) => return true,
+                Err(_) => return false,
+            }
+        }
+    }
+
+    fn forward(&mut self, signal: Signal) {
+        // On a terminal, Ctrl-C has reached the command already.
+        if self.has_group || signal != Signal::INT {
+            self.send(signal);
+        }
+    }
+
+    fn send(&mut self, signal: Signal) {
+        // A shell ends at once. Its children then become ours, so that we can wait for them.
+        self.is_signalled = self.has_group && set_child_subreaper(Some(getpid())).is_ok();
+        let id = Pid::from_child(&self.child);
+        // It fails if the command has ended.
+        let _ =
+            if self.has_group { kill_process_group(id, signal) } else { kill_process(id, signal) };
+    }
+
+    async fn stop(&mut self, timeout: Duration) {
+        self.send(Signal::TERM);
+        let _ = tokio::time::timeout(timeout * 2 / 3, self.wait()).await;
+        // Even if it has ended: its children may still run.
+        self.kill();
+    }
+
+    fn kill(&mut self) {
+        self.send(Signal::KILL);
+        let _ = self.child.wait();
+    }
+}
+
+/// Prints the holder of each lock, or the leader of each election, and the queue behind it. With
+/// `only`, just the one of this name.
+async fn list(
+    client: &Client,
+    prefix: &str,
+    only: Option<&str>,
+    request: RequestArgs,
+) -> Result<(), Failure> {
+    let (kind, has) = if prefix == LOCKS { ("lock", "held by") } else { ("election", "led by") };
+    let options = ReadOptions::default().timeout(request.timeout);
+    let within = only.map_or_else(|| prefix.to_owned(), |name| format!("{prefix}{name}/"));
+    let mut all = client.list(Get::of(prefix_range(&within)), options).all().await?;
+    let name = |key: &[u8]| {
+        let key = escaped(key);
+        let (name, lease) = key[prefix.len()..].rsplit_once('/').unwrap_or((&key, ""));
+        (name.to_owned(), lease.to_owned())
+    };
+    all.retain(|item| {
+        let key = item.key.as_bytes();
+        let end = key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+        // The keys of a lock `a/b` are also below those of `a`.
+        is_in_queue(item, &key[..end]) && (only.is_none() || end + 1 == within.len())
+    });
+    all.sort_by_key(|item| (name(item.key.as_bytes()).0, item.created));
+    let mut before = None;
+    for item in all {
+        let (name, lease) = name(item.key.as_bytes());
+        let holder = if item.value.is_empty() { lease } else { escaped(item.value.as_bytes()) };
+        let holds = before.as_ref() != Some(&name);
+        let line = match request.format() {
+            Format::Text => {
+                let what = if holds { has } else { "awaited by" };
+                format!("{name}\t{what} {holder}\ttoken {}\n", item.created)
+            }
+            Format::Json => {
+                let token = item.created.0;
+                let line = json!({ kind: name, "by": holder, "holds": holds, "token": token });
+                format!("{line}\n")
+            }
+        };
+        print_data(line)?;
+        before = Some(name);
+    }
+    Ok(())
+}

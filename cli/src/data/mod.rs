@@ -1,0 +1,124 @@
+//! The commands on keys, which applications and their developers type.
+//!
+//! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands.
+//! * [`value`], [`words`]: how values and lines are written.
+
+mod keys;
+mod txn;
+mod watch;
+pub(crate) mod lock;
+pub(crate) mod backup;
+pub(crate) mod value;
+pub(crate) mod words;
+
+use quorate_client::Client;
+
+use self::value::take_value;
+use crate::args::{ConnectArgs, Data};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{Reply, print_data, print_message};
+use crate::connect::{Target, data_dir};
+use crate::supervisor::runtime::RuntimeFile;
+
+use crate::connect::STATUS_TIMEOUT;
+
+/// What a command reads from files and standard input, before it connects.
+#[derive(Debug, Default)]
+pub(crate) struct Input {
+    value: Vec<u8>,
+    if_value: Option<Vec<u8>>,
+    txn: txn::Statements,
+}
+
+impl Input {
+    /// `stdin_is_free`: see [`take_value`].
+    pub(crate) fn take(command: &Data, stdin_is_free: bool) -> Result<Self, Failure> {
+        let mut input = Self::default();
+        match command {
+            Data::Write(typed) => {
+                input.value = take_value(&typed.value, stdin_is_free)?;
+                let stdin_is_free = stdin_is_free && typed.value != "-";
+                let if_value = typed.if_value.as_deref();
+                input.if_value = if_value.map(|it| take_value(it, stdin_is_free)).transpose()?;
+            }
+            Data::Register(typed) => input.value = take_value(&typed.value, stdin_is_free)?,
+            Data::Txn(typed) => input.txn = txn::take(typed, stdin_is_free)?,
+            _ => {}
+        }
+        Ok(input)
+    }
+}
+
+/// Runs a single command: prints its data, and returns the exit code.
+pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Code, Failure> {
+    let input = Input::take(&command, true)?;
+    let request = command.common().request;
+    let raw = matches!(&command, Data::Read(read) if read.raw);
+    let client = Target::with_login(connect)?.connect(request.timeout).await?;
+    let Some(reply) = answer(&client, command, input).await? else { return Ok(Code::Done) };
+    let data = if raw { reply.data } else { reply.for_command(request.format()) };
+    data.map(print_data).transpose()?;
+    if reply.code != Code::Done {
+        print_message(&reply.note);
+    }
+    Ok(reply.code)
+}
+
+/// Runs a command. Returns `None` if it has printed its output already.
+pub(crate) async fn answer(
+    client: &Client,
+    mut command: Data,
+    input: Input,
+) -> Result<Option<Reply>, Failure> {
+    let is_verbose = command.common().request.verbose;
+    match run(client, command, input).await {
+        Ok(reply) => {
+            let origin = reply.as_ref().map_or("", |reply| reply.origin.as_str());
+            if is_verbose && !origin.is_empty() {
+                print_message(origin);
+            }
+            Ok(reply)
+        }
+        Err(failure) => Err(explain_outage(client, failure).await),
+    }
+}
+
+/// If the cluster is unavailable, adds which machines it waits for.
+async fn explain_outage(client: &Client, failure: Failure) -> Failure {
+    if !matches!(failure.code, Code::Unavailable | Code::Unknown) {
+        return failure;
+    }
+    let Ok((address, server)) = client.status(STATUS_TIMEOUT).await.server else { return failure };
+    let Some(what) = server.waiting_for else { return failure };
+    let here = RuntimeFile::read(&data_dir()).ok().flatten();
+    let remedy = match here {
+        Some(here) if here.addresses().contains(&address) => {
+            "\n`quorate up restart NUMBER` starts a node that is down"
+        }
+        _ => "",
+    };
+    failure.hint(format!("the cluster waits for {what}{remedy}"))
+}
+
+async fn run(client: &Client, command: Data, input: Input) -> Result<Option<Reply>, Failure> {
+    Ok(Some(match command {
+        Data::Read(typed) => keys::read(client, typed).await?,
+        Data::Write(typed) => keys::write(client, typed, input.value, input.if_value).await?,
+        Data::Delete(typed) => keys::delete(client, typed).await?,
+        Data::Add(typed) => txn::add(client, typed).await?,
+        Data::Ttl(typed) => keys::ttl(client, typed).await?,
+        Data::Keep(typed) => keys::keep(client, typed).await?,
+        Data::Txn(typed) => txn::txn(client, typed, input.txn).await?,
+        Data::List(typed) => return keys::list(client, typed).await,
+        Data::History(typed) => return watch::history(client, typed).await.map(|()| None),
+        Data::Watch(typed) => return watch::watch(client, typed).await.map(|()| None),
+        Data::Lock(typed) => return lock::lock(client, typed).await,
+        Data::Elect(typed) => return lock::elect(client, typed).await,
+        Data::Register(typed) => {
+            return lock::register(client, &typed, input.value).await.map(|()| None);
+        }
+        Data::Backup(typed) => return backup::backup(client, typed, false).await.map(|()| None),
+        Data::Export(typed) => return backup::backup(client, typed, true).await.map(|()| None),
+        Data::Restore(typed) => return backup::restore(client, &typed).await.map(|()| None),
+    }))
+}

@@ -1,0 +1,415 @@
+//! `txn` and `add`: atomic changes of several keys, written as lines. `add` is a transaction of one line.
+//!
+//! The cluster can compare values, but not do arithmetic. So keys with numbers are read first, and the transaction is
+//! retried if one of them has changed since.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Instant;
+
+use quorate_client::command::{
+    Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation, Target, Txn,
+};
+use quorate_client::{ChangeOptions, Client, Committed, Key, ReadOptions, Revision, item_json};
+use serde_json::json;
+
+use super::keys::{LOCK_LOST, fenced, prefix_range, reply_to, unfenced};
+use super::value::{read_file, take_value};
+use super::words::split_words;
+use crate::args::{self, Holding, RequestArgs};
+use crate::common::exit::Failure;
+use crate::common::output::{Reply, escaped};
+
+/// The parsed lines of a transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Statements {
+    /// Conditions that the cluster can check.
+    compares: Vec<Compare>,
+    number_conditions: Vec<NumberCondition>,
+    then: Branch,
+    otherwise: Branch,
+}
+
+/// `if KEY >= N`.
+#[derive(Debug)]
+struct NumberCondition {
+    key: Key,
+    is: fn(&i64, &i64) -> bool,
+    than: i64,
+}
+
+#[derive(Debug, Default)]
+struct Branch {
+    operations: Vec<Operation>,
+    adds: Vec<AddLine>,
+}
+
+/// `add KEY N`.
+#[derive(Debug)]
+struct AddLine {
+    key: Key,
+    more: i64,
+    /// How many of the other operations come before it.
+    after: usize,
+}
+
+/// The keys that should have numbers, as they were read; `None` if there is no such key.
+type Numbers = BTreeMap<Key, Option<Item>>;
+
+/// Reads and parses the lines.
+pub(crate) fn take(typed: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
+    let text = match (&typed.file, typed.lines.as_slice()) {
+        (Some(file), _) => String::from_utf8(read_file(file)?).map_err(Failure::usage)?,
+        (None, [dash]) if dash == "-" => {
+            String::from_utf8(take_value("-", stdin_is_free)?).map_err(Failure::usage)?
+        }
+        (None, lines) => lines.join("\n"),
+    };
+    parse(&text).map_err(|why| {
+        // Every line but `else` has several words.
+        let is_word = |line: &String| !line.contains(' ') && line != "else";
+        Failure::usage(match typed.lines.len() > 1 && typed.lines.iter().any(is_word) {
+            true => "put each line in quotes: quorate txn 'add acct/ada -100' 'add acct/bob 100'",
+            false => why.as_str(),
+        })
+    })
+}
+
+impl Statements {
+    /// Commits the transaction, and retries if a number has changed meanwhile. Also returns the numbers that it read.
+    async fn commit(
+        &self,
+        client: &Client,
+        request: RequestArgs,
+        holding: &Holding,
+    ) -> Result<(Committed, Numbers), Failure> {
+        let options = ChangeOptions::default().timeout(request.timeout);
+        let deadline = Instant::now() + request.timeout;
+        loop {
+            let numbers = self.read_numbers(client, request).await?;
+            let txn = fenced(self.txn(&numbers)?, holding)?;
+            let committed = client.txn_with(txn, options).await?;
+            let has_changed = matches!(unfenced(&committed), Some((false, _)));
+            if has_changed && Instant::now() < deadline {
+                continue;
+            }
+            if let Ok((held, _)) = outcome(&committed) {
+                // An impossible branch was sent without its operations, so nothing was done. Say why.
+                let taken = if held { &self.then } else { &self.otherwise };
+                taken.sums(&numbers)?;
+            }
+            return Ok((committed, numbers));
+        }
+    }
+
+    /// Reads the keys that should have numbers.
+    async fn read_numbers(
+        &self,
+        client: &Client,
+        request: RequestArgs,
+    ) -> Result<Numbers, Failure> {
+        let adds = self.then.adds.iter().chain(&self.otherwise.adds).map(|add| &add.key);
+        let compared = self.number_conditions.iter().map(|condition| &condition.key);
+        let keys: BTreeSet<_> = compared.chain(adds).collect();
+        if keys.is_empty() {
+            return Ok(Numbers::new());
+        }
+        let gets = keys.iter().map(|key| Operation::Get(Get::of(Range::Key((*key).clone()))));
+        let options = ReadOptions::default().timeout(request.timeout);
+        let found = client.query(Txn::of(gets.collect::<Vec<_>>()), options).await?;
+        let items = found.outcome.results.into_iter().map(|done| match done {
+            OperationResult::Got(got) => got.items.into_iter().next(),
+            _ => None,
+        });
+        Ok(keys.into_iter().cloned().zip(items).collect())
+    }
+
+    /// The transaction, on condition that the numbers are still the same. Only the cluster knows which branch it takes,
+    /// so an impossible branch is no error yet: it has no operations.
+    fn txn(&self, numbers: &Numbers) -> Result<Txn, Failure> {
+        let is_still = |key: &Key, relation| {
+            let modified = numbers[key].as_ref().map_or(Revision(0), |item| item.modified);
+            let (range, target) = (Range::Key(key.clone()), Target::Modified(modified));
+            Compare { range, relation, target }
+        };
+        let mut compares = self.compares.clone();
+        for NumberCondition { key, is, than } in &self.number_conditions {
+            // A false condition becomes one that the cluster finds false too: that the revision has changed. The outer
+            // transaction requires that it has not.
+            if !is(&whole_number(numbers, key)?, than) {
+                compares.push(is_still(key, Relation::NotEqual));
+            }
+        }
+        let operations = |branch: &Branch| branch.operations(numbers).unwrap_or_default();
+        let (then, otherwise) = (operations(&self.then), operations(&self.otherwise));
+        let inner = Txn { compares, then, otherwise };
+        Ok(Txn {
+            compares: numbers.keys().map(|key| is_still(key, Relation::Equal)).collect(),
+            ..Txn::of([Operation::Txn(Box::new(inner))])
+        })
+    }
+}
+
+impl Branch {
+    fn is_empty(&self) -> bool {
+        self.operations.is_empty() && self.adds.is_empty()
+    }
+
+    /// The new numbers. Fails if a key has no number, or it would be too large.
+    fn sums(&self, numbers: &Numbers) -> Result<Vec<i64>, Failure> {
+        self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
+    }
+
+    fn add(&mut self, key: Key, more: i64) {
+        self.adds.push(AddLine { key, more, after: self.operations.len() });
+    }
+
+    /// All operations, in the order of their lines.
+    fn operations(&self, numbers: &Numbers) -> Result<Vec<Operation>, Failure> {
+        let mut operations = self.operations.clone();
+        for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
+            let put = Put::of(add.key.clone(), sum.to_string().into());
+            // `None` keeps the lease of a key, which a new key does not have.
+            let lease = if numbers[&add.key].is_none() { put.lease } else { None };
+            operations.insert(add.after, Operation::Put(Put { lease, ..put }));
+        }
+        Ok(operations)
+    }
+}
+
+/// Whether the conditions held, and the results; or why nothing was done.
+fn outcome(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static str> {
+    match unfenced(committed) {
+        Some((_, [OperationResult::Txn { held, results }])) => Ok((*held, results)),
+        Some(_) => Err("not done: other clients keep changing these keys"),
+        None => Err(LOCK_LOST),
+    }
+}
+
+pub(crate) async fn add(client: &Client, typed: args::Add) -> Result<Reply, Failure> {
+    let args::Add { key: name, number, holding, common } = typed;
+    let key = Key::from(name.as_str());
+    let mut then = Branch::default();
+    then.add(key.clone(), number);
+    let statements = Statements { then, ..Statements::default() };
+    let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
+    if let Err(why) = outcome(&committed) {
+        let json = json!({ "key": name, "done": false, "lock_lost": why == LOCK_LOST });
+        return Ok(Reply::unmet(why.to_owned(), json));
+    }
+    let new = sum(&numbers, &key, number)?;
+    let reply = reply_to(&committed, "", json!({ "key": name, "value": new }));
+    Ok(Reply { data: Some(new.to_string().into()), ..reply })
+}
+
+pub(crate) async fn txn(
+    client: &Client,
+    typed: args::Txn,
+    statements: Statements,
+) -> Result<Reply, Failure> {
+    let args::Txn { holding, common, .. } = typed;
+    let has_else = !statements.otherwise.is_empty();
+    let (committed, _) = statements.commit(client, common.request, &holding).await?;
+    let revision = committed.outcome.revision;
+    let origin = format!("{} answered: revision {revision}", committed.by);
+    let (held, outcomes) = match outcome(&committed) {
+        Ok(outcome) => outcome,
+        Err(why) => {
+            let json = json!({ "held": false, "lock_lost": why == LOCK_LOST });
+            return Ok(Reply::unmet(why.to_owned(), json).with_origin(origin));
+        }
+    };
+    let (mut lines, mut results) = (Vec::new(), Vec::new());
+    for done in outcomes {
+        match done {
+            OperationResult::Got(got) => {
+                let json = |item| item_json(item, Some(&item.value));
+                results.push(got.items.iter().map(json).collect());
+                let items = got.items.iter();
+                lines.extend(items.map(|item| {
+                    format!("{}\t{}", escaped(item.key.as_bytes()), escaped(item.value.as_bytes()))
+                }));
+            }
+            OperationResult::Deleted { count, .. } => results.push(json!({ "deleted": count })),
+            OperationResult::Put { .. } => results.push(json!({ "written": true })),
+            OperationResult::Txn { .. } => {}
+        }
+    }
+    let json = json!({ "held": held, "revision": revision.0, "results": results });
+    if !held && !has_else {
+        let why = "not done: a condition does not hold".to_owned();
+        return Ok(Reply::unmet(why, json).with_origin(origin));
+    }
+    let note = if held { "done" } else { "done: else" };
+    let data = (!lines.is_empty()).then(|| lines.join("\n").into_bytes());
+    Ok(Reply { data, ..Reply::done(note, json).with_origin(origin) })
+}
+
+fn parse(text: &str) -> Result<Statements, String> {
+    let (mut txn, mut is_else) = (Statements::default(), false);
+    for line in text.lines() {
+        let words = split_words(line)?;
+        let words: Vec<_> = words.iter().map(String::as_str).collect();
+        match words.as_slice() {
+            [] => {}
+            ["else"] if !is_else => is_else = true,
+            ["if", ..] if is_else || !txn.then.is_empty() => {
+                return Err(format!(
+                    "'{line}' comes too late; conditions come first: they are checked against the \
+                     values before the transaction"
+                ));
+            }
+            ["if", key, sign @ ("<" | "<=" | ">" | ">="), than] => {
+                let is = match *sign {
+                    "<" => i64::lt,
+                    "<=" => i64::le,
+                    ">" => i64::gt,
+                    _ => i64::ge,
+                };
+                let (key, than) = ((*key).into(), parse_number(than)?);
+                txn.number_conditions.push(NumberCondition { key, is, than });
+            }
+            ["if", condition @ ..] => txn.compares.push(parse_condition(condition, line)?),
+            command => {
+                let branch = if is_else { &mut txn.otherwise } else { &mut txn.then };
+                match command {
+                    ["add", key] => branch.add((*key).into(), 1),
+                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?),
+                    _ => branch.operations.push(parse_operation(command, line)?),
+                }
+            }
+        }
+    }
+    check_adds(&txn.then)?;
+    check_adds(&txn.otherwise)?;
+    let is_empty = txn.compares.is_empty()
+        && txn.number_conditions.is_empty()
+        && txn.then.is_empty()
+        && txn.otherwise.is_empty();
+    if is_empty { Err("the transaction is empty".to_owned()) } else { Ok(txn) }
+}
+
+/// Parses the number in a key. A missing key counts as 0.
+fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
+    let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
+    value.to_string().trim().parse().map_err(|_| {
+        let shown: String = value.to_string().chars().take(40).collect();
+        Failure::refused(format!("{key} holds '{shown}', which is no whole number"))
+    })
+}
+
+/// The number in a key, plus `more`.
+fn sum(numbers: &Numbers, key: &Key, more: i64) -> Result<i64, Failure> {
+    let old = whole_number(numbers, key)?;
+    old.checked_add(more).ok_or_else(|| {
+        Failure::refused(format!("{key} holds {old}; with {more} more it would be too large"))
+    })
+}
+
+fn parse_number(text: &str) -> Result<i64, String> {
+    text.parse().map_err(|_| format!("'{text}' is no whole number"))
+}
+
+/// `add` uses the number from before the transaction, so no other line may change the same key.
+fn check_adds(branch: &Branch) -> Result<(), String> {
+    let mut seen = BTreeSet::new();
+    for AddLine { key, .. } in &branch.adds {
+        let changes = |operation: &Operation| match operation {
+            Operation::Put(put) => put.key == *key,
+            Operation::Delete(delete) => delete.range.contains(key),
+            _ => false,
+        };
+        if !seen.insert(key) || branch.operations.iter().any(changes) {
+            return Err(format!(
+                "{key} has an add, and another line that changes it; combine them into one"
+            ));
+        }
+    }
+    Ok(())
+}
+
+fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
+    Ok(match words {
+        ["write" | "put" | "set", key, value] => {
+            let value = take_value(value, false).map_err(|failure| failure.to_string())?;
+            Operation::Put(Put::of((*key).into(), value.into()))
+        }
+        ["delete" | "del", "--all"] => Operation::Delete(Delete::of(Range::all())),
+        ["delete" | "del", "--prefix"] => {
+            return Err(format!("'{line}' names no prefix; to delete all keys, use --all"));
+        }
+        ["delete" | "del", key] => Operation::Delete(Delete::of(Range::Key((*key).into()))),
+        ["delete" | "del", "--prefix", prefix] => {
+            let prefix = args::parse_delete_prefix(prefix)
+                .map_err(|why| format!("invalid prefix in '{line}': {why}"))?;
+            Operation::Delete(Delete::of(prefix_range(&prefix)))
+        }
+        ["read" | "get", key] => Operation::Get(Get::of(Range::Key((*key).into()))),
+        ["list", prefix] => Operation::Get(Get::of(prefix_range(prefix))),
+        _ => {
+            return Err(format!(
+                "'{line}' is none of: write KEY VALUE, add KEY N, delete KEY, delete --prefix P, \
+                 delete --all, read KEY, list PREFIX, if ..., else. A value with spaces needs \
+                 quotes"
+            ));
+        }
+    })
+}
+
+fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
+    let relation = |sign: &str| match sign {
+        "=" => Some(Relation::Equal),
+        "!=" => Some(Relation::NotEqual),
+        "<" => Some(Relation::Less),
+        ">" => Some(Relation::Greater),
+        _ => None,
+    };
+    let (key, relation, target) = match words {
+        [key, "exists"] => (key, Some(Relation::NotEqual), Target::Created(Revision(0))),
+        [key, "absent"] => (key, Some(Relation::Equal), Target::Created(Revision(0))),
+        [key, "revision", sign, number] => {
+            let number = number.parse().map_err(|_| format!("'{number}' is no revision"))?;
+            (key, relation(sign), Target::Modified(Revision(number)))
+        }
+        [key, sign @ ("=" | "!="), value] => (key, relation(sign), Target::Value((*value).into())),
+        _ => (&"", None, Target::Created(Revision(0))),
+    };
+    let relation = relation.ok_or_else(|| {
+        format!(
+            "'{line}' is none of: if KEY = VALUE (or !=), if KEY >= N (or >, <, <=), if KEY exists, \
+             if KEY absent, if KEY revision = N (or !=, <, >). Put spaces around the sign: a key \
+             may contain it. A value with spaces needs quotes"
+        )
+    })?;
+    Ok(Compare { range: Range::Key((*key).into()), relation, target })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_line_names_the_correct_forms() {
+        let table = [
+            ("", "empty"),
+            ("wriet a b", "write KEY VALUE"),
+            ("write a b c", "needs quotes"),
+            ("if a", "if KEY exists"),
+            ("if a ~ b", "if KEY = VALUE"),
+            ("if a>=10", "spaces around the sign"),
+            ("if a = b c", "needs quotes"),
+            ("if a revision = x", "no revision"),
+            ("write a 'b", "not closed"),
+            ("if a > b", "no whole number"),
+            ("delete --prefix ''", "--all"),
+            ("add a\ndelete --prefix a", "another line"),
+            ("add a\nadd a", "another line"),
+            ("if a = 1\nelse\nif b = 1", "conditions come first"),
+            ("add a -3\nif a >= 0", "conditions come first"),
+            ("if a = 1\nread a\nif b = 1", "'if b = 1' comes too late"),
+        ];
+        for (text, hint) in table {
+            let why = parse(text).unwrap_err();
+            assert!(why.contains(hint), "{text}: {why}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Parses values as they are typed on the command line, in the shell and in scripts.
+//!
+//! ```text
+//! value := "-" | "@" file | "@@" rest | "@=" any | any
+//! ```
+//!
+//! `-` reads standard input, and `@FILE` a file. To write a text that looks like that, use `@@REST` for `@REST`, or
+//! `@=TEXT` for any TEXT: `@=-` is a dash.
+
+use std::fs::File;
+use std::io::{self, Read};
+
+use crate::common::exit::Failure;
+
+/// The most that is read from a file or standard input. The cluster has its own limit: the setting `value_bytes_max`.
+const INPUT_BYTES_MAX: u64 = 16 << 20;
+
+/// Parses a value. `stdin_is_free` is false if standard input has the commands, or another value.
+pub(crate) fn take_value(typed: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
+    if typed == "-" {
+        if !stdin_is_free {
+            return Err(Failure::usage(
+                "- means standard input, which cannot be read here; write @FILE to read a file, or \
+                 @=- for a dash",
+            ));
+        }
+        return read_bounded(io::stdin().lock(), "standard input");
+    }
+    let Some(rest) = typed.strip_prefix('@') else { return Ok(typed.as_bytes().to_vec()) };
+    match (rest.as_bytes().first(), rest) {
+        (Some(b'@'), literal) => Ok(literal.as_bytes().to_vec()),
+        (Some(b'='), literal) => Ok(literal.as_bytes()[1..].to_vec()),
+        (_, file) => read_file(file)
+            .map_err(|failure| failure.hint(format!("write @{typed} for the text {typed} itself"))),
+    }
+}
+
+/// Reads a file of at most [`INPUT_BYTES_MAX`].
+pub(crate) fn read_file(path: &str) -> Result<Vec<u8>, Failure> {
+    let file = File::open(path);
+    let file = file.map_err(|error| Failure::usage(format!("cannot read '{path}': {error}")))?;
+    read_bounded(file, path)
+}
+
+fn read_bounded(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    match from.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes) {
+        Err(error) => Err(Failure::usage(format!("cannot read {name}: {error}"))),
+        Ok(_) if bytes.len() as u64 > INPUT_BYTES_MAX => Err(Failure::usage(format!(
+            "{name} is too long: a value has up to value_bytes_max bytes (1.5 MiB, unless `quorate \
+                 settings` says otherwise)"
+        ))),
+        Ok(_) => Ok(bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::exit::Code;
+
+    #[test]
+    fn every_text_can_be_written() {
+        let table = [
+            ("plain", "plain"),
+            ("", ""),
+            ("--", "--"),
+            ("a@b", "a@b"),
+            ("@@x", "@x"),
+            ("@@@x", "@@x"),
+            ("@=-", "-"),
+            ("@=@=x", "@=x"),
+            ("@=", ""),
+        ];
+        for (typed, meant) in table {
+            assert_eq!(take_value(typed, false).unwrap(), meant.as_bytes(), "{typed}");
+        }
+        let failure = take_value("-", false).unwrap_err();
+        assert_eq!(failure.code, Code::Usage);
+        assert!(failure.to_string().contains("@=-"), "{failure}");
+    }
+}

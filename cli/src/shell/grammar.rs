@@ -1,0 +1,227 @@
+//! Parses the lines of the shell and of scripts: the commands of the command line, and a few more.
+//!
+//! `quorate run` also takes short steps: `R,key`, `W,key,value`, `D,key` and `T,milliseconds`.
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
+use quorate_protocol::ids::NodeId;
+
+use crate::args::{Consistency, Data, RequestArgs, SLEEP_MS_MAX, parse_node};
+use crate::data::words::split_words;
+
+#[derive(Debug, Parser)]
+#[command(multicall = true, about = None, help_template = "{subcommands}")]
+struct Line {
+    #[command(subcommand)]
+    step: Step,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Step {
+    #[command(flatten)]
+    Data(Box<Data>),
+    /// Do nothing for some milliseconds
+    Sleep {
+        /// How many milliseconds
+        #[arg(value_parser = clap::value_parser!(u64).range(..=SLEEP_MS_MAX))]
+        ms: u64,
+    },
+    /// Show the server and every node
+    Status,
+    /// Kill machine N, as with kill -9 (under `quorate up`)
+    Kill {
+        /// The node's number
+        #[arg(value_parser = parse_node)]
+        node: NodeId,
+    },
+    /// Start machine N again (under `quorate up`)
+    Restart {
+        /// The node's number
+        #[arg(value_parser = parse_node)]
+        node: NodeId,
+    },
+    /// Leave
+    #[command(alias = "exit")]
+    Quit,
+}
+
+/// Why a line has no step to run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum ParseError {
+    /// The line is blank, or a comment.
+    Empty,
+    /// The line asks for help: this text.
+    Help(String),
+    /// What is wrong, and the correct form.
+    Wrong(String),
+}
+
+/// Parses lines. Options that a line omits are those of the shell.
+#[derive(Debug)]
+pub(crate) struct Grammar {
+    command: clap::Command,
+    request: RequestArgs,
+    consistency: Consistency,
+}
+
+impl Grammar {
+    pub(crate) fn new(request: RequestArgs, consistency: Consistency) -> Self {
+        Self { command: Line::command(), request, consistency }
+    }
+
+    /// The names of all commands.
+    pub(crate) fn names() -> Vec<String> {
+        let line = Line::command();
+        line.get_subcommands().map(|command| command.get_name().to_owned()).collect()
+    }
+
+    pub(crate) fn parse(&mut self, line: &str) -> Result<Step, ParseError> {
+        self.parse_words(split_words(line).map_err(ParseError::Wrong)?)
+    }
+
+    fn parse_words(&mut self, mut words: Vec<String>) -> Result<Step, ParseError> {
+        let first = words.first_mut().ok_or(ParseError::Empty)?;
+        first.make_ascii_lowercase();
+        let matches =
+            self.command.try_get_matches_from_mut(words).map_err(|error| from_clap(&error))?;
+        let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
+        if let (Step::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
+            self.inherit_options(data, given)?;
+        }
+        Ok(step)
+    }
+
+    fn inherit_options(&self, data: &mut Data, given: &ArgMatches) -> Result<(), ParseError> {
+        let is_given = |flag| given.value_source(flag) == Some(ValueSource::CommandLine);
+        let connection = ["server", "tls", "user", "trace", "trace_name"];
+        if let Some(flag) = connection.into_iter().find(|it| is_given(it)) {
+            let flag = flag.replace('_', "-");
+            return Err(ParseError::Wrong(format!(
+                "leave out --{flag}: it is for the whole shell"
+            )));
+        }
+        let request = &mut data.common().request;
+        if !is_given("timeout") {
+            request.timeout = self.request.timeout;
+        }
+        if !is_given("output") && !is_given("json") {
+            request.output = self.request.output;
+        }
+        request.json |= !is_given("output") && self.request.json;
+        request.verbose |= self.request.verbose;
+        if let Some(consistency) = data.consistency().filter(|_| !is_given("level")) {
+            *consistency = self.consistency;
+        }
+        Ok(())
+    }
+
+    /// Parses a short step such as `R,key`. The error names the correct form.
+    pub(crate) fn parse_short_step(&mut self, text: &str) -> Result<Step, String> {
+        let parts: Vec<&str> = text.splitn(3, ',').collect();
+        let words = match parts.as_slice() {
+            // Only a value may contain commas.
+            ["R", key] => vec!["read", "--", key],
+            ["W", key, value] => vec!["write", "--", key, value],
+            ["D", key] => vec!["delete", "--", key],
+            ["T", ms] => vec!["sleep", ms],
+            _ => {
+                return Err(format!(
+                    "'{text}' is not a step; write R,KEY or W,KEY,VALUE or D,KEY or T,MS"
+                ));
+            }
+        };
+        self.parse_words(words.into_iter().map(str::to_owned).collect()).map_err(|why| match why {
+            ParseError::Wrong(why) | ParseError::Help(why) => why,
+            ParseError::Empty => "the step is empty".to_owned(),
+        })
+    }
+}
+
+/// Converts clap's message, and drops the parts that only make sense on the command line.
+fn from_clap(error: &clap::Error) -> ParseError {
+    let text = error.render().to_string();
+    if !error.use_stderr() {
+        return ParseError::Help(text);
+    }
+    let lines = text.strip_prefix("error: ").unwrap_or(&text).lines();
+    let lines = lines.filter(|line| !line.is_empty() && !line.starts_with("For more information"));
+    ParseError::Wrong(lines.collect::<Vec<_>>().join("\n"))
+}
+
+/// Whether an argument of `quorate run` is a short step, and not a file.
+pub(crate) fn is_short_step(text: &str) -> bool {
+    matches!(text.as_bytes(), [b'R' | b'W' | b'D' | b'T', b',', ..])
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quorate_client::Level;
+
+    use super::*;
+    use crate::args::Format;
+
+    fn grammar() -> Grammar {
+        let timeout = Duration::from_secs(7);
+        let request = RequestArgs { timeout, output: Format::Text, json: false, verbose: false };
+        Grammar::new(request, Consistency { level: Level::Weak })
+    }
+
+    fn wrong(line: &str) -> String {
+        match grammar().parse(line) {
+            Err(ParseError::Wrong(why)) => why,
+            other => panic!("{line}: {other:?}"),
+        }
+    }
+
+    #[test]
+    fn a_line_inherits_the_options_that_it_omits() {
+        let Step::Data(mut data) = grammar().parse("GET k --json").unwrap() else { panic!() };
+        assert_eq!(data.common().request.format(), Format::Json);
+        assert_eq!(data.common().request.timeout, Duration::from_secs(7));
+        assert_eq!(data.consistency().unwrap().level, Level::Weak);
+        let Step::Data(mut data) = grammar().parse("read k --level majority").unwrap() else {
+            panic!()
+        };
+        assert_eq!(data.consistency().unwrap().level, Level::Majority);
+        for flag in ["--server", "--tls", "--user", "--trace", "--trace-name"] {
+            assert!(wrong(&format!("read k {flag} x")).contains(flag), "{flag}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_line_names_the_correct_form() {
+        let table = [
+            ("read", "Usage: read"),
+            ("read a b", "Usage: read"),
+            ("write k", "<VALUE>"),
+            ("sleep soon", "invalid value"),
+            ("kill all", "number"),
+            ("status now", "unexpected"),
+            ("wriet k v", "'write'"),
+        ];
+        for (line, hint) in table {
+            let why = wrong(line);
+            assert!(why.contains(hint), "{line}: {why}");
+        }
+        assert!(
+            matches!(grammar().parse("help"), Err(ParseError::Help(text)) if text.contains("quit"))
+        );
+        assert!(matches!(grammar().parse(" # why"), Err(ParseError::Empty)));
+        assert!(matches!(grammar().parse("restart n1"), Ok(Step::Restart { .. })));
+    }
+
+    #[test]
+    fn short_steps_are_parsed() {
+        let mut grammar = grammar();
+        let Ok(Step::Data(data)) = grammar.parse_short_step("W,k,v,-w") else { panic!() };
+        assert!(
+            matches!(*data, Data::Write(write) if (&*write.key, &*write.value) == ("k", "v,-w"))
+        );
+        for wrong in ["R,a,b", "W,k", "D", "T,x", "R"] {
+            assert!(grammar.parse_short_step(wrong).is_err(), "{wrong}");
+        }
+        assert!(is_short_step("R,k") && !is_short_step("run.txt"));
+    }
+}

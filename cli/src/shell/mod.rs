@@ -1,0 +1,246 @@
+//! `quorate shell` and `quorate run`: one command per line, one answer per line.
+//!
+//! On a terminal, lines can be edited (see `terminal`), and errors do not end the session. Any other input is a script:
+//! it continues after an error, and exits with the code of the first one. A missing key is not an error.
+
+pub(crate) mod session;
+mod grammar;
+mod terminal;
+
+use std::io::{self, BufRead, IsTerminal};
+
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+use self::grammar::{Grammar, ParseError, Step, is_short_step};
+use self::session::Session;
+use self::terminal::{LineReader, TerminalGuard};
+use crate::args::{self, Data, Run, Shell};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::print_message;
+use crate::common::signals::Signals;
+use crate::data::value::read_file;
+
+pub(crate) async fn shell(typed: Shell) -> Result<Code, Failure> {
+    let session = Session::open(&typed.connect, typed.request, typed.consistency).await?;
+    Ok(run_lines(&session, input(), is_interactive()).await)
+}
+
+/// Runs a file, standard input, or the steps on the command line.
+pub(crate) async fn run(typed: Run) -> Result<Code, Failure> {
+    let Run { script, consistency, request, connect } = typed;
+    if script.iter().all(|part| is_short_step(part)) {
+        // Check all steps before running the first.
+        let mut grammar = Grammar::new(request, consistency);
+        let steps = script.iter().map(|part| grammar.parse_short_step(part));
+        let steps = steps.collect::<Result<Vec<_>, _>>().map_err(Failure::usage)?;
+        return Ok(run_steps(&Session::open(&connect, request, consistency).await?, steps).await);
+    }
+    let [file] = script.as_slice() else {
+        return Err(Failure::usage(
+            "give one file, or steps such as R,KEY W,KEY,VALUE D,KEY T,MS, but not both",
+        ));
+    };
+    let script = match file.as_str() {
+        "-" => None,
+        file => Some(read_file(file).map_err(|failure| match file.contains(',') {
+            true => failure.hint("a step begins with R, W, D or T, as in R,KEY"),
+            false => failure,
+        })?),
+    };
+    // This may ask for a password, so it comes before `standard_input`, which locks stdin.
+    let session = Session::open(&connect, request, consistency).await?;
+    let lines = script.map_or_else(standard_input, |script| {
+        Lines::spawn(|| Ok(lines_in(io::Cursor::new(script))))
+    });
+    Ok(run_lines(&session, lines, false).await)
+}
+
+/// Lines, read by a thread so that waiting for input does not block the runtime.
+pub(crate) struct Lines {
+    /// Requests the next line. On a terminal, that shows the prompt.
+    requests: mpsc::Sender<()>,
+    lines: mpsc::Receiver<io::Result<String>>,
+    _terminal: Option<TerminalGuard>,
+}
+
+impl Lines {
+    fn spawn<I: Iterator<Item = io::Result<String>>>(
+        open: impl FnOnce() -> io::Result<I> + Send + 'static,
+    ) -> Self {
+        let (requests, mut requested) = mpsc::channel(1);
+        let (sender, lines) = mpsc::channel(1);
+        std::thread::spawn(move || {
+            let mut from = match open() {
+                Ok(from) => from,
+                Err(error) => return drop(sender.blocking_send(Err(error))),
+            };
+            while requested.blocking_recv().is_some() {
+                let Some(line) = from.next() else { return };
+                if sender.blocking_send(line).is_err() {
+                    return;
+                }
+            }
+        });
+        Self { requests, lines, _terminal: None }
+    }
+
+    async fn next(&mut self) -> Option<io::Result<String>> {
+        // If the reader has ended, `recv` returns `None`.
+        let _ = self.requests.send(()).await;
+        self.lines.recv().await
+    }
+}
+
+/// Whether standard input is a terminal.
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal()
+}
+
+/// Lines typed at a prompt, or those of standard input if it is not a terminal.
+pub(crate) fn input() -> Lines {
+    if !is_interactive() {
+        return standard_input();
+    }
+    let guard = TerminalGuard::save();
+    let lines = Lines::spawn(|| LineReader::open().map_err(io::Error::other));
+    Lines { _terminal: Some(guard), ..lines }
+}
+
+/// The lines of standard input, without a prompt.
+fn standard_input() -> Lines {
+    Lines::spawn(|| Ok(lines_in(io::stdin().lock())))
+}
+
+fn lines_in(from: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
+    from.lines().enumerate().map(|(at, line)| {
+        // Some editors put a byte order mark at the start of a file.
+        line.map(|line| match line.strip_prefix('\u{feff}') {
+            Some(rest) if at == 0 => rest.to_owned(),
+            _ => line,
+        })
+    })
+}
+
+/// Runs lines until the end or `quit`. Returns the exit code.
+pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: bool) -> Code {
+    let mut first_failure = None;
+    let mut number = 0;
+    let mut grammar = Grammar::new(session.request, session.consistency);
+    let mut ending = JoinSet::new();
+    while let Some(line) = lines.next().await {
+        number += 1;
+        // After a line that is not UTF-8, the next one may be valid.
+        let is_broken = line.as_ref().is_err_and(|why| why.kind() != io::ErrorKind::InvalidData);
+        let parsed = match line {
+            Ok(line) => grammar.parse(&line),
+            Err(why) => Err(ParseError::Wrong(format!("cannot read the line: {why}"))),
+        };
+        let outcome = match parsed {
+            Ok(Step::Quit) => break,
+            // If Ctrl-C ended the step, the command might run on without its lock.
+            Ok(step) if interactive && runs_command(&step) => session.perform(step).await,
+            Ok(step) if interactive => tokio::select! {
+                outcome = session.perform(step) => outcome,
+                _ = tokio::signal::ctrl_c() => Err(Failure::unavailable("interrupted")),
+            },
+            Ok(step) => perform_in_script(session, step, &mut ending).await,
+            Err(ParseError::Empty) => continue,
+            // Help is not data, so it goes to standard error.
+            Err(ParseError::Help(text)) => {
+                print_message(text.trim_end());
+                continue;
+            }
+            Err(ParseError::Wrong(why)) => Err(Failure::usage(why)),
+        };
+        match outcome {
+            Ok(()) => {}
+            // Standard output is closed: stop, and exit with the current code.
+            Err(failure) if failure.is_stdout_closed() => break,
+            Err(failure) if interactive => print_message(&failure.to_string()),
+            Err(failure) => {
+                print_message(&format!("line {number}: {failure}"));
+                first_failure.get_or_insert(failure.code);
+            }
+        }
+        if is_broken {
+            break;
+        }
+    }
+    first_failure.unwrap_or(Code::Done)
+}
+
+/// Whether a step runs a command until that ends, and passes signals on to it.
+fn runs_command(step: &Step) -> bool {
+    let Step::Data(data) = step else { return false };
+    matches!(
+        **data,
+        Data::Lock(args::Lock { list: false, .. })
+            | Data::Elect(args::Elect { list: false, .. })
+            | Data::Register(_)
+    )
+}
+
+/// Runs a step of a script.
+///
+/// `lock`, `elect`, `register` and `watch` catch signals, and tokio never removes its handlers. So from then on, a task
+/// in `ending` ends the process at a signal, as the system would.
+async fn perform_in_script(
+    session: &Session,
+    step: Step,
+    ending: &mut JoinSet<()>,
+) -> Result<(), Failure> {
+    let signals = match &step {
+        // `quorate up` catches signals itself.
+        Step::Data(data) if session.up.is_none() => match **data {
+            Data::Lock(_) | Data::Elect(_) | Data::Register(_) => {
+                // They pass signals on to their command, and the script ends after it.
+                *ending = JoinSet::new();
+                Some(Signals::listen(&[Signal::TERM, Signal::INT])?)
+            }
+            Data::Watch(_) => Some(Signals::listen(&[Signal::INT])?),
+            _ => None,
+        },
+        _ => None,
+    };
+    let outcome = session.perform(step).await;
+    if let Some(mut signals) = signals {
+        ending.spawn(async move {
+            let signal = signals.next().await;
+            // The code that a shell reports for a process that a signal ended.
+            std::process::exit(128 + signal.as_raw());
+        });
+        // If a signal came during the step, the task ends the process before the next one.
+        tokio::task::yield_now().await;
+    }
+    outcome
+}
+
+/// Runs parsed steps. Returns the exit code.
+async fn run_steps(session: &Session, steps: Vec<Step>) -> Code {
+    let mut first_failure = None;
+    for (at, step) in steps.into_iter().enumerate() {
+        if let Err(failure) = session.perform(step).await {
+            if failure.is_stdout_closed() {
+                break;
+            }
+            print_message(&format!("step {}: {failure}", at + 1));
+            first_failure.get_or_insert(failure.code);
+        }
+    }
+    first_failure.unwrap_or(Code::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_order_mark_is_dropped_and_an_invalid_line_skipped() {
+        let read: Vec<_> = lines_in("\u{feff}a\r\n\u{feff}b".as_bytes()).flatten().collect();
+        assert_eq!(read, ["a", "\u{feff}b"]);
+        let read: Vec<_> = lines_in(&b"\xff\nmore"[..]).collect();
+        assert!(matches!(&read[..], [Err(_), Ok(more)] if more == "more"), "{read:?}");
+    }
+}

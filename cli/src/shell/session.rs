@@ -1,0 +1,77 @@
+//! Runs the steps of the shell and of scripts.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_client::Health;
+
+use super::grammar::Step;
+use crate::admin::status;
+use crate::args::{ConnectArgs, Consistency, Format, RequestArgs};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::print_data;
+use crate::connect::STATUS_TIMEOUT;
+use crate::connect::Target;
+use crate::data::{Input, answer};
+use crate::supervisor::control;
+
+/// A client, and the options that the shell or script was started with.
+#[derive(Clone, Debug)]
+pub(crate) struct Session {
+    pub(crate) client: Client,
+    pub(crate) request: RequestArgs,
+    pub(crate) consistency: Consistency,
+    /// In the shell of `quorate up`: the directory of its cluster.
+    pub(crate) up: Option<PathBuf>,
+}
+
+impl Session {
+    pub(crate) async fn open(
+        connect: &ConnectArgs,
+        request: RequestArgs,
+        consistency: Consistency,
+    ) -> Result<Self, Failure> {
+        let client = Target::with_login(connect)?.connect(request.timeout).await?;
+        Ok(Self { client, request, consistency, up: None })
+    }
+
+    /// Runs one step and prints its result. A missing key is a result, not an error.
+    pub(crate) async fn perform(&self, step: Step) -> Result<(), Failure> {
+        match step {
+            Step::Data(mut command) => {
+                let format = command.common().request.format();
+                let input = Input::take(&command, false)?;
+                let Some(reply) = answer(&self.client, *command, input).await? else {
+                    return Ok(());
+                };
+                if reply.code != Code::Unmet || format == Format::Json {
+                    print_data(reply.for_script(format))?;
+                }
+                if reply.code == Code::Unmet {
+                    return Err(Failure::new(Code::Unmet, reply.note));
+                }
+            }
+            Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
+            Step::Status => {
+                let health = Health::take(&self.client, STATUS_TIMEOUT).await;
+                status::print(&health, self.request.format())?;
+            }
+            Step::Kill { node } => control::kill(self.own_cluster()?, node).await?,
+            Step::Restart { node } => control::restart(self.own_cluster()?, node).await?,
+            // Never reached: `shell::run_lines` ends first.
+            Step::Quit => {}
+        }
+        Ok(())
+    }
+
+    /// The cluster whose processes this shell may kill. With `--server`, it may be connected to another one.
+    fn own_cluster(&self) -> Result<&Path, Failure> {
+        self.up.as_deref().ok_or_else(|| {
+            Failure::usage(
+                "this shell runs no processes; use `quorate up kill N` and `quorate up restart N` \
+                 where the cluster was started",
+            )
+        })
+    }
+}

@@ -1,0 +1,299 @@
+//! Starts, supervises and stops the processes of a cluster.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use quorate_client::{Client, Credentials};
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::store::Role;
+
+use super::child::{self, ChildProcess};
+use super::ports;
+use super::process::{POLL_INTERVAL, Process};
+use super::runtime::{MachineEntry, RuntimeFile};
+use crate::common::address::ETCD_PORT;
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+/// How long a node may take to register.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a cluster may take to serve.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How long to wait for the last nodes to become members, once the cluster serves.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a request for the status of the cluster may take.
+pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The prefix of the names of temporary directories.
+pub(crate) const SCRATCH_PREFIX: &str = "quorate-";
+
+/// A cluster that runs, or is being started or stopped.
+#[derive(Debug)]
+pub(crate) struct Cluster {
+    pub(crate) dir: PathBuf,
+    pub(crate) runtime: RuntimeFile,
+    /// Our child processes.
+    started: Vec<ChildProcess>,
+    /// Whether the processes that it starts outlive this one.
+    detached: bool,
+}
+
+impl Cluster {
+    pub(crate) fn new(dir: PathBuf, runtime: RuntimeFile, detached: bool) -> Self {
+        Self { dir, runtime, started: Vec::new(), detached }
+    }
+
+    /// Starts the machines. If the runtime file of a killed cluster is left, its ports are used again.
+    ///
+    /// If an existing machine fails to start, for example because of damaged files, the others may be enough, so it is
+    /// only reported. If a new one fails, the start fails.
+    pub(crate) async fn start(
+        &mut self,
+        nodes: u32,
+        alphanumeric: bool,
+    ) -> Result<Client, Failure> {
+        let before = RuntimeFile::read(&self.dir).ok().flatten();
+        if let Some(scratch) = before.as_ref().and_then(|before| before.scratch.as_deref()) {
+            // Left by an `up` that was killed.
+            remove_scratch(scratch);
+        }
+        let before = before.filter(|_| self.runtime.scratch.is_none()).map(|before| before.nodes);
+        let before = before.into_iter().flatten().map(|node| (node.slot, node.server)).collect();
+        let addresses = ports::choose(nodes, &before)?;
+        // An even number of seats survives no more losses than one fewer.
+        let seats = match nodes {
+            ..3 => 1,
+            3 | 4 => 3,
+            _ => 5,
+        };
+        self.runtime.servers = addresses.values().take(seats).cloned().collect();
+        self.runtime.write(&self.dir)?;
+        let mut failed = Vec::new();
+        for (slot, server) in addresses {
+            let was_here = self.files().join(format!("node-{slot}")).is_dir();
+            match self.start_machine(slot, &server, None, alphanumeric) {
+                Ok(()) => {}
+                Err(failure) if was_here => failed.push(failure),
+                Err(failure) => return Err(failure),
+            }
+        }
+        // If any has started, report later: a report forgets the machines that have ended, before their errors are read.
+        if self.started.is_empty() {
+            self.report_failed(std::mem::take(&mut failed))?;
+        }
+        let client = Client::connect_lazily(self.runtime.addresses(), Credentials::default())?;
+        for slot in self.runtime.nodes.iter().map(|node| node.slot).collect::<Vec<_>>() {
+            if let Err(failure) = self.wait_registered(&client, slot).await {
+                failed.push(failure);
+            }
+        }
+        self.report_failed(failed)?;
+        Ok(client)
+    }
+
+    /// Reports the nodes that failed to start. Returns an error if none is left.
+    fn report_failed(&mut self, mut failed: Vec<Failure>) -> Result<(), Failure> {
+        self.started.retain_mut(|started| started.check().is_ok());
+        let last = if self.started.is_empty() { failed.pop() } else { None };
+        for mut failure in failed {
+            if last.is_none() {
+                failure = failure.hint(
+                    "the cluster starts without it; fix the cause, then run `quorate down` and \
+                     `quorate up`",
+                );
+            }
+            print_message(&failure.to_string());
+        }
+        last.map_or(Ok(()), Err)
+    }
+
+    /// Waits until the cluster serves and every node is a member.
+    pub(crate) async fn wait_serving(&mut self, client: &Client) -> Result<(), Failure> {
+        let deadline = Instant::now() + SERVE_TIMEOUT;
+        let mut members_deadline = None;
+        loop {
+            let ended = self.started.iter_mut().filter_map(|started| started.check().err());
+            let ended: Vec<_> = ended.collect();
+            if !ended.is_empty() {
+                self.report_failed(ended)?;
+            }
+            let serves = client.committed(ASK_TIMEOUT).await;
+            let status = client.status(ASK_TIMEOUT).await;
+            let server = status.server.map(|(_, server)| server);
+            if serves.is_ok() {
+                let active = server.as_ref().ok().and_then(|server| server.active.as_ref());
+                let running = self.runtime.nodes.iter().filter(|node| node.process.is_alive());
+                let missing = running.filter_map(|node| node.id);
+                let missing: Vec<_> = missing
+                    .filter(|id| !active.is_some_and(|view| view.members.contains(*id)))
+                    .map(|id| id.to_string())
+                    .collect();
+                if missing.is_empty() {
+                    return Ok(());
+                }
+                let until = *members_deadline.get_or_insert(Instant::now() + MEMBERS_TIMEOUT);
+                if Instant::now() >= until {
+                    print_message(&format!(
+                        "still catching up, no action is needed: {}",
+                        missing.join(" ")
+                    ));
+                    return Ok(());
+                }
+            }
+            if Instant::now() >= deadline {
+                let why = match server {
+                    Ok(server) => {
+                        server.waiting_for.unwrap_or_else(|| "see `quorate status`".to_owned())
+                    }
+                    Err(why) => why.to_string(),
+                };
+                let after = SERVE_TIMEOUT.as_secs();
+                let failure = Failure::unavailable(format!("no service after {after} s: {why}"));
+                return Err(self.with_logs(failure));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// The directory with the data and logs of the processes.
+    fn files(&self) -> &Path {
+        self.runtime.scratch.as_ref().unwrap_or(&self.dir)
+    }
+
+    /// Reaps and reports child processes that have ended.
+    pub(crate) fn reap(&mut self) {
+        let nodes = &self.runtime.nodes;
+        self.started.retain_mut(|started| match started.child.try_wait() {
+            Ok(Some(status)) => {
+                let pid = started.child.id();
+                let id = nodes.iter().find(|node| node.process.pid == pid).and_then(|node| node.id);
+                let name = id.map_or_else(|| format!("node {}", started.slot), |id| id.to_string());
+                print_message(&format!("{name} (process {pid}) ended: {status}"));
+                false
+            }
+            _ => true,
+        });
+    }
+
+    /// Starts a machine. `slot` is the number of its directory.
+    pub(crate) fn start_machine(
+        &mut self,
+        slot: u32,
+        server: &str,
+        id: Option<NodeId>,
+        alphanumeric: bool,
+    ) -> Result<(), Failure> {
+        let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
+        let (files, name) = (self.files(), format!("node-{slot}"));
+        let mut command = Command::new(program);
+        command.args(["serve", "--listen", server, "--cluster", &self.runtime.servers.join(",")]);
+        command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);
+        if let Some(dir) = &self.runtime.trace {
+            command.arg("--trace").arg(dir).args(["--trace-name", &name]);
+        }
+        if let Some(port) = etcd_port(slot) {
+            command.args(["--etcd", &format!("127.0.0.1:{port}")]);
+        }
+        if alphanumeric {
+            command.arg("--alphanumeric");
+        }
+        let log = files.join(format!("{name}.log"));
+        let (node, address) = child::start(slot, command, log, self.detached)?;
+        let process = Process::of(node.child.id());
+        // The earlier process of this directory has ended, because the directory is locked while it runs.
+        self.started.retain(|started| started.slot != slot);
+        self.started.push(node);
+        self.runtime.nodes.retain(|node| node.slot != slot);
+        let server = server.to_owned();
+        self.runtime.nodes.push(MachineEntry { slot, id, address, server, process });
+        self.runtime.nodes.sort_by_key(|node| node.slot);
+        self.runtime.write(&self.dir)
+    }
+
+    /// Waits until the node has registered, and returns its id.
+    pub(crate) async fn wait_registered(
+        &mut self,
+        client: &Client,
+        slot: u32,
+    ) -> Result<NodeId, Failure> {
+        let deadline = Instant::now() + REGISTER_TIMEOUT;
+        loop {
+            if let Some(node) = self.started.iter_mut().find(|s| s.slot == slot) {
+                node.check()?;
+            }
+            let entry = self.runtime.nodes.iter_mut().find(|node| node.slot == slot);
+            let entry = entry.expect("a machine is entered when it is started");
+            let pid = entry.process.pid;
+            // Ask the node itself: the registry may still have an earlier node at this address.
+            let status = client.status_of(&entry.address, ASK_TIMEOUT).await.ok();
+            if let Some(id) = status.as_ref().and_then(|status| status.node) {
+                if entry.id != Some(id) {
+                    entry.id = Some(id);
+                    self.runtime.write(&self.dir)?;
+                }
+                if status.as_ref().is_some_and(|status| status.role != Role::Joining) {
+                    return Ok(id);
+                }
+            }
+            if status.is_some() && !self.has_majority() {
+                return Err(Failure::unavailable(format!(
+                    "node {slot} runs again (process {pid}), but has not registered, so it does not \
+                     count yet: too few servers of the registry run. Start more machines with \
+                     `quorate up restart NUMBER`, and the node will register"
+                )));
+            }
+            if Instant::now() >= deadline {
+                let after = REGISTER_TIMEOUT.as_secs();
+                let failure = Failure::unavailable(format!(
+                    "node {slot} runs (process {pid}), but could not register within {after} s; it \
+                     keeps trying"
+                ));
+                return Err(self.with_logs(failure));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether enough servers run to elect a leader of the registry.
+    fn has_majority(&self) -> bool {
+        let servers = &self.runtime.servers;
+        let runs = |at: &&String| {
+            self.runtime.nodes.iter().any(|node| node.server == **at && node.process.is_alive())
+        };
+        servers.iter().filter(runs).count() > servers.len() / 2
+    }
+
+    pub(crate) fn entry(&self, id: NodeId) -> Result<&MachineEntry, Failure> {
+        self.runtime.nodes.iter().find(|node| node.id == Some(id)).ok_or_else(|| {
+            let known = self.runtime.nodes.iter().filter_map(|node| node.id);
+            let known: Vec<_> = known.map(|id| id.0.to_string()).collect();
+            Failure::usage(format!("no node {} runs here; there are {}", id.0, known.join(", ")))
+        })
+    }
+
+    /// Adds the last lines of all logs to an error.
+    fn with_logs(&self, failure: Failure) -> Failure {
+        let logs = self.started.iter().map(|started| {
+            format!("the end of {}:\n{}", started.log.display(), child::tail(&started.log))
+        });
+        failure.hint(logs.collect::<Vec<_>>().join("\n"))
+    }
+}
+
+/// Removes a temporary directory. Checks the name, because it comes from a file that may have been edited.
+pub(crate) fn remove_scratch(scratch: &Path) {
+    let name = scratch.file_name().map(|name| name.to_string_lossy());
+    if name.is_some_and(|name| name.starts_with(SCRATCH_PREFIX)) {
+        let _ = std::fs::remove_dir_all(scratch);
+    }
+}
+
+/// The port of the etcd API: 2379 for the first machine, 12379 for the second, and so on.
+fn etcd_port(slot: u32) -> Option<u16> {
+    let tens = u16::try_from(slot).ok()?.checked_sub(1)?;
+    tens.checked_mul(10_000)?.checked_add(ETCD_PORT)
+}

@@ -1,0 +1,87 @@
+//! Chooses the ports of a local cluster: each machine needs one for its server, and the next for its node.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::net::TcpListener;
+
+use super::process::lock_file;
+use quorate_protocol::view::node_beside;
+
+use crate::common::exit::Failure;
+
+/// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
+const PORTS: std::ops::Range<u16> = 20_000..32_000;
+
+/// How many random ports to try.
+const ATTEMPTS_MAX: usize = 1_000;
+
+/// Waits until no other cluster of this user chooses ports. Hold it until the processes listen. If the lock cannot be
+/// taken, continue without it: at worst, a port is taken and the start fails.
+pub(crate) async fn lock() -> Option<File> {
+    let user = rustix::process::getuid().as_raw();
+    lock_file(&std::env::temp_dir().join(format!("quorate-ports-{user}.lock"))).await.ok()
+}
+
+/// Chooses an address for each server: the one it had before, else a default port, else a random one. Default ports are
+/// only used if all are free: otherwise they belong to another cluster, of which some machines may be down.
+pub(crate) fn choose(
+    nodes: u32,
+    before: &BTreeMap<u32, String>,
+) -> Result<BTreeMap<u32, String>, Failure> {
+    let default =
+        |slot: u32| at(quorate_client::DEFAULT_PORT + 2 * (u16::try_from(slot).unwrap_or(1) - 1));
+    let defaults_free = (1..=nodes.max(3)).all(|slot| is_free(&default(slot)));
+    let mut chosen: BTreeMap<u32, String> = BTreeMap::new();
+    for slot in 1..=nodes {
+        let first = before.get(&slot).cloned().into_iter();
+        let first = first.chain(defaults_free.then(|| default(slot)));
+        let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
+        let found =
+            first.chain(others).find(|at| !chosen.values().any(|it| it == at) && is_free(at));
+        let found = found.ok_or_else(|| Failure::unavailable("no two ports are free here"))?;
+        chosen.insert(slot, found);
+    }
+    if before.is_empty() {
+        // Nodes get their numbers in the order of the sorted `--cluster` list. Sort, so that n1 is in `node-1`.
+        let mut sorted: Vec<_> = chosen.values().cloned().collect();
+        sorted.sort();
+        chosen = (1..).zip(sorted).collect();
+    }
+    Ok(chosen)
+}
+
+fn at(port: u16) -> String {
+    format!("127.0.0.1:{port}")
+}
+
+fn random() -> u16 {
+    let mut bytes = [0; 2];
+    getrandom::fill(&mut bytes).expect("the system gives out randomness");
+    let span = PORTS.end - PORTS.start;
+    // Even, so that the pairs of ports of two machines never overlap.
+    (PORTS.start + u16::from_le_bytes(bytes) % span) & !1
+}
+
+/// Whether the port of a server and the next one, of its node, are free.
+pub(crate) fn is_free(server: &str) -> bool {
+    let is_free = |address: &str| TcpListener::bind(address).is_ok();
+    is_free(server) && node_beside(server).is_some_and(|node| is_free(&node))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_two_machines_share_a_port_and_taken_ones_are_left_out() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let taken = taken.local_addr().unwrap().to_string();
+        let before = BTreeMap::from([(1, taken.clone()), (2, at(random()))]);
+        let held = TcpListener::bind(&taken);
+        let chosen = choose(10, &before).unwrap();
+        let all: std::collections::BTreeSet<_> =
+            chosen.values().flat_map(|at| [at.clone(), node_beside(at).unwrap()]).collect();
+        assert_eq!(all.len(), 20, "{chosen:?}");
+        assert!(held.is_err() || !all.contains(&taken));
+    }
+}

@@ -1,0 +1,128 @@
+//! Checks and signals processes by their process id, and locks files between processes.
+//!
+//! The system reuses process ids. So we also store the start time of a process, and check it before we signal the
+//! process.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+
+use crate::common::exit::Failure;
+
+/// How often to poll processes, locks and files that we wait for.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// How long to wait for another `up` or `down`. A restarted node replays its log first.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A process id, protected against reuse.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub(crate) pid: u32,
+    /// The start time from `/proc`, in clock ticks; `None` if the process had ended.
+    began: Option<u64>,
+}
+
+impl Process {
+    /// The process that has this id now.
+    pub(crate) fn of(pid: u32) -> Self {
+        Self { pid, began: running_since(pid) }
+    }
+
+    pub(crate) fn current() -> Self {
+        Self::of(std::process::id())
+    }
+
+    /// Whether it runs. A zombie does not.
+    pub(crate) fn is_alive(&self) -> bool {
+        self.began.is_some() && running_since(self.pid) == self.began
+    }
+
+    /// Sends a signal if the process runs.
+    pub(crate) fn signal(&self, signal: Signal) {
+        let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
+        if let Some(pid) = pid.filter(|_| self.is_alive()) {
+            // The process may have ended since the check.
+            let _ = rustix::process::kill_process(pid, signal);
+        }
+    }
+}
+
+/// Waits until all `processes` have ended. Returns false if some still run after `timeout`.
+pub(crate) async fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
+    let deadline = Instant::now() + timeout;
+    while processes.iter().any(Process::is_alive) {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    true
+}
+
+/// Locks a file for as long as it is open. Waits until no other process has it locked. Child processes do not inherit
+/// the lock.
+pub(crate) async fn lock_file(path: &Path) -> Result<File, Failure> {
+    let cannot = |error: io::Error| Failure::cannot(format!("lock {}", path.display()))(error);
+    let file = File::options().create(true).truncate(false).write(true).open(path);
+    let file = file.map_err(cannot)?;
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    while !quorate_disk::lock(&file).map_err(cannot)? {
+        if Instant::now() >= deadline {
+            let seconds = LOCK_TIMEOUT.as_secs();
+            let why = format!("another command has not ended within {seconds} s");
+            return Err(Failure::unavailable(why));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Ok(file)
+}
+
+/// The servers and nodes that have one of these files open.
+pub(crate) fn processes_using(files: &[PathBuf]) -> Vec<Process> {
+    let files: Vec<_> = files.iter().filter_map(|file| file.canonicalize().ok()).collect();
+    let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
+    let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    // Other programs may read the files too.
+    let is_quorate = |pid: &u32| {
+        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        matches!(line.split(|byte| *byte == 0).nth(1), Some(b"serve" | b"server" | b"node"))
+    };
+    let holds = |pid: &u32| {
+        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+        let mut open = open.filter_map(|entry| std::fs::read_link(entry.path()).ok());
+        open.any(|path| files.contains(&path))
+    };
+    pids.filter(is_quorate).filter(holds).map(Process::of).collect()
+}
+
+/// The start time of a process; `None` if it has ended.
+///
+/// Parses `/proc/PID/stat`: after the name in parentheses, the first field is the state, the eighteenth the number of
+/// threads, the twentieth the start time. The threads of a killed process end one by one, and it keeps its locks and
+/// ports until the last has.
+fn running_since(pid: u32) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let (_, fields) = text.rsplit_once(')')?;
+    let mut fields = fields.split_whitespace();
+    let is_ending = matches!(fields.next()?, "Z" | "X");
+    let threads: u32 = fields.nth(16)?.parse().ok()?;
+    let began = fields.nth(1)?.parse().ok()?;
+    (!is_ending || threads > 1).then_some(began)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_reused_process_id_is_not_the_same_process() {
+        let mut other = Process::current();
+        other.began = other.began.map(|began| began + 1);
+        assert!(!other.is_alive());
+    }
+}

@@ -1,0 +1,178 @@
+//! The runtime file of a local cluster: its processes and their addresses.
+//!
+//! `DIR/cluster.json` exists while a cluster runs. `quorate up` writes it. `down`, `up kill`, `up restart` and all
+//! commands that look for a cluster read it.
+//!
+//! The directory itself is locked. The machines inherit the lock, so the directory stays locked until the last one
+//! ends, even if `quorate up` was killed or has detached.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use quorate_protocol::ids::NodeId;
+use rustix::io::FdFlags;
+use serde::{Deserialize, Serialize};
+
+use super::process::Process;
+use crate::common::exit::Failure;
+
+const FILE: &str = "cluster.json";
+
+/// Incremented when the meaning of a field changes.
+pub(crate) const FORMAT: u32 = 2;
+
+/// A running cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RuntimeFile {
+    pub(crate) format: u32,
+    /// The `quorate up` that supervises the processes; `None` after `--detach`.
+    pub(crate) supervisor: Option<Process>,
+    /// The temporary directory, if the cluster has one.
+    pub(crate) scratch: Option<PathBuf>,
+    /// Restarted machines get the same log level and trace directory.
+    pub(crate) log: String,
+    pub(crate) trace: Option<PathBuf>,
+    /// The `--cluster` list of all machines.
+    pub(crate) servers: Vec<String>,
+    pub(crate) nodes: Vec<MachineEntry>,
+}
+
+/// A machine: a server and a node in one process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct MachineEntry {
+    /// The number of its directory: node-1, node-2, ...
+    pub(crate) slot: u32,
+    /// Its id in the cluster, once it has registered.
+    pub(crate) id: Option<NodeId>,
+    /// The address of its node.
+    pub(crate) address: String,
+    /// The address of its server.
+    pub(crate) server: String,
+    pub(crate) process: Process,
+}
+
+impl RuntimeFile {
+    /// Reads the runtime file in `dir`; `None` if there is none.
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Failure> {
+        let path = dir.join(FILE);
+        let text = match std::fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if is_absent(&error) => return Ok(None),
+            Err(error) => {
+                return Err(Failure::usage(format!("cannot read {}: {error}", path.display())));
+            }
+        };
+        let wrong = |why: String| {
+            Failure::usage(format!(
+                "{} is no runtime file of this release ({why}); if no cluster runs there, remove it",
+                path.display()
+            ))
+        };
+        let read: Self = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
+        match read.format {
+            FORMAT => Ok(Some(read)),
+            other => Err(wrong(format!("format {other}, not {FORMAT}"))),
+        }
+    }
+
+    /// Replaces the file atomically.
+    pub(crate) fn write(&self, dir: &Path) -> Result<(), Failure> {
+        let next = dir.join(format!("{FILE}.new"));
+        std::fs::write(&next, serde_json::to_string_pretty(self).expect("plain data"))
+            .and_then(|()| std::fs::rename(&next, dir.join(FILE)))
+            .map_err(Failure::cannot(format!("write {}", dir.join(FILE).display())))
+    }
+
+    /// Removes the file, after the cluster has stopped.
+    pub(crate) fn remove(dir: &Path) -> Result<(), Failure> {
+        match std::fs::remove_file(dir.join(FILE)) {
+            Err(error) if !is_absent(&error) => {
+                Err(Failure::cannot("remove the runtime file")(error))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The addresses of all servers, for clients to connect to.
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        let nodes: Vec<_> = self.nodes.iter().map(|node| node.server.clone()).collect();
+        // Before the first machine has started, there are only the planned ones.
+        if nodes.is_empty() { self.servers.clone() } else { nodes }
+    }
+
+    /// Whether any of its processes runs. The file of a killed cluster stays.
+    pub(crate) fn is_running(&self) -> bool {
+        self.processes().chain(&self.supervisor).any(Process::is_alive)
+    }
+
+    /// All processes except the supervisor.
+    pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
+        self.nodes.iter().map(|node| &node.process)
+    }
+}
+
+/// The lock on a cluster's directory. Child processes inherit it until [`Lock::close_on_exec`].
+#[derive(Debug)]
+pub(crate) struct Lock(OwnedFd);
+
+impl Lock {
+    /// Takes the lock. Fails if a cluster runs in `dir`.
+    pub(crate) fn take(dir: &Path) -> Result<Self, Failure> {
+        let cannot = |error: io::Error| {
+            Failure::usage(format!(
+                "cannot use {}: {error}; name another with --data DIR",
+                dir.display()
+            ))
+        };
+        std::fs::create_dir_all(dir).map_err(cannot)?;
+        let handle = File::open(dir).map_err(cannot)?;
+        let inherited = rustix::io::dup(&handle).map_err(|error| cannot(error.into()))?;
+        if !quorate_disk::lock(&handle).map_err(cannot)? {
+            return Err(in_use(dir));
+        }
+        // Restarted machines do not inherit the lock, but they are in the file.
+        let runs = RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running());
+        if runs { Err(in_use(dir)) } else { Ok(Self(inherited)) }
+    }
+
+    /// From now on, child processes do not inherit the lock. Those of shell commands may outlive the cluster.
+    pub(crate) fn close_on_exec(&self) {
+        rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC).expect("the descriptor is open");
+    }
+}
+
+fn in_use(dir: &Path) -> Failure {
+    let runtime = RuntimeFile::read(dir).ok().flatten();
+    let pid = runtime.as_ref().and_then(|runtime| {
+        let mut all = runtime.supervisor.iter().chain(runtime.processes());
+        all.find(|process| process.is_alive()).map(|process| process.pid)
+    });
+    let who = pid.map(|pid| format!(" (process {pid})")).unwrap_or_default();
+    let flag = super::data_flag(dir);
+    Failure::usage(format!(
+        "a cluster is already running in {}{who}; use it with `quorate shell`, start a machine \
+         that is down with `quorate up restart NUMBER{flag}`, or stop it with `quorate down{flag}`",
+        dir.display()
+    ))
+}
+
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::exit::Code;
+
+    #[test]
+    fn an_invalid_runtime_file_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        for text in ["{", "{}", r#"{"format": 1}"#] {
+            std::fs::write(dir.path().join(FILE), text).unwrap();
+            assert_eq!(RuntimeFile::read(dir.path()).unwrap_err().code, Code::Usage);
+        }
+    }
+}

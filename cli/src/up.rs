@@ -1,0 +1,214 @@
+//! `quorate up`: a whole cluster on this machine, as real processes. [`crate::supervisor`] keeps track of them.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use quorate_client::{Client, ClusterStatus};
+use rustix::process::Signal;
+
+use crate::args::{Control, LocalNode, Start, Tracing, Up};
+use crate::common::address::ETCD_PORT;
+use crate::common::exit::{Code, Failure};
+use crate::common::logging;
+use crate::common::output::{ask, print_message};
+use crate::common::process::block_on;
+use crate::common::signals::{self, Signals};
+use crate::connect::data_dir;
+use crate::daemon;
+use crate::shell;
+use crate::shell::session::Session;
+use crate::supervisor::cluster::{self, Cluster};
+use crate::supervisor::control::{self, kill, restart};
+use crate::supervisor::process::Process;
+use crate::supervisor::runtime::{FORMAT, Lock, RuntimeFile};
+use crate::supervisor::{data_flag, existing_nodes, ports};
+
+const NODES_DEFAULT: u32 = 3;
+
+/// How often to check for ended processes.
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Starts a cluster, or kills or restarts a machine of a running one.
+pub(crate) fn up(typed: Up) -> Result<Code, Failure> {
+    match typed.control {
+        None => return run(&typed.start),
+        Some(Control::Restart(LocalNode { node, data })) => {
+            block_on(restart(&data.unwrap_or_else(data_dir), node))?;
+        }
+        Some(Control::Kill(LocalNode { node, data })) => {
+            block_on(kill(&data.unwrap_or_else(data_dir), node))?;
+        }
+    }
+    Ok(Code::Done)
+}
+
+fn run(typed: &Start) -> Result<Code, Failure> {
+    logging::parse_filter(&typed.log)?;
+    let lock = Lock::take(&typed.data)?;
+    if typed.alphanumeric && !typed.temporary {
+        daemon::warn_existing_cluster(&typed.data.join("node-1/server"));
+    }
+    let (mut cluster, nodes) = plan(typed)?;
+    let (dir, scratch) = (cluster.dir.clone(), cluster.runtime.scratch.clone());
+    let tracing = Tracing { trace: cluster.runtime.trace.clone(), trace_name: None };
+    let _trace = logging::trace_only("up", &tracing);
+    let outcome = block_on(async {
+        let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
+        let started = tokio::select! {
+            started = start(&mut cluster, nodes, typed) => started,
+            signal = signals.next() => {
+                let why = format!("{} before the cluster served", signals::name(signal));
+                Err(Failure::unavailable(why))
+            }
+        };
+        let client = match started {
+            Ok(client) => client,
+            Err(failure) => {
+                // Closes the pipes of its machines, which then stop at once.
+                drop(cluster);
+                if let Err(failure) = control::stop(&dir).await {
+                    print_message(&failure.to_string());
+                }
+                control::sweep(&dir, scratch.as_deref());
+                return Err(failure);
+            }
+        };
+        lock.close_on_exec();
+        print_addresses(&cluster, typed, &client.status(cluster::ASK_TIMEOUT).await);
+        if typed.detach {
+            return Ok(Code::Done);
+        }
+        let (request, consistency, up) = (typed.request, typed.consistency, Some(dir.clone()));
+        let session = Session { client, request, consistency, up };
+        let code = serve(&mut cluster, &session, &mut signals).await;
+        control::stop(&dir).await?;
+        // If the directory was deleted, `stop` has found no processes: stop those that we started.
+        control::stop_processes(&cluster.runtime.processes().copied().collect::<Vec<_>>()).await;
+        control::sweep(&dir, scratch.as_deref());
+        Ok(code)
+    });
+    drop(lock);
+    outcome
+}
+
+/// Decides what to run, from the arguments and from the directories that exist. Also returns the number of nodes.
+fn plan(typed: &Start) -> Result<(Cluster, u32), Failure> {
+    let cannot = |error| Failure::usage(format!("cannot use {}: {error}", typed.data.display()));
+    let dir = std::path::absolute(&typed.data).map_err(cannot)?;
+    let trace = typed.trace.as_ref().map(std::path::absolute).transpose().map_err(cannot)?;
+    let nodes = match typed.temporary {
+        true => typed.nodes.unwrap_or(NODES_DEFAULT),
+        false => choose_nodes(typed.nodes, existing_nodes(&dir))?,
+    };
+    let scratch = match typed.temporary {
+        true => {
+            let scratch = tempfile::Builder::new().prefix(cluster::SCRATCH_PREFIX).tempdir();
+            let scratch = scratch.map_err(|error| {
+                Failure::usage(format!("cannot make a temporary directory: {error}; set TMPDIR"))
+            })?;
+            // Keep it: the process that stops the cluster removes it, which may be another one.
+            Some(scratch.keep())
+        }
+        false => None,
+    };
+    let runtime = RuntimeFile {
+        format: FORMAT,
+        supervisor: Some(Process::current()),
+        scratch,
+        log: typed.log.clone(),
+        trace,
+        servers: Vec::new(),
+        nodes: Vec::new(),
+    };
+    Ok((Cluster::new(dir, runtime, typed.detach), nodes))
+}
+
+/// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
+/// ask whether to start all.
+fn choose_nodes(wanted: Option<u32>, existing: u32) -> Result<u32, Failure> {
+    let Some(wanted) = wanted else {
+        return Ok(if existing == 0 { NODES_DEFAULT } else { existing });
+    };
+    if wanted >= existing {
+        return Ok(wanted);
+    }
+    let why = format!(
+        "there are {existing} nodes here, which count towards every majority; {wanted} would be \
+         fewer. Start all of them with --nodes {existing}, or use another directory with --data"
+    );
+    print_message(&why);
+    match shell::is_interactive() && ask("Start all of them?")? {
+        true => Ok(existing),
+        false => Err(Failure::usage("nothing was started")),
+    }
+}
+
+/// Starts all processes, and waits until the cluster serves.
+async fn start(cluster: &mut Cluster, nodes: u32, typed: &Start) -> Result<Client, Failure> {
+    let _lock = control::lock(&cluster.dir).await?;
+    let port_lock = ports::lock().await;
+    let client = cluster.start(nodes, typed.alphanumeric).await?;
+    drop(port_lock);
+    cluster.wait_serving(&client).await?;
+    if typed.detach {
+        cluster.runtime.supervisor = None;
+        cluster.runtime.write(&cluster.dir)?;
+    }
+    Ok(client)
+}
+
+/// Prints the machines, and how to connect from other terminals.
+fn print_addresses(cluster: &Cluster, typed: &Start, status: &ClusterStatus) {
+    let runtime = &cluster.runtime;
+    for node in &runtime.nodes {
+        let name = node.id.map_or_else(|| "node".to_owned(), |id| format!("node {}", id.0));
+        print_message(&format!("{name:7} {}  process {}", node.server, node.process.pid));
+    }
+    let addresses = runtime.addresses();
+    print_message(&format!("in other terminals: export QUORATE_SERVER={}", addresses.join(",")));
+    let server = std::env::var("QUORATE_SERVER").unwrap_or_default();
+    let is_own =
+        |at: &str| quorate_client::parse_address(at.trim()).is_ok_and(|at| addresses.contains(&at));
+    if !server.is_empty() && !server.split(',').any(is_own) {
+        print_message(
+            "warning: QUORATE_SERVER is set, so commands here use that cluster; unset it",
+        );
+    }
+    let ports = status.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.etcd_port);
+    let endpoints: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+    print_message(&match endpoints.is_empty() {
+        true => format!(
+            "no address for etcd's clients: perhaps port {} is taken by another cluster",
+            ETCD_PORT
+        ),
+        false => format!("for etcd's clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
+    });
+    if typed.detach {
+        let flag = data_flag(&typed.data);
+        print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
+    } else if shell::is_interactive() {
+        print_message("type 'help' for the commands, 'quit' to stop everything");
+    }
+}
+
+/// Runs the shell or the script, and reports child processes that end.
+async fn serve(cluster: &mut Cluster, session: &Session, signals: &mut Signals) -> Code {
+    let interactive = shell::is_interactive();
+    let mut shell = pin!(shell::run_lines(session, shell::input(), interactive));
+    let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
+    loop {
+        tokio::select! {
+            code = &mut shell => return code,
+            signal = signals.next() => {
+                if interactive && signal == Signal::INT {
+                    // Ctrl-C only cancels the current step of the shell.
+                    continue;
+                }
+                print_message(&format!("{}: stopping", signals::name(signal)));
+                // An interrupted script has failed.
+                return if interactive { Code::Done } else { Code::Unavailable };
+            }
+            _ = ticks.tick() => cluster.reap(),
+        }
+    }
+}

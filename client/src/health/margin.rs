@@ -1,0 +1,193 @@
+//! How many machines a cluster may lose, and what an operator should fix.
+//!
+//! The figures err on the safe side, because scripts wait for them before they take the next machine down. A server
+//! counts once it votes, and a node once it is a member that answers and has its data.
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::registry::{SeatStatus, ServerStatus};
+use quorate_protocol::view::{Members, View};
+
+use super::Health;
+
+/// Something that needs an operator, although the cluster serves.
+#[derive(Clone, Debug)]
+pub struct Warning {
+    pub what: String,
+    pub remedy: String,
+}
+
+impl Health {
+    /// How many machines may be lost right now, whichever they are, while the cluster goes on and loses nothing.
+    pub fn may_lose(&self) -> usize {
+        self.serving_view().map_or(0, |view| self.spare_seats().min(self.spare_nodes(view)))
+    }
+
+    /// The same in words, with the number of machines.
+    pub fn tolerance(&self) -> String {
+        let Some(server) = self.server() else {
+            return "unknown: no server answers".to_owned();
+        };
+        let has_node = |seat: &&SeatStatus| !server.nodes.beside(&seat.address).is_empty();
+        let witnesses = server.servers.len() - server.servers.iter().filter(has_node).count();
+        let machines = match (server.size, witnesses) {
+            (1, 0) => "1 machine".to_owned(),
+            (size, 0) => format!("{size} machines"),
+            (size, _) => format!("{size} with data and {witnesses} with only a seat"),
+        };
+        match self.may_lose() {
+            0 => format!("{machines}, of which none may be lost now"),
+            count => format!("{machines}, of which any {count} may be lost now"),
+        }
+    }
+
+    /// Whether the cluster goes on without the machine that has this server and this node.
+    pub fn can_do_without(&self, server: Option<&str>, node: Option<NodeId>) -> bool {
+        let Some(view) = self.serving_view() else { return false };
+        let votes = self.seats().iter().any(|it| it.votes && Some(it.address.as_str()) == server);
+        let is_present = node.is_some_and(|node| self.present(view).contains(node));
+        (!votes || self.spare_seats() > 0) && (!is_present || self.spare_nodes(view) > 0)
+    }
+
+    /// What is missing, if the cluster serves but would not survive another loss. `None` if nothing is missing, even if
+    /// the cluster is too small to survive any loss.
+    pub fn degraded(&self) -> Option<String> {
+        let view = self.serving_view()?;
+        if self.server().is_some_and(ServerStatus::is_leaderless) {
+            return Some("no server leads: until that is fixed, no machine may be lost".to_owned());
+        }
+        let seats = self.seats().iter().filter(|seat| !seat.votes);
+        let seats: Vec<_> = seats.map(|seat| format!("the server at {}", seat.address)).collect();
+        let present = self.present(view);
+        let nodes = self.found.nodes.iter().filter_map(|report| report.node);
+        let nodes: Vec<_> = nodes.filter(|node| !present.contains(*node)).collect();
+        let few_seats = !seats.is_empty() && self.spare_seats() == 0;
+        let few_nodes = !nodes.is_empty() && self.spare_nodes(view) == 0;
+        if !few_seats && !few_nodes {
+            let (one, other) =
+                self.broken_links(view).pop().filter(|_| self.spare_nodes(view) == 0)?;
+            return Some(format!(
+                "{one} and {other} do not reach each other: until that is fixed, no machine may be lost"
+            ));
+        }
+        let missing: Vec<_> =
+            seats.into_iter().chain(nodes.iter().map(ToString::to_string)).collect();
+        let verb = if missing.len() == 1 { "does" } else { "do" };
+        Some(format!(
+            "{} {verb} not take part: until that is fixed, no other machine may be lost",
+            missing.join(" and ")
+        ))
+    }
+
+    /// Says that writes are refused, if they are.
+    pub fn full(&self) -> Option<String> {
+        let status = self.status_of(self.serving_view()?.coordinator).filter(|it| it.is_full())?;
+        Some(format!(
+            "the store is full, so writes are refused: it takes {} MiB, and the limit is {} MiB",
+            status.live_bytes.div_ceil(1 << 20),
+            status.state_bytes_max >> 20
+        ))
+    }
+
+    /// Says what may be lost, if the cluster has several machines and acknowledges writes that only one has.
+    pub fn one_copy_risk(&self) -> Option<String> {
+        let server = self.server().filter(|server| server.size > 1 && server.copies == 1)?;
+        let when = match self.has_one_copy() {
+            true => "writes are on one disk only now",
+            false => {
+                "if all but one of the machines with data are away, writes are on one disk only"
+            }
+        };
+        let why = if server.size > 2 { " (one_copy is on)" } else { "" };
+        Some(format!("{when}, and are lost if that disk is{why}"))
+    }
+
+    /// Whether the view has a single member.
+    pub fn has_one_copy(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| view.members.len() == 1)
+    }
+
+    /// Where the seats and the `--cluster` lists do not agree.
+    pub fn list_warnings(&self) -> impl Iterator<Item = Warning> {
+        self.alone_in_list().into_iter().chain(self.seatless())
+    }
+
+    /// The machines that could found a second cluster.
+    fn alone_in_list(&self) -> Option<Warning> {
+        let alone = self.found.alone_in_list.join(" and ");
+        let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
+        (seats.len() > 1 && !alone.is_empty()).then(|| Warning {
+            what: format!(
+                "{alone} has no other machine in --cluster, and founds a second cluster if it starts \
+                 with an empty disk while the others are away"
+            ),
+            remedy: format!("restart it with --cluster {}", seats.join(",")),
+        })
+    }
+
+    /// The machines that should have a seat and have none.
+    fn seatless(&self) -> Option<Warning> {
+        let server = self.server().filter(|server| !server.is_leaderless())?;
+        let has_seat = |address: &String| self.seats().iter().any(|seat| seat.address == *address);
+        let listed = server.listed.iter().filter(|it| !has_seat(it)).map(String::as_str);
+        let listed: Vec<_> = listed.collect();
+        if !listed.is_empty() {
+            let run = listed.iter().any(|at| server.applicants.iter().any(|it| it == at));
+            let remedy = match run {
+                true => "give them seats with `quorate machine add`, or take them out of the list",
+                false => {
+                    "take them out of the list at the next restart; if they are new, start them and \
+                     run `quorate machine add`"
+                }
+            };
+            return Some(Warning {
+                what: format!("--cluster names machines without a seat: {}", listed.join(" ")),
+                remedy: remedy.to_owned(),
+            });
+        }
+        // More than five seats are rarely worth their cost.
+        let tolerates = |seats: usize| seats.min(5).saturating_sub(1) / 2;
+        let (seats, applicants) = (self.seats().len(), server.applicants.join(" "));
+        (tolerates(seats + server.applicants.len()) > tolerates(seats)).then(|| Warning {
+            what: format!("machines run without a seat: {applicants}"),
+            remedy: format!("to survive more losses, run `quorate machine add {applicants}`"),
+        })
+    }
+
+    fn serving_view(&self) -> Option<&View> {
+        self.view.as_ref().filter(|_| self.outage().is_none())
+    }
+
+    fn seats(&self) -> &[SeatStatus] {
+        self.server().map_or(&[], |server| &server.servers)
+    }
+
+    /// How many more servers vote than a majority needs.
+    fn spare_seats(&self) -> usize {
+        let votes = self.seats().iter().filter(|seat| seat.votes).count();
+        votes.saturating_sub(self.seats().len() / 2 + 1)
+    }
+
+    /// How many more members are present than an election needs.
+    fn spare_nodes(&self, view: &View) -> usize {
+        let copies = self.server().map_or(0, |server| server.copies as usize);
+        let needed = view.members.takeover_quorum().max(copies);
+        // Two members that do not reach each other cannot serve together, so each such pair counts as one.
+        self.present(view).len().saturating_sub(needed + self.broken_links(view).len())
+    }
+
+    /// The pairs of present members of which one does not hear the other.
+    fn broken_links(&self, view: &View) -> Vec<(NodeId, NodeId)> {
+        let present = self.present(view);
+        let suspects =
+            |one, other| self.status_of(one).is_some_and(|it| it.suspects.contains(&other));
+        let pairs = present.iter().flat_map(|one| present.iter().map(move |other| (one, other)));
+        let pairs = pairs.filter(|(one, other)| one < other);
+        pairs.filter(|&(one, other)| suspects(one, other) || suspects(other, one)).collect()
+    }
+
+    /// The members that answer, count for writes, and have a state.
+    fn present(&self, view: &View) -> Members {
+        let has_state = |node| self.status_of(node).is_some_and(|status| !status.needs_copy);
+        view.members.filter(|node| has_state(node) && self.counts(view, node))
+    }
+}

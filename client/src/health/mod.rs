@@ -1,0 +1,144 @@
+//! The health of a cluster, judged from what its processes report.
+//!
+//! The epoch and the coordinator are those of the newest *active* view that the server or any node reports. The list of
+//! nodes has every one that is known from an answering process, the given addresses, or the members of the view.
+//!
+//! * `margin`: how many machines may be lost, and what an operator should fix.
+//! * `json`: all of it as JSON.
+
+mod margin;
+mod json;
+
+use std::time::{Duration, Instant};
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::registry::ServerStatus;
+use quorate_protocol::rpc::store::{NodeStatus, Role};
+use quorate_protocol::view::View;
+
+use crate::client::Client;
+use crate::operator::{ClusterStatus, NodeReport};
+
+pub use margin::Warning;
+
+/// How long to wait before asking a coordinator again that is changing its view.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The state of the cluster at one moment.
+#[derive(Clone, Debug)]
+pub struct Health {
+    pub found: ClusterStatus,
+    /// The newest active view that any process reported.
+    pub view: Option<View>,
+}
+
+impl Health {
+    /// Asks every process, and waits at most `timeout` for each.
+    ///
+    /// A coordinator that adds or removes a member does not serve for some milliseconds. That is no outage, so ask
+    /// again.
+    pub async fn take(client: &Client, timeout: Duration) -> Self {
+        let deadline = Instant::now() + timeout;
+        loop {
+            let health = Self::of(client.status(timeout).await);
+            if !health.takes_over() || Instant::now() >= deadline {
+                return health;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub fn of(mut found: ClusterStatus) -> Self {
+        let view = newest_view(&found);
+        if let Ok((_, server)) = &found.server {
+            // The registry names all servers, so any other silent address is listed with the nodes.
+            found.silent.retain(|at, _| !server.servers.iter().any(|seat| seat.address == *at));
+            // A node may still name one that was removed.
+            let is_removed = |node| !server.nodes.contains_key(&node) && server.leads;
+            found.nodes.retain(|report| !report.node.is_some_and(is_removed));
+            let silent = std::mem::take(&mut found.silent).into_iter();
+            found.nodes.extend(silent.map(|(address, why)| NodeReport {
+                node: None,
+                address,
+                status: Err(why),
+            }));
+        }
+        for node in view.iter().flat_map(|view| view.members.iter()) {
+            if !found.nodes.iter().any(|report| report.node == Some(node)) {
+                let status = Err("no answering process knows its address".to_owned());
+                let (node, address) = (Some(node), String::new());
+                found.nodes.push(NodeReport { node, address, status });
+            }
+        }
+        found.nodes.sort_by_key(|report| (report.node.is_none(), report.node));
+        Self { found, view }
+    }
+
+    /// Whether any process answered.
+    pub fn reached(&self) -> bool {
+        self.found.server.is_ok() || self.found.nodes.iter().any(|node| node.status.is_ok())
+    }
+
+    /// Whether the coordinator of the active view answers, and is taking over.
+    fn takes_over(&self) -> bool {
+        self.view.as_ref().is_some_and(|view| self.role_of(view.coordinator) == Role::TakingOver)
+    }
+
+    /// Why the cluster does not serve; `None` if it does.
+    pub fn outage(&self) -> Option<String> {
+        let Some(view) = &self.view else { return Some("no view is active".to_owned()) };
+        let View { epoch, coordinator, members, .. } = view;
+        if self.role_of(*coordinator) != Role::Coordinator {
+            return Some(format!(
+                "{coordinator}, which coordinates epoch {}, does not answer or does not serve (yet)",
+                epoch.0
+            ));
+        }
+        let present = members.iter().filter(|node| self.counts(view, *node)).count();
+        let needed = members.write_quorum();
+        (present < needed).then(|| format!("it needs {needed} of {members}, and has {present}"))
+    }
+
+    /// Whether this member counts for writes: it is registered and undamaged, and the coordinator hears it. If it does
+    /// not answer us, the coordinator knows whether it is there.
+    fn counts(&self, view: &View, node: NodeId) -> bool {
+        let coordinator = self.status_of(view.coordinator);
+        !coordinator.is_some_and(|it| it.suspects.contains(&node))
+            && self.status_of(node).is_none_or(|it| it.role != Role::Joining && !it.marked)
+    }
+
+    /// What the node says of its role; `Joining` if it does not answer.
+    fn role_of(&self, node: NodeId) -> Role {
+        self.status_of(node).map_or(Role::Joining, |status| status.role)
+    }
+
+    fn status_of(&self, node: NodeId) -> Option<&NodeStatus> {
+        let mut reports = self.found.nodes.iter().filter(|report| report.node == Some(node));
+        reports.find_map(|report| report.status.as_ref().ok())
+    }
+
+    /// Everything that an operator should know, although the cluster may serve.
+    pub fn warnings(&self) -> Vec<String> {
+        let lists = self.list_warnings().map(|it| format!("{}; {}", it.what, it.remedy));
+        [self.degraded(), self.full()].into_iter().flatten().chain(lists).collect()
+    }
+
+    /// The status of the server, if one answers.
+    pub fn server(&self) -> Option<&ServerStatus> {
+        self.found.server.as_ref().ok().map(|(_, server)| server)
+    }
+}
+
+/// The newest active view that any process reports. Nodes may still report views of a history that the server has
+/// abandoned: ignore those.
+fn newest_view(found: &ClusterStatus) -> Option<View> {
+    let server = found.server.as_ref().ok().map(|(_, server)| server);
+    let by_server = server.and_then(|server| server.active.clone());
+    let by_nodes = found.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.view.clone());
+    let all = by_server.into_iter().chain(by_nodes);
+    let standing = all.filter(|view| server.is_none_or(|server| view.history >= server.history));
+    standing.max_by_key(|view| (view.history, view.epoch))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,188 @@
+use quorate_protocol::ids::{ClusterId, Epoch, History};
+use quorate_protocol::rpc::registry::SeatStatus;
+use serde_json::{Value as Json, json};
+
+use super::*;
+use crate::{ConnectError, Version};
+
+fn view(epoch: u64, coordinator: u32) -> View {
+    let members = [1, 2, 3].map(NodeId).into_iter().collect();
+    let (epoch, coordinator) = (Epoch(epoch), NodeId(coordinator));
+    View { history: History(0), epoch, coordinator, members }
+}
+
+fn node(id: u32, role: Role, known: Option<View>, index: u64) -> NodeReport {
+    let position = Version::new(3, index);
+    NodeReport {
+        node: Some(NodeId(id)),
+        address: format!("127.0.0.1:{id}"),
+        status: Ok(NodeStatus {
+            node: Some(NodeId(id)),
+            role,
+            view: known,
+            position,
+            applied: position,
+            ..NodeStatus::default()
+        }),
+    }
+}
+
+fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) -> Health {
+    let server = ServerStatus {
+        cluster: ClusterId(7),
+        active: active.clone(),
+        proposed,
+        heard_ms_ago: vec![(NodeId(2), 40)],
+        ..ServerStatus::default()
+    };
+    let cluster = Some(server.cluster);
+    let server = Ok(("127.0.0.1:4747".to_owned(), server));
+    let found = ClusterStatus {
+        cluster,
+        server,
+        alone_in_list: Vec::new(),
+        nodes,
+        silent: Default::default(),
+    };
+    Health { found, view: active }
+}
+
+#[test]
+fn neither_a_proposal_nor_a_deposed_coordinator_is_shown_as_the_view() {
+    let roles = [(1, Role::Coordinator, 9), (2, Role::TakingOver, 7), (9, Role::Coordinator, 9)];
+    let nodes = roles.map(|(id, role, index)| node(id, role, None, index)).to_vec();
+    let health = health(Some(view(3, 1)), Some(view(4, 2)), nodes);
+    let json = health.json();
+    assert_eq!((&json["epoch"], &json["coordinator"]), (&json!(3), &json!(1)));
+    assert_eq!(json["server"]["proposed"]["epoch"], json!(4));
+    assert_eq!(json["nodes"][1]["role"], json!("taking over"));
+    assert_eq!(json["nodes"][2]["role"], json!("learner"));
+    assert_eq!(
+        (&json["nodes"][1]["lag"], &json["nodes"][1]["last_heard_ms"]),
+        (&json!(2), &json!(40))
+    );
+}
+
+#[test]
+fn the_newest_view_of_the_current_history_is_shown() {
+    let newest = |server: Option<View>, node: View| {
+        let mut found =
+            health(server, None, vec![self::node(1, Role::Member, Some(node), 9)]).found;
+        let newest = newest_view(&found).map(|view| view.epoch.0);
+        if let Ok((_, server)) = &mut found.server {
+            server.history = History(1);
+        }
+        (newest, newest_view(&found).map(|view| view.epoch.0))
+    };
+    // The second value: after the server has abandoned that history.
+    assert_eq!(newest(Some(view(3, 1)), view(4, 2)), (Some(4), None));
+    assert_eq!(newest(None, view(4, 2)), (Some(4), None));
+    assert_eq!(newest(Some(view(3, 1)), view(2, 2)), (Some(3), None));
+}
+
+#[test]
+fn every_member_is_listed_and_a_returning_one_is_joining() {
+    let joining = node(1, Role::Joining, None, 9);
+    let nodes = vec![joining, node(2, Role::Member, Some(view(3, 1)), 9)];
+    let server = Err(ConnectError::Unavailable { why: "nobody listens".to_owned() });
+    let (cluster, silent) = (None, Default::default());
+    let health =
+        Health::of(ClusterStatus { cluster, server, alone_in_list: Vec::new(), nodes, silent });
+    let json = health.json();
+    let shown: Vec<_> =
+        json["nodes"].as_array().unwrap().iter().map(|n| (&n["id"], &n["role"])).collect();
+    let wanted =
+        [(1, "joining"), (2, "member"), (3, "member")].map(|(id, r)| (json!(id), json!(r)));
+    assert_eq!(shown, wanted.iter().map(|(id, role)| (id, role)).collect::<Vec<_>>());
+    assert_eq!(json["nodes"][2]["address"], Json::Null);
+    assert_eq!(json["nodes"][2]["reachable"], json!(false));
+}
+
+#[test]
+fn it_serves_if_the_coordinator_of_the_active_view_serves() {
+    let others = || [2, 3].map(|id| node(id, Role::Member, None, 9));
+    let serves = |role, view: Option<View>| {
+        let nodes = [node(1, role, None, 9)].into_iter().chain(others()).collect();
+        let health = health(view, None, nodes);
+        health.outage().is_none()
+    };
+    assert!(serves(Role::Coordinator, Some(view(3, 1))));
+    assert!(!serves(Role::Coordinator, Some(view(3, 2))), "a deposed one");
+    assert!(!serves(Role::TakingOver, Some(view(3, 1))));
+    let changing =
+        |view| health(Some(view), None, vec![node(1, Role::TakingOver, None, 9)]).takes_over();
+    assert!(changing(view(3, 1)) && !changing(view(3, 2)), "it is looked at again");
+    assert!(!serves(Role::Coordinator, None));
+}
+
+#[test]
+fn it_does_not_serve_without_a_majority() {
+    let outage = |change: fn(&mut [NodeStatus; 3])| {
+        let mut statuses = [Role::Coordinator, Role::Member, Role::Member]
+            .map(|role| NodeStatus { role, ..NodeStatus::default() });
+        change(&mut statuses);
+        let reports = (1..).zip(statuses).map(|(id, status)| NodeReport {
+            node: Some(NodeId(id)),
+            address: format!("127.0.0.1:{id}"),
+            status: Ok(status),
+        });
+        let health = health(Some(view(3, 1)), None, reports.collect());
+        assert!(health.outage().is_none() || health.degraded().is_none());
+        health.outage()
+    };
+    let few = Some("it needs 2 of {n1 n2 n3}, and has 1".to_owned());
+    assert_eq!(outage(|_| {}), None);
+    assert_eq!(outage(|all| all[0].suspects = vec![NodeId(3)]), None);
+    assert_eq!(outage(|all| all[0].suspects = vec![NodeId(2), NodeId(3)]), few);
+    // Two that started again with empty disks.
+    assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.role = Role::Joining)), few);
+    assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.marked = true)), few);
+}
+
+#[test]
+fn it_is_degraded_if_it_would_not_survive_another_loss() {
+    let degraded = |servers: [bool; 3], nodes: [bool; 3]| {
+        let nodes = (1..).zip(nodes).map(|(id, answers)| {
+            let mut node = node(id, Role::Member, None, 9);
+            if id == 1 {
+                node = self::node(id, Role::Coordinator, None, 9);
+            }
+            if !answers {
+                node.status = Err("nobody listens there".to_owned());
+            }
+            node
+        });
+        let mut health = health(Some(view(3, 1)), None, nodes.collect());
+        let (_, server) = health.found.server.as_mut().unwrap();
+        let seat = |(id, votes)| SeatStatus { address: format!("s{id}"), heard: true, votes };
+        server.servers = (1..).zip(servers).map(seat).collect();
+        health.degraded()
+    };
+    let all = [true; 3];
+    assert_eq!(degraded(all, all), None);
+    assert!(degraded([true, true, false], all).unwrap().contains("the server at s3"));
+    assert!(degraded(all, [true, true, false]).unwrap().contains("n3"));
+    assert!(degraded(all, [true, false, false]).is_some(), "the coordinator hears them");
+
+    let roles = [(1, Role::Coordinator), (2, Role::Member), (3, Role::Member)];
+    let mut nodes = roles.map(|(id, role)| node(id, role, None, 9));
+    nodes[1].status.as_mut().unwrap().suspects = vec![NodeId(3)];
+    let cut = health(Some(view(3, 1)), None, nodes.to_vec());
+    assert!(cut.degraded().unwrap().contains("n2 and n3 do not reach each other"));
+
+    // Right after `rebuild`, there is one member, and the others copy its data.
+    let alone = View { members: [NodeId(1)].into_iter().collect(), ..view(3, 1) };
+    let mut nodes = vec![node(1, Role::Coordinator, None, 9)];
+    assert_eq!(health(Some(alone.clone()), None, nodes.clone()).degraded(), None);
+    nodes.push(node(2, Role::Learner, None, 0));
+    assert!(health(Some(alone), None, nodes).degraded().unwrap().contains("n2 does not take"));
+}
+
+#[test]
+fn a_silent_address_that_the_cluster_does_not_know_is_no_learner() {
+    let mut found = health(Some(view(3, 1)), None, Vec::new()).found;
+    found.silent.insert("old:4747".to_owned(), "no answer".to_owned());
+    let nodes = Health::of(found).nodes_json();
+    let old = nodes.iter().find(|node| node["address"] == "old:4747").unwrap();
+    assert_eq!(old["role"], "unknown");
+}

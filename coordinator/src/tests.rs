@@ -1,0 +1,478 @@
+//! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
+//!
+//! A script plays all processes around one coordinator, which is n1 by default. The runner plays the coordinator's own
+//! replica: entries sent to it are in its log at once, acknowledged by `held n1`, and in its state after `applied`.
+//! Times are in milliseconds. Every command ends with `Drained`, unless it is tagged `[more]`.
+//!
+//! ```text
+//! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
+//! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  its own replica promises at once
+//! serve EPOCH MEMBER… [nodes=]    a whole takeover or change of members, with everyone answering
+//! prepared NODE POSITION | fenced=e2/n2 | marked | history=h0 | notready | lost
+//! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
+//!                                 `full`: the log has no room for more
+//! gap NODE HINT, declined NODE fenced=e2/n2|marked|notready|history=h0, lost NODE
+//! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
+//!                                 fingerprint of our own state
+//! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=]
+//! copied [VERSION]                our own state copy ended; without a version it failed
+//! copies NODE                     a node fetches another page of our state
+//! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
+//! lags                            from now on, it no longer does so by itself
+//! promised e2/n2                  our own replica promises to follow another coordinator
+//! damaged KEY                     flips a bit in our own state, which is noticed when the key is read
+//! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
+//! delete CALL KEY, grant CALL LEASE MS [token=] [for=]
+//! read CALL KEY, keep CALL LEASE, confirm CALL [for=]
+//! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
+//! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
+//!                                 `instead`: these nodes have the same address
+//! report REPORTER SILENT [epoch=], leaving NODE [back=], stop
+//! set NAME VALUE                  changes a setting; the next `live` tells the coordinator
+//! wait MS                         ticks every 10 ms
+//! own-log-lost VERSION            our own log lacks everything after this entry
+//! full, room                      whether our own log has room for another batch
+//! state-full, state-room [BYTES]  whether our own state has room
+//! state                           prints the coordinator's role, view and last committed entry
+//! ```
+
+mod print;
+mod world;
+
+use std::fmt::Write as _;
+
+use goldenscript::{Command, Context};
+use quorate_golden_scripts::{Args, Outcome, directory, members, parse, promise, run_all};
+use quorate_protocol::command::{Command as Ordered, Operation, Put, Txn};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::{
+    ClientId, Epoch, Fingerprint, History, Index, LeaseId, NodeId, RequestNumber,
+};
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::appoint::Appointment;
+use quorate_protocol::rpc::registry::{
+    Live, LiveAnswer, Proposal, RegistryError, RegistryRequest, RegistryResponse,
+};
+use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundAnswer};
+use quorate_protocol::rpc::store;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::version::Version;
+use quorate_protocol::view::{Directory, Members, View};
+
+use super::Core;
+use super::event::{CallId, Event, Query};
+use world::{Sent, World};
+
+const TICK_MS: u64 = 10;
+
+struct Runner {
+    core: Core,
+    world: World,
+    now: Moment,
+    settings: Settings,
+    requests: u64,
+    /// Whether our own state applies at once what is committed.
+    keeps_up: bool,
+    /// The nodes that have been members, as the server counts them.
+    counted: Members,
+}
+
+impl Runner {
+    fn new() -> Self {
+        let settings = Settings::default();
+        Self {
+            core: Core::new(NodeId(1), settings.clone()),
+            world: World::new(NodeId(1)),
+            now: Moment(0),
+            settings,
+            requests: 0,
+            keeps_up: false,
+            counted: Members::default(),
+        }
+    }
+
+    /// Handles one event. Returns the effects as text.
+    fn step(&mut self, event: Event) -> String {
+        let mut effects = Vec::new();
+        let log = self.world.shape();
+        self.core.step(self.now, event, &self.world.replica(&log), &mut effects);
+        let mut output = String::new();
+        for effect in effects {
+            if let Some(line) = print::effect(&effect, self.world.me) {
+                writeln!(output, "{line}").unwrap();
+            }
+            self.world.carry_out(effect);
+        }
+        output
+    }
+
+    fn view(&self, epoch: Epoch, members: &Members) -> View {
+        View { history: History(0), epoch, coordinator: self.world.me, members: members.clone() }
+    }
+
+    fn directory(&self, nodes: &Members) -> Directory {
+        let mut nodes = directory(nodes);
+        nodes.activate(&self.counted, &Members::default());
+        nodes
+    }
+
+    fn appoint(
+        &mut self,
+        epoch: Epoch,
+        members: &Members,
+        active: &Members,
+        nodes: &Members,
+    ) -> String {
+        let view = self.view(epoch, members);
+        self.counted = self.counted.union(active);
+        self.step(Event::Appointed(Box::new(Appointment {
+            cluster: quorate_protocol::ids::ClusterId(7),
+            view,
+            active: active.clone(),
+            nodes: self.directory(nodes),
+            settings: self.settings.clone(),
+        })))
+    }
+
+    /// A takeover in which everyone answers at once and holds what we hold.
+    fn serve(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+        let epoch = args.take()?;
+        let nodes = args.key_as("nodes", members)?;
+        let members: Members = args.rest()?;
+        let active =
+            if self.core.view().epoch.0 == 0 { &members } else { &self.core.view().members };
+        let active = active.clone();
+        let mut output = self.appoint(epoch, &members, &active, &nodes.unwrap_or(members.clone()));
+        let position = self.world.last();
+        for node in members.union(&active).iter() {
+            output += &self.prepared(node, Some(Ok(position)));
+        }
+        for _ in 0..2 {
+            output += &self.step(Event::Drained);
+            for node in members.iter() {
+                output += &self.held(node, None, true, true)?;
+            }
+        }
+        output += &self.server_answers("activated", args)?;
+        for node in members.iter() {
+            output += &self.held(node, None, true, true)?;
+        }
+        output += &self.applied(None);
+        Ok(output)
+    }
+
+    fn prepared(&mut self, from: NodeId, answer: Option<Result<Version, Declined>>) -> String {
+        let epoch = self.core.view().epoch;
+        let full =
+            |position| Prepared { position, log_base: Version::ZERO, applied: Version::ZERO };
+        self.step(Event::Prepared { from, epoch, answer: answer.map(|it| it.map(full)) })
+    }
+
+    /// Answers the oldest unanswered append of a node, or all of them.
+    fn held(
+        &mut self,
+        from: NodeId,
+        last: Option<Version>,
+        all: bool,
+        room: bool,
+    ) -> Outcome<String> {
+        let mut output = String::new();
+        while let Some(sent) = self.world.oldest(from) {
+            let last = last.unwrap_or(sent.last);
+            output += &self.appended(from, sent, Some(Appended::Held { last, round: None, room }));
+            if !all {
+                return Ok(output);
+            }
+        }
+        if all { Ok(output) } else { Err("nothing is unanswered".into()) }
+    }
+
+    fn appended(&mut self, from: NodeId, sent: Sent, answer: Option<Appended>) -> String {
+        let Sent { sequence, epoch, .. } = sent;
+        self.step(Event::Appended { from, sequence, epoch, answer })
+    }
+
+    /// Answers the oldest unanswered round of a node.
+    fn answers(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+        let from: NodeId = args.take()?;
+        let (epoch, number) = (args.key("epoch")?, args.key("number")?);
+        let sent = self.world.oldest_round(from).ok_or("no round is unanswered")?;
+        let ours = self.world.store.fingerprint_at(sent.committed.index);
+        let holds = match args.word() {
+            None => Holds::State(ours.ok_or("ours is not known")?),
+            Some("other") => Holds::State(Fingerprint(7 << 100)),
+            Some("unknown") => Holds::Unknown,
+            Some(_) => Holds::Nothing,
+        };
+        let epoch = epoch.unwrap_or(sent.epoch);
+        let number = number.or(sent.round).ok_or("it is a round")?;
+        let round = Some(RoundAnswer { epoch, number, holds });
+        let held = Appended::Held { last: sent.last, round, room: true };
+        Ok(self.appended(from, sent, Some(held)))
+    }
+
+    fn pulled(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+        let from = args.take()?;
+        let epoch = self.core.view().epoch;
+        let answer = if args.flag("lost") {
+            None
+        } else if let Some(hint) = args.text("gap") {
+            Some(Pulled::Gap { hint: parse(hint)? })
+        } else if let Some(base) = args.text("old") {
+            Some(Pulled::TooOld { base: parse(base)? })
+        } else {
+            Some(Pulled::Entries { batch: world::batch(args.take()?, args.take()?) })
+        };
+        Ok(self.step(Event::Pulled { from, epoch, answer }))
+    }
+
+    fn applied(&mut self, through: Option<Version>) -> String {
+        let (through, replies) = self.world.apply(through);
+        self.step(Event::Applied { through, replies })
+    }
+
+    fn change(&mut self, command: &str, args: &mut Args<'_>) -> Outcome<String> {
+        self.requests += 1;
+        let (client, request) = match args.text("token") {
+            Some(token) => token.split_once('.').ok_or("a token is CLIENT.REQUEST")?,
+            None => ("c9", &*self.requests.to_string()),
+        };
+        let token = Token {
+            client: ClientId(parse(client.trim_start_matches('c'))?),
+            request: RequestNumber(parse(request)?),
+            done: RequestNumber(0),
+            born: Index(0),
+        };
+        let (call, deadline) = self.request(args)?;
+        let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
+        let command = match command {
+            "write" => {
+                let times = args.key("times")?.unwrap_or(1);
+                let key = Key::from(args.word().ok_or("no key")?);
+                let value = Value::from(args.word().ok_or("no value")?.repeat(times));
+                let put = Put { lease: Some(lease), ..Put::of(key, value) };
+                Ordered::Txn(Txn::of([Operation::Put(put)]))
+            }
+            "grant" => Ordered::Grant { lease: args.take()?, ttl: Millis(args.take()?) },
+            _ => Ordered::Txn(Txn::delete(args.word().ok_or("no key")?)),
+        };
+        let change = store::Change { token, command };
+        Ok(self.step(Event::Change { call, change, deadline }))
+    }
+
+    fn request(&self, args: &mut Args<'_>) -> Outcome<(CallId, Moment)> {
+        let patience = args.key("for")?.unwrap_or(60_000);
+        let call = args.word().ok_or("no call")?;
+        Ok((CallId(parse(call.trim_start_matches('t'))?), self.now + Millis(patience)))
+    }
+
+    /// Answers the coordinator's last question of this kind to the server.
+    fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+        use {RegistryRequest as Asked, RegistryResponse as Answer};
+        let view = self.core.view().clone();
+        let (epoch, coordinator, claim) = (view.epoch, view.coordinator, view.promise());
+        let newest = args.key_as("newest", promise)?.unwrap_or(claim);
+        let (lost, refused) = (args.flag("lost"), args.flag("refused"));
+        let refusal = RegistryError::Stale { epoch, newest };
+        let (request, answer) = match name {
+            "activated" => {
+                self.counted = self.counted.union(&view.members);
+                let answer = if refused { Err(refusal) } else { Ok(view) };
+                (Asked::Activate { view: claim }, Answer::Activate(answer))
+            }
+            "proposed" => {
+                let (members, evicted) = (Members::default(), Members::default());
+                let proposal = Proposal { epoch, coordinator, members, evicted };
+                let answer = match lost || refused {
+                    true => Err(refusal),
+                    false => Ok(self.view(args.take()?, &args.rest()?)),
+                };
+                (Asked::ProposeMembers { proposal }, Answer::ProposeMembers(answer))
+            }
+            _ => {
+                let nodes = args.key_as("nodes", members)?;
+                let mut nodes = self.directory(&nodes.unwrap_or(view.members));
+                let removed = args.key_as("removed", members)?.unwrap_or_default();
+                let marked = args.key_as("marked", members)?.unwrap_or_default();
+                for (node, known) in nodes.iter_mut() {
+                    known.removed = removed.contains(*node);
+                    known.marked = marked.contains(*node);
+                }
+                let instead = args.key_as("instead", members)?.unwrap_or_default();
+                if let Some(first) = instead.iter().next() {
+                    let address = nodes[&first].address.clone();
+                    for node in instead.iter() {
+                        nodes.entry(node).and_modify(|known| known.address.clone_from(&address));
+                    }
+                }
+                let answer = LiveAnswer { settings: self.settings.clone(), nodes, newest };
+                let live = Live { claim, positions: Vec::new() };
+                (Asked::ReportLive { live }, Answer::ReportLive(Ok(answer)))
+            }
+        };
+        Ok(self.step(Event::ServerAnswered(request, (!lost).then(|| Box::new(answer)))))
+    }
+
+    fn wait(&mut self, span: u64) -> String {
+        let mut output = String::new();
+        for _ in 0..span / TICK_MS {
+            self.now = self.now + Millis(TICK_MS);
+            output += &self.step(Event::Tick);
+            output += &self.step(Event::Drained);
+        }
+        output
+    }
+
+    fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+        let mut output = String::new();
+        match name {
+            "own" => {
+                let me = args.take()?;
+                self.core = Core::new(me, self.settings.clone());
+                self.world = World::with(me, args)?;
+            }
+            "appoint" => {
+                let epoch = args.take()?;
+                let active = args.key_as("active", members)?;
+                let nodes = args.key_as("nodes", members)?;
+                let members: Members = args.rest()?;
+                let active = active.unwrap_or(members.clone());
+                let nodes = nodes.unwrap_or(members.union(&active));
+                output = self.appoint(epoch, &members, &active, &nodes);
+            }
+            "serve" => {
+                self.keeps_up = true;
+                output = self.serve(args)?;
+            }
+            "lags" => self.keeps_up = false,
+            "applied" => {
+                let through = args.word().map(parse).transpose()?;
+                output = self.applied(through);
+            }
+            "promised" => self.world.promised = args.take_as(promise)?,
+            "write" | "delete" | "grant" => output = self.change(name, args)?,
+            "read" | "keep" | "confirm" => {
+                let (call, deadline) = self.request(args)?;
+                let query = match name {
+                    "read" => Query::Read(Txn::get(args.word().ok_or("no key")?)),
+                    "keep" => Query::KeepAlive { lease: args.take()?, renew: true },
+                    _ => Query::Confirm,
+                };
+                output = self.step(Event::Query { call, query, deadline });
+            }
+            "damaged" => {
+                let key = args.word().ok_or("no key")?;
+                self.world.store.damage(&Key::from(key));
+            }
+            "state-full" => self.world.state_bytes_max = 0,
+            "state-room" => {
+                self.world.state_bytes_max = args.word().map_or(Ok(u64::MAX), parse)?;
+            }
+            "activated" | "proposed" | "live" => output = self.server_answers(name, args)?,
+            "report" => {
+                let (reporter, silent) = (args.take()?, args.take()?);
+                let epoch = args.key("epoch")?;
+                let epoch = epoch.unwrap_or(self.core.view().epoch);
+                output = self.step(Event::Reported(NodeReport { epoch, reporter, silent }));
+            }
+            "leaving" => {
+                let node = args.take()?;
+                let leaving = !args.flag("back");
+                output = self.step(Event::Leaving { node, leaving });
+            }
+            "copies" => output = self.step(Event::CopiesFromUs { node: args.take()? }),
+            "stop" => output = self.step(Event::Stop),
+            "set" => {
+                let (name, value) = (args.word().ok_or("name")?, args.word().ok_or("value")?);
+                self.settings.set(name, value)?;
+            }
+            "wait" => output = self.wait(args.take()?),
+            "own-log-lost" => self.world.truncate(args.take()?),
+            "full" | "room" => self.world.room = name == "room",
+            "state" => output = print::core(&self.core),
+            other => output = self.node_answers(other, args)?,
+        }
+        Ok(output)
+    }
+
+    /// The answers of nodes to what the coordinator asked.
+    fn node_answers(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+        Ok(match name {
+            "prepared" => {
+                let from = args.take()?;
+                let answer = if let Some(answer) = declined(args)? {
+                    Some(Err(answer))
+                } else {
+                    let position = args.word().ok_or("no position")?;
+                    if position == "lost" { None } else { Some(Ok(parse(position)?)) }
+                };
+                self.prepared(from, answer)
+            }
+            "held" => {
+                let (from, all) = (args.take()?, args.flag("all"));
+                let room = !args.flag("full");
+                let last = args.word().map(parse).transpose()?;
+                self.held(from, last, all, room)?
+            }
+            "gap" | "declined" | "lost" => {
+                let from = args.take()?;
+                let answer = match name {
+                    "gap" => Some(Appended::Gap { hint: args.take()? }),
+                    "declined" => Some(Appended::Declined(declined(args)?.ok_or("declined how?")?)),
+                    _ => None,
+                };
+                let sent = self.world.oldest(from).ok_or("nothing is unanswered")?;
+                self.appended(from, sent, answer)
+            }
+            "answers" => self.answers(args)?,
+            "pulled" => self.pulled(args)?,
+            "copied" => {
+                // To a version; or, without one, the copy was given up.
+                let to = args.word().map(parse).transpose()?;
+                if let Some(to) = to {
+                    self.world.copied(to);
+                }
+                self.step(Event::Copied { done: to.is_some() })
+            }
+            other => return Err(format!("no command {other}").into()),
+        })
+    }
+}
+
+impl goldenscript::Runner for Runner {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, context: &Context) -> Outcome<String> {
+        let mut args = Args::of(command);
+        let mut output = self.dispatch(&command.name, &mut args)?;
+        args.finish()?;
+        if self.keeps_up && self.world.lags() {
+            output += &self.applied(None);
+        }
+        if !context.tags.contains("more") {
+            output += &self.step(Event::Drained);
+        }
+        Ok(output)
+    }
+}
+
+fn declined(args: &mut Args<'_>) -> Outcome<Option<Declined>> {
+    Ok(if let Some(promised) = args.text("fenced") {
+        Some(Declined::Fenced { promised: promise(promised)? })
+    } else if let Some(mine) = args.text("history") {
+        Some(Declined::OtherHistory { mine: parse(mine)? })
+    } else if args.flag("marked") {
+        Some(Declined::Marked)
+    } else if args.flag("notready") {
+        Some(Declined::NotReady)
+    } else {
+        None
+    })
+}
+
+#[test]
+fn scripts() {
+    run_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts"), Runner::new);
+}

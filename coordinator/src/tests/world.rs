@@ -1,0 +1,177 @@
+//! The surroundings of the coordinator in a script: its own log and state, and unanswered appends.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use quorate_golden_scripts::{Args, Outcome, list};
+use quorate_protocol::command::Command;
+use quorate_protocol::entry::{Entry, decode_frames};
+use quorate_protocol::ids::{Epoch, Index, NodeId};
+use quorate_protocol::rpc::store::ChangeReply;
+use quorate_protocol::shape::Shape;
+use quorate_protocol::version::{Promise, Version};
+use quorate_store::Store;
+
+use crate::effect::Effect;
+use crate::event::{OwnReplica, Sequence};
+
+/// An append that the script has not answered yet.
+#[derive(Clone, Copy)]
+pub(super) struct Sent {
+    pub(super) sequence: Sequence,
+    pub(super) epoch: Epoch,
+    /// Its last entry. Without entries, the one that it follows.
+    pub(super) last: Version,
+    pub(super) committed: Version,
+    pub(super) round: Option<u64>,
+}
+
+pub(super) struct World {
+    pub(super) me: NodeId,
+    base: Version,
+    log: Vec<Entry>,
+    committed: Version,
+    /// Our own state.
+    pub(super) store: Store,
+    pub(super) promised: Promise,
+    pub(super) state_bytes_max: u64,
+    pub(super) room: bool,
+    sent: BTreeMap<NodeId, VecDeque<Sent>>,
+}
+
+impl World {
+    pub(super) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            base: Version::ZERO,
+            log: Vec::new(),
+            committed: Version::ZERO,
+            store: Store::new(),
+            promised: Promise::default(),
+            state_bytes_max: u64::MAX,
+            room: true,
+            sent: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn with(me: NodeId, args: &mut Args<'_>) -> Outcome<Self> {
+        let mut world = Self::new(me);
+        world.base = args.key("base")?.unwrap_or_default();
+        world.store = state_at(args.key("applied")?.unwrap_or(world.base));
+        let log: Vec<Version> = args.key_as("log", list)?.unwrap_or_default();
+        world.log = log.into_iter().map(Entry::barrier).collect();
+        Ok(world)
+    }
+
+    pub(super) fn last(&self) -> Version {
+        self.log.last().map_or(self.base, |entry| entry.version)
+    }
+
+    pub(super) fn oldest(&mut self, node: NodeId) -> Option<Sent> {
+        self.sent.get_mut(&node)?.pop_front()
+    }
+
+    pub(super) fn oldest_round(&mut self, node: NodeId) -> Option<Sent> {
+        let sent = self.sent.get_mut(&node)?;
+        let at = sent.iter().position(|sent| sent.round.is_some())?;
+        sent.remove(at)
+    }
+
+    /// What the coordinator reads of its own replica.
+    pub(super) fn replica<'a>(&'a self, log: &'a Shape) -> OwnReplica<'a> {
+        OwnReplica {
+            store: Some(&self.store),
+            applied: self.store.applied(),
+            log,
+            promised: self.promised,
+            has_room: self.room,
+            state_bytes_max: self.state_bytes_max,
+        }
+    }
+
+    /// Which entries our own log has.
+    pub(super) fn shape(&self) -> Shape {
+        let mut shape = Shape::empty(self.base);
+        self.log.iter().for_each(|entry| shape.extend(entry.version));
+        shape
+    }
+
+    /// Does what our own replica does at once, and remembers what the script has to answer.
+    pub(super) fn carry_out(&mut self, effect: Effect) {
+        let (to, sequence, append, last) = match effect {
+            Effect::Append { to, sequence, append, last } => (to, sequence, append, last),
+            Effect::Feed { to, sequence, append } => (to, sequence, append, self.last()),
+            Effect::Prepare { to, prepare } if to == self.me => {
+                self.promised = prepare.promise;
+                return;
+            }
+            _ => return,
+        };
+        if to == self.me {
+            if !append.batch.is_empty() {
+                self.log.retain(|entry| entry.version.index <= append.prev.index);
+                self.log.extend(decode_frames(&append.batch).map(|frame| frame.unwrap().entry));
+            }
+            self.committed = append.committed;
+        }
+        self.sent.entry(to).or_default().push_back(Sent {
+            sequence,
+            epoch: append.promise.epoch,
+            last,
+            committed: append.committed,
+            round: append.round,
+        });
+    }
+
+    /// Whether our own state has more to apply.
+    pub(super) fn lags(&self) -> bool {
+        self.committed > self.store.applied()
+    }
+
+    /// Applies the log up to `through`, by default as far as it is committed.
+    pub(super) fn apply(
+        &mut self,
+        through: Option<Version>,
+    ) -> (Version, Vec<(Version, ChangeReply)>) {
+        let through = through.unwrap_or(self.committed);
+        let mut replies = Vec::new();
+        for Entry { version, token, command } in self.log.iter().cloned() {
+            if version.index > self.store.applied().index && version <= through {
+                let applied = self.store.apply(version, token, command).unwrap();
+                replies.push((version, applied.reply()));
+            }
+        }
+        (self.store.applied(), replies)
+    }
+
+    /// Our own replica refused everything behind `last`.
+    pub(super) fn truncate(&mut self, last: Version) {
+        self.log.retain(|entry| entry.version <= last);
+    }
+
+    pub(super) fn copied(&mut self, snapshot: Version) {
+        self.log.clear();
+        self.base = snapshot;
+        self.store = state_at(snapshot);
+    }
+}
+
+/// An empty state that has applied so many entries.
+fn state_at(version: Version) -> Store {
+    let mut store = Store::new();
+    for index in 1..=version.index.0 {
+        let version = Version { epoch: version.epoch, index: Index(index) };
+        store.apply(version, None, Command::Barrier(Box::default()));
+    }
+    store
+}
+
+/// Entries that change nothing.
+pub(super) fn batch(first: Version, last: Version) -> Bytes {
+    let mut bytes = BytesMut::new();
+    for index in first.index.0..=last.index.0 {
+        let version = Version { epoch: last.epoch, index: Index(index) };
+        Entry::barrier(version).encode(&mut bytes);
+    }
+    bytes.freeze()
+}

@@ -1,0 +1,363 @@
+//! `quorate serve --http`: health checks, metrics for Prometheus, and the dashboard.
+//!
+//! It has its own thread and queries the cluster as any client does, so it hardly loads the node. If the cluster has
+//! users, everything but health checks and metrics needs a login, and shows what that user may read.
+//!
+//! * `metrics`: the metrics for Prometheus.
+//! * `events`: recent changes of the cluster, for the dashboard.
+//! * `page/`: the dashboard itself.
+
+mod events;
+mod metrics;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use base64::Engine as _;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use hyper::{Request, Response, StatusCode, Uri};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use quorate_client::ConnectError;
+use quorate_client::Health;
+use quorate_client::command::{Get, Range, Txn};
+use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
+use quorate_protocol::access::Peer;
+use quorate_protocol::rpc::store::Role;
+use quorate_transport::KnownCluster;
+use serde_json::{Value as Json, json};
+use tokio::net::TcpListener;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::timeout;
+
+use self::events::Events;
+
+/// The default port.
+pub const PORT: u16 = 4_780;
+
+/// How long the cluster may take to answer.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Further connections wait.
+const CONNECTIONS_MAX: usize = 64;
+
+/// How many requests one connection may have in flight.
+const STREAMS_MAX: u32 = 16;
+
+/// Connections are closed after this time, so that busy ones do not use up the limit.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A connection is closed if no request arrives for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How many requests may read values at once. Each may hold megabytes.
+const READERS_MAX: usize = 4;
+
+/// How many logged-in users are cached, each with a client.
+const USERS_MAX: usize = 32;
+
+/// How many keys, or changes of a key, are shown.
+const SHOWN_MAX: u32 = 100;
+
+/// Longer values are cut.
+const VALUE_CHARS_MAX: usize = 200;
+
+const HTML: &str = include_str!("page/index.html");
+const CSS: &str = include_str!("page/dashboard.css");
+const SCRIPT: &str = include_str!("page/dashboard.js");
+
+type Answer = Response<Full<Bytes>>;
+
+/// The machine that this port belongs to.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The servers of the cluster.
+    pub servers: Vec<String>,
+    /// The address of this machine's node.
+    pub node: String,
+    /// What that node knows of its cluster.
+    pub cluster: KnownCluster,
+}
+
+/// Serves requests about this machine and its cluster until the process ends.
+///
+/// # Errors
+/// If the address of a server is malformed.
+pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
+    let Config { servers, node, cluster } = config;
+    let state = Arc::new(HttpState {
+        client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
+        servers,
+        node,
+        cluster,
+        users: Mutex::default(),
+        events: Mutex::default(),
+        readers: Semaphore::new(READERS_MAX),
+    });
+    // No TLS on a loopback address, so that a local browser needs no certificate.
+    let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
+    let tls = state.cluster.credentials().tls.clone().filter(|_| !is_loopback);
+    let has_tls = tls.is_some();
+    tokio::spawn(events::watch(state.clone()));
+    let serving =
+        quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, who| {
+            // Without TLS there are no certificates to ask for.
+            let is_trusted = !has_tls || who != Peer::Unknown;
+            let state = state.clone();
+            let asked = Arc::new(Notify::new());
+            let asks = asked.clone();
+            let service = hyper::service::service_fn(move |request| {
+                asks.notify_one();
+                let state = state.clone();
+                async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
+            });
+            async move {
+                // TLS offers both versions of HTTP, and most clients then choose the second.
+                let mut server = auto::Builder::new(TokioExecutor::new());
+                server.http2().max_concurrent_streams(STREAMS_MAX);
+                let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
+                let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
+                tokio::select! {
+                    _ = serving.as_mut() => return,
+                    _ = timeout(CONNECTION_TIMEOUT, idle) => {}
+                }
+                // Answer the requests in flight first.
+                serving.as_mut().graceful_shutdown();
+                let _ = timeout(CLUSTER_TIMEOUT * 2, serving).await;
+            }
+        });
+    match serving.await {}
+}
+
+/// The metrics of this machine, in the text format of Prometheus.
+pub async fn metrics(client: &Client, node: &str) -> String {
+    let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
+    let own = client.status_of(node, CLUSTER_TIMEOUT);
+    let (own, metrics, cluster) = tokio::join!(own, metrics, client.status(CLUSTER_TIMEOUT));
+    metrics::render(own.as_ref().ok(), metrics.as_ref().ok(), &cluster)
+}
+
+struct HttpState {
+    /// Has the rights of this machine.
+    client: Client,
+    servers: Vec<String>,
+    /// The node of this machine.
+    node: String,
+    /// The cluster id, users and credentials, shared with that node.
+    cluster: KnownCluster,
+    /// The clients of logged-in users, by the credentials in their `Authorization` header.
+    users: Mutex<BTreeMap<String, Client>>,
+    events: Mutex<Events>,
+    readers: Semaphore,
+}
+
+impl HttpState {
+    async fn answer<B>(&self, request: &Request<B>, is_trusted: bool) -> Answer {
+        match request.uri().path() {
+            "/healthz" => self.health(false).await,
+            "/readyz" => self.health(true).await,
+            "/metrics" => {
+                page(metrics(&self.client, &self.node).await, "text/plain; version=0.0.4")
+            }
+            "/" => page(HTML, "text/html; charset=utf-8"),
+            "/dashboard.css" => page(CSS, "text/css; charset=utf-8"),
+            "/dashboard.js" => page(SCRIPT, "text/javascript; charset=utf-8"),
+            path @ ("/api/cluster" | "/api/keys" | "/api/history") => {
+                let client = match self.client_of(request, is_trusted).await {
+                    Ok(client) => client,
+                    Err(answer) => return answer,
+                };
+                let uri = request.uri();
+                let _turn = match path {
+                    "/api/cluster" => None,
+                    _ => Some(self.readers.acquire().await),
+                };
+                let found = match path {
+                    "/api/cluster" => Ok(self.cluster(&client).await),
+                    "/api/keys" => keys(&client, &parameter(uri, "prefix")).await,
+                    _ => history(&client, &parameter(uri, "key")).await,
+                };
+                match found {
+                    Ok(found) => page(found.to_string(), "application/json"),
+                    Err(Error::Refused(Refused::Denied { who, what })) => {
+                        status(StatusCode::FORBIDDEN, format!("{who} may not {what}"))
+                    }
+                    Err(error) => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+                }
+            }
+            _ => status(
+                StatusCode::NOT_FOUND,
+                "there is /, /healthz, /readyz and /metrics".to_owned(),
+            ),
+        }
+    }
+
+    /// Whether this machine's node answers; with `ready`, also whether it is a member that serves. Its role does not
+    /// tell that: a node that is cut off keeps it.
+    async fn health(&self, ready: bool) -> Answer {
+        let why = match self.client.status_of(&self.node, CLUSTER_TIMEOUT).await {
+            Err(error) => Some(error.to_string()),
+            Ok(_) if !ready => None,
+            Ok(node) if matches!(node.role, Role::Coordinator | Role::Member) => {
+                let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
+                serving.err().map(|why| format!("the node does not serve: {why}"))
+            }
+            Ok(node) => Some(format!("the node is no member of the cluster yet: {:?}", node.role)),
+        };
+        match why {
+            Some(why) => status(StatusCode::SERVICE_UNAVAILABLE, why),
+            None => page("ok\n", "text/plain"),
+        }
+    }
+
+    /// The state of all machines, for the dashboard.
+    async fn cluster(&self, client: &Client) -> Json {
+        let health = Health::take(client, CLUSTER_TIMEOUT).await;
+        let mut metrics = Vec::new();
+        for node in &health.found.nodes {
+            let found = match &node.status {
+                Ok(_) => client.metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok(),
+                Err(_) => None,
+            };
+            metrics.push(json!(found.as_ref().map(metrics::as_json)));
+        }
+        let mut all = health.json();
+        all["metrics"] = json!(metrics);
+        all["events"] = self.events().json();
+        all
+    }
+
+    fn events(&self) -> std::sync::MutexGuard<'_, Events> {
+        self.events.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The client for this request: that of the user, or that of this machine if the cluster has no users.
+    async fn client_of<B>(&self, request: &Request<B>, is_trusted: bool) -> Result<Client, Answer> {
+        let unknown = |why: &str| {
+            let mut answer = status(StatusCode::UNAUTHORIZED, why.to_owned());
+            let basic = hyper::header::HeaderValue::from_static("Basic realm=\"Quorate\"");
+            answer.headers_mut().insert(WWW_AUTHENTICATE, basic);
+            answer
+        };
+        let access = self.cluster.access().ok_or_else(|| {
+            status(StatusCode::SERVICE_UNAVAILABLE, "the node has not joined yet".to_owned())
+        })?;
+        if !access.is_on() {
+            let why = "show a certificate of the cluster, or add users with `quorate user add`";
+            return is_trusted.then(|| self.client.clone()).ok_or_else(|| unknown(why));
+        }
+        let given = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+        let given = given.and_then(|value| value.strip_prefix("Basic ")).unwrap_or_default();
+        let known = |users: &BTreeMap<String, Client>| users.get(given).cloned();
+        if let Some(client) = known(&self.users.lock().unwrap_or_else(PoisonError::into_inner)) {
+            return Ok(client);
+        }
+        let decoded = base64::engine::general_purpose::STANDARD.decode(given).unwrap_or_default();
+        let decoded = String::from_utf8(decoded).unwrap_or_default();
+        let (user, password) = decoded
+            .split_once(':')
+            .ok_or_else(|| unknown("log in with a user and its password"))?;
+        let login = Some(Login::new(user.to_owned(), password.to_owned()));
+        let tls = self.cluster.credentials().tls.clone();
+        let credentials = Credentials { tls, login, is_machine: false };
+        let client = Client::connect_as(&self.servers, credentials).await;
+        let client =
+            client.map_err(|_| unknown("there is no such user, or the password is wrong"))?;
+        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        if users.len() >= USERS_MAX {
+            users.clear();
+        }
+        users.insert(given.to_owned(), client.clone());
+        Ok(client)
+    }
+}
+
+/// The first keys with a prefix.
+async fn keys(client: &Client, prefix: &str) -> Result<Json, Error> {
+    let range = Range::prefix(&Key::from(prefix));
+    let get = Get { limit: Some(SHOWN_MAX), ..Get::of(range) };
+    let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
+    let (mut listing, mut rows) = (client.list(get, options), Vec::new());
+    while let Some(items) = listing.next().await? {
+        rows.extend(items.iter().map(|item| {
+            json!({
+                "key": item.key.to_string(),
+                "value": shown(&item.value.to_string()),
+                "revision": item.modified.0,
+                "changes": item.changes,
+                "expires": item.lease != quorate_client::LeaseId::NONE,
+            })
+        }));
+    }
+    Ok(rows.into())
+}
+
+/// The last changes of a key, newest first.
+async fn history(client: &Client, key: &str) -> Result<Json, Error> {
+    let now = client.query(Txn::get(key), ReadOptions::default()).await?.outcome;
+    let mut last = VecDeque::new();
+    client
+        .history(key, &now, |changes| {
+            last.extend(changes.into_iter().map(|change| {
+                let value = change.item.as_ref().map(|item| shown(&item.value.to_string()));
+                json!({ "revision": change.revision.0, "value": value })
+            }));
+            last.drain(..last.len().saturating_sub(SHOWN_MAX as usize));
+            Ok::<_, Error>(())
+        })
+        .await?;
+    Ok(last.into_iter().rev().collect())
+}
+
+fn shown(value: &str) -> String {
+    value.chars().take(VALUE_CHARS_MAX).collect()
+}
+
+/// Returns a decoded query parameter.
+fn parameter(uri: &Uri, name: &str) -> String {
+    let query = uri.query().unwrap_or_default();
+    let found = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
+    let mut bytes = Vec::new();
+    let mut rest = found.unwrap_or_default().bytes();
+    while let Some(byte) = rest.next() {
+        let hex = |digit: Option<u8>| char::from(digit?).to_digit(16);
+        bytes.push(match byte {
+            b'+' => b' ',
+            b'%' => match (hex(rest.next()), hex(rest.next())) {
+                (Some(high), Some(low)) => u8::try_from(high * 16 + low).unwrap_or(b'?'),
+                _ => b'?',
+            },
+            byte => byte,
+        });
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn page(text: impl Into<Bytes>, kind: &'static str) -> Answer {
+    let mut answer = Response::new(Full::new(text.into()));
+    answer.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
+    answer
+}
+
+fn status(code: StatusCode, text: String) -> Answer {
+    let mut answer = page(text + "\n", "text/plain; charset=utf-8");
+    *answer.status_mut() = code;
+    answer
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_decoded() {
+        let uri: Uri = "/api/keys?x=1&prefix=a%2Fb+c%zz&y=2".parse().unwrap();
+        assert_eq!(parameter(&uri, "prefix"), "a/b c?");
+        assert_eq!(parameter(&uri, "none"), "");
+    }
+}

@@ -1,0 +1,124 @@
+//! The metrics of one machine, in the text format of Prometheus. No label has a key or a user.
+
+use std::fmt::Write as _;
+
+use quorate_client::ClusterStatus;
+use quorate_client::Health;
+use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
+use quorate_protocol::rpc::store::{NodeStatus, Role};
+use serde_json::{Value as Json, json};
+
+pub(super) fn render(
+    node: Option<&NodeStatus>,
+    metrics: Option<&Metrics>,
+    cluster: &ClusterStatus,
+) -> String {
+    let mut text = String::new();
+    let mut gauge = |name: &str, help: &str, value: u64| {
+        describe(&mut text, name, help, "gauge");
+        let _ = writeln!(text, "quorate_{name} {value}");
+    };
+    let server = cluster.server.as_ref().ok().map(|(_, server)| server);
+    let view = server.and_then(|server| server.active.as_ref());
+    gauge("up", "Whether the node of this machine answers.", u64::from(node.is_some()));
+    let health = Health::of(cluster.clone());
+    let serves = u64::from(health.outage().is_none());
+    gauge("serves", "Whether the cluster serves, as far as this machine sees.", serves);
+    if let Some(view) = view {
+        gauge("epoch", "The epoch of the active view. It rises with every change.", view.epoch.0);
+        gauge("members", "How many members the active view has.", view.members.len() as u64);
+    }
+    if let Some(server) = server {
+        let silent = server.servers.iter().filter(|seat| !seat.heard).count();
+        gauge("servers_silent", "How many servers of the registry do not answer.", silent as u64);
+        gauge("may_lose", "How many machines may be lost right now.", health.may_lose() as u64);
+        gauge("machines", "How many machines with data the cluster has.", server.size.into());
+        gauge("nodes", "How many nodes are registered.", server.nodes.len() as u64);
+    }
+    if let Some(node) = node {
+        let is = |role| u64::from(node.role == role);
+        let counts = is(Role::Coordinator) + is(Role::Member);
+        let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
+        let newest = all.filter(|it| it.history == node.history).map(|it| it.applied.index.0).max();
+        let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
+        gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
+        gauge("counts", "Whether this node is a member of the active view.", counts);
+        gauge("position", "The last entry of its log.", node.position.index.0);
+        gauge("applied", "The last entry in its state.", node.applied.index.0);
+        gauge("lag", "How many entries its state is behind the nodes that it reaches.", lag);
+        gauge("checkpoint", "The last entry in its checkpoint.", node.durable_applied.index.0);
+        gauge("revision", "The revision of its state.", node.revision.0);
+        gauge("keys", "How many keys there are.", node.keys);
+        gauge("state_bytes", "About how much memory the state takes.", node.state_bytes);
+        gauge(
+            "live_bytes",
+            "The same without the history. It may reach state_bytes_max.",
+            node.live_bytes,
+        );
+        gauge("log_bytes", "How much of the disk the log takes.", node.log_bytes);
+        if let Some(seconds) = node.certificate_valid_s {
+            gauge("certificate_valid_seconds", "Until its certificate expires.", seconds);
+        }
+    }
+    let Some(metrics) = metrics else { return text };
+    let Metrics { disk_free_bytes, counts, .. } = metrics;
+    gauge(
+        "state_bytes_max",
+        "How large the state may become before writes are refused.",
+        counts.state_bytes_max,
+    );
+    gauge("disk_free_bytes", "The free space on the disk of its data.", *disk_free_bytes);
+    gauge("watchers", "How many watches wait at this node.", counts.watchers);
+    gauge("leases", "How many leases there are.", counts.leases);
+    for (name, help, value) in [
+        ("refused_total", "Requests that were refused.", metrics.refused),
+        ("denied_total", "Requests that the user may not make.", metrics.denied),
+        ("elections_total", "Changes of the coordinator that this node saw.", counts.elections),
+    ] {
+        describe(&mut text, name, help, "counter");
+        let _ = writeln!(text, "quorate_{name} {value}");
+    }
+    describe(&mut text, "requests_total", "Requests that this node answered.", "counter");
+    for (operation, outcome, count) in &counts.requests {
+        let labels = format!("operation={operation:?},outcome={outcome:?}");
+        let _ = writeln!(text, "quorate_requests_total{{{labels}}} {count}");
+    }
+    for (name, help, histogram) in [
+        ("read_seconds", "Reads, until they were answered.", &metrics.reads),
+        ("change_seconds", "Changes, until they were answered.", &metrics.changes),
+        ("queue_seconds", "Changes, until they were ordered.", &metrics.queue),
+        ("log_write_seconds", "Writes of the log, synced.", &metrics.log),
+        ("commit_seconds", "Batches, until a majority had them.", &metrics.commit),
+        ("apply_seconds", "Applying committed entries.", &metrics.apply),
+    ] {
+        render_histogram(&mut text, name, help, histogram);
+    }
+    text
+}
+
+fn describe(text: &mut String, name: &str, help: &str, kind: &str) {
+    let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}");
+}
+
+fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histogram) {
+    describe(text, name, help, "histogram");
+    let mut total = 0;
+    for (at, count) in histogram.counts.iter().enumerate() {
+        total += count;
+        let end = BUCKETS_US.get(at).map(|us| (*us as f64 / 1e6).to_string());
+        let end = end.unwrap_or_else(|| "+Inf".to_owned());
+        let _ = writeln!(text, "quorate_{name}_bucket{{le=\"{end}\"}} {total}");
+    }
+    let _ = writeln!(text, "quorate_{name}_sum {}", histogram.sum_us as f64 / 1e6);
+    let _ = writeln!(text, "quorate_{name}_count {total}");
+}
+
+/// The data for the charts of the dashboard.
+pub(super) fn as_json(metrics: &Metrics) -> Json {
+    json!({
+        "ends_us": BUCKETS_US,
+        "reads": metrics.reads.counts,
+        "changes": metrics.changes.counts,
+        "slow": metrics.slow,
+    })
+}

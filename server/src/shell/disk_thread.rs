@@ -1,0 +1,61 @@
+//! The thread that writes the state, so a slow disk never delays replies that do not depend on it.
+
+use std::thread::JoinHandle;
+
+use tokio::runtime::Handle;
+use tokio::sync::{mpsc, watch};
+
+use super::state_file::{Store, StoreError};
+use crate::core::event::Ticket;
+use crate::seat::record::Record;
+
+/// The next record to write. A newer one replaces it, because each record is complete.
+type Next = Option<(Ticket, Box<Record>)>;
+
+/// Writes states one at a time.
+#[derive(Debug)]
+pub(crate) struct Disk {
+    /// `None` only while this is dropped.
+    thread: Option<(watch::Sender<Next>, JoinHandle<()>)>,
+}
+
+impl Disk {
+    /// Starts the thread. It reports every write to `done` and ends after a failed one. It owns
+    /// `done`, so the receiver notices its end even after a panic.
+    pub(crate) fn start(
+        store: Store,
+        done: mpsc::UnboundedSender<Result<Ticket, StoreError>>,
+    ) -> std::io::Result<Self> {
+        let (next, mut queued) = watch::channel(Next::None);
+        let runtime = Handle::current();
+        let thread = std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
+            while runtime.block_on(queued.changed()).is_ok() {
+                let Some((ticket, state)) = queued.borrow_and_update().clone() else { continue };
+                let outcome = store.save(&state).map(|()| ticket);
+                let failed = outcome.is_err();
+                if done.send(outcome).is_err() || failed {
+                    break;
+                }
+            }
+        })?;
+        Ok(Self { thread: Some((next, thread)) })
+    }
+
+    /// Queues `state`. A newer state may replace it before it is written.
+    pub(crate) fn write(&self, ticket: Ticket, state: Box<Record>) {
+        if let Some((next, _)) = &self.thread {
+            next.send_replace(Some((ticket, state)));
+        }
+    }
+}
+
+impl Drop for Disk {
+    /// Waits until the thread has written the queued record and unlocked the directory.
+    fn drop(&mut self) {
+        if let Some((next, thread)) = self.thread.take() {
+            drop(next);
+            // The thread has already printed its panic.
+            let _ = thread.join();
+        }
+    }
+}

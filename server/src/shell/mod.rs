@@ -1,0 +1,466 @@
+//! The shell: sockets, clock and disk around a seat and its core, in one loop.
+//!
+//! ```text
+//!   callers ──▶ connection tasks ──▶ inbox ─┐                ┌─▶ replies ──▶ callers
+//!   peers  ──▶ call tasks ──▶ answers ──────┤                ├─▶ calls to nodes and other seats
+//!   disk thread ──▶ done ───────────────────┼──▶ seat.step ──┤
+//!   interval ──▶ tick ──────────────────────┘                └─▶ records ──▶ disk thread
+//! ```
+//!
+//! The loop never waits for a disk or a peer. All tracing of the core happens here.
+//!
+//! * [`state_file`]: the state on disk, checksummed and replaced as a whole; `disk_thread` writes it.
+//! * `node_calls`, `seat_links`: calls to nodes, and to the other seats.
+
+pub mod state_file;
+mod disk_thread;
+mod node_calls;
+mod seat_links;
+
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use quorate_protocol::access::{AUDIT, Access, Peer, ROOT};
+use quorate_protocol::ids::{ClusterId, Epoch, NodeId, StoreId};
+use quorate_protocol::rpc::registry::{
+    AdminCommand, Authority, RegistryError, RegistryRequest, RegistryResponse,
+};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::Moment;
+use quorate_protocol::view::Directory;
+use quorate_transport::{
+    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, serve_channel,
+};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
+use tracing::{debug, info, warn};
+
+use self::disk_thread::Disk;
+use self::node_calls::{NodeCalls, Place};
+use self::seat_links::{SeatLinks, SeatRequest, SeatResponse};
+use self::state_file::{Store, StoreError};
+use crate::core::Core;
+use crate::core::effect::{Effect as CoreEffect, StopReason};
+use crate::core::event::CallId;
+use crate::core::state::State;
+use crate::seat::record::Record;
+use crate::seat::{Effect, Event, Seat, Start};
+
+/// The interval between `Tick` events.
+const TICK_MS: u64 = 20;
+
+/// How long a server that stops by itself goes on sending, so that the caller learns why.
+const LINGER_MS: u64 = 200;
+
+/// What a server needs to know to start.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The data directory.
+    pub data: PathBuf,
+    /// Its certificates. Without them nothing is encrypted.
+    pub tls: Option<Arc<Tls>>,
+    /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
+    pub alphanumeric: bool,
+    /// The address for others.
+    pub address: String,
+    /// The servers of a new registry, `address` among them; empty if this is the only one. Ignored
+    /// if there is a registry.
+    pub servers: Vec<String>,
+    /// The cluster of the node on the same machine. If set, no new cluster is founded, unless `servers` is empty.
+    pub node_cluster: Option<ClusterId>,
+    /// Whether a node runs beside it, at the next port.
+    pub has_node: bool,
+}
+
+/// Why a server did not start, or stopped.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The data directory cannot be used, or could not be written.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// The disk thread ended, so no decision can be made durable.
+    #[error("the disk thread panicked; report what it printed, and start the server again")]
+    DiskThread,
+    /// The core stopped by itself.
+    #[error("the server stops: {0}")]
+    Stopped(StopReason),
+    /// The system failed to provide a thread.
+    #[error("cannot start a thread: {0}; this is the system's fault, try again")]
+    Thread(std::io::Error),
+}
+
+/// A server that is ready to run: its directory is locked.
+#[derive(Debug)]
+pub struct Server {
+    store: Store,
+    start: Start,
+    known: KnownCluster,
+}
+
+impl Server {
+    /// Opens the data directory, and founds the cluster if there is none. Open the port first: a server that cannot
+    /// listen must found nothing.
+    ///
+    /// # Errors
+    /// When the directory cannot be used; see [`StoreError`].
+    pub fn open(config: &Config) -> Result<Self, Error> {
+        let (store, found) = Store::open(&config.data)?;
+        let credentials = Credentials::machine(config.tls.clone());
+        let known = KnownCluster::with_credentials(credentials);
+        let address = config.address.clone();
+        let alphanumeric = config.alphanumeric;
+        let settings = if alphanumeric { Settings::alphanumeric() } else { Settings::default() };
+        let new = State::new(ClusterId(random_name()), settings);
+        let record = match found {
+            Some(record) => record,
+            None => {
+                let name = StoreId(random_name());
+                let record = match config.servers[..] {
+                    [] => Record::alone(name, address.clone(), new.clone()),
+                    _ => Record::empty(name),
+                };
+                store.save(&record)?;
+                record
+            }
+        };
+        if let Some(accepted) = &record.accepted {
+            known.set_id(accepted.state.cluster);
+            known.apply_settings(&accepted.state.settings);
+        }
+        let mut servers = config.servers.clone();
+        servers.sort();
+        let Config { node_cluster, has_node, .. } = *config;
+        let start = Start { record, address, servers, new, node_cluster, has_node };
+        Ok(Self { store, start, known })
+    }
+
+    /// The cluster it serves; none before there is one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.start.record.accepted.as_ref().map(|accepted| accepted.state.cluster)
+    }
+
+    /// Serves on `port` until `stop` completes.
+    ///
+    /// # Errors
+    /// When the state cannot be written, or the core finds that it was lost.
+    pub async fn run(self, port: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Error> {
+        let Self { store, start, known } = self;
+        let mut listener =
+            Listener::from_tcp(port, Service::OF_SERVER, known.clone(), StoreId::default());
+        let (inbox, mut incoming) = mpsc::unbounded_channel();
+        let (done, mut written) = mpsc::unbounded_channel();
+        let (asked, mut questions) = mpsc::unbounded_channel();
+        let (answers, mut answered) = mpsc::unbounded_channel();
+        let disk = Disk::start(store, done).map_err(Error::Thread)?;
+        let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
+        let mut shell = Shell {
+            seat: Seat::new(start, rng, Moment(0)),
+            started: Instant::now(),
+            calls: BTreeMap::new(),
+            questions: BTreeMap::new(),
+            last_call: 0,
+            nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
+            seat_links: SeatLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
+            known,
+            view: None,
+            disk,
+            stopped: None,
+            election: None,
+        };
+        let mut connections = JoinSet::new();
+        let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut stop = pin!(stop);
+        loop {
+            tokio::select! {
+                () = &mut stop => return Ok(()),
+                Some((who, request, responder)) = incoming.recv() => {
+                    shell.call(&who, request, responder);
+                }
+                Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
+                Some(event) = answered.recv() => shell.step(event),
+                outcome = written.recv() => {
+                    let ticket = outcome.ok_or(Error::DiskThread)??;
+                    shell.step(Event::Saved(ticket));
+                }
+                _ = ticks.tick() => shell.step(Event::Tick),
+                accepted = listener.accept() => match accepted {
+                    Ok(accepted) if accepted.service() == Service::Seat => {
+                        connections.spawn(serve(accepted, asked.clone()));
+                    }
+                    Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
+                    Err(why) => debug!(%why, "turned away"),
+                },
+                Some(_) = connections.join_next() => {}
+            }
+            if let Some(reason) = shell.stopped.take() {
+                tokio::time::sleep(Duration::from_millis(LINGER_MS)).await;
+                return Err(Error::Stopped(reason));
+            }
+        }
+    }
+}
+
+/// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
+/// this queue needs no bound.
+type Inbox<Req, Resp> = mpsc::UnboundedSender<(Arc<Peer>, Req, Responder<Resp>)>;
+
+async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req, Resp>) {
+    let (address, who) = (accepted.address(), Arc::new(accepted.peer().clone()));
+    let connection = accepted.into_connection::<Req, Resp>();
+    let served = serve_channel(connection, |request, responder| {
+        // Fails only when the server stops. The caller then learns that no answer will come.
+        let _ = inbox.send((who.clone(), request, responder));
+    });
+    if let Err(why) = served.await {
+        debug!(%address, %why, "connection failed");
+    }
+}
+
+/// A call that has no answer yet.
+struct PendingCall {
+    responder: Responder<RegistryResponse>,
+    /// Whether the caller may see the users.
+    sees_users: bool,
+    /// Whether the caller is a machine of the cluster.
+    is_machine: bool,
+    /// Whether this is an operator's command that this server may have begun to carry out.
+    may_be_done: bool,
+}
+
+impl PendingCall {
+    /// Sends the answer, with the addresses that the caller can reach.
+    fn send(self, mut answer: RegistryResponse, nodes: Option<&Directory>) {
+        match (&mut answer, nodes) {
+            (RegistryResponse::Coordinator(found), Some(nodes)) if !self.is_machine => {
+                found.use_public_addresses(nodes);
+            }
+            (RegistryResponse::Settings(Ok(settings)) | RegistryResponse::Set(Ok(settings)), _)
+                if !self.sees_users =>
+            {
+                settings.access = Access::default();
+            }
+            _ => {}
+        }
+        self.responder.send(answer);
+    }
+}
+
+/// The seat, and what is needed to carry out its effects.
+struct Shell {
+    seat: Seat,
+    started: Instant,
+    calls: BTreeMap<CallId, PendingCall>,
+    /// Unanswered questions of other seats.
+    questions: BTreeMap<CallId, Responder<SeatResponse>>,
+    last_call: u64,
+    nodes: NodeCalls,
+    seat_links: SeatLinks,
+    known: KnownCluster,
+    disk: Disk,
+    stopped: Option<StopReason>,
+    /// The span of the election that is under way.
+    election: Option<tracing::Span>,
+    /// The last logged leadership and view: outer `None` while this seat does not lead, inner
+    /// `None` without an active view.
+    view: Option<Option<Epoch>>,
+}
+
+impl Shell {
+    fn call(
+        &mut self,
+        who: &Arc<Peer>,
+        request: RegistryRequest,
+        responder: Responder<RegistryResponse>,
+    ) {
+        let is_machine = self.known.is_machine(who);
+        let is_operator = is_operator(self.known.access().as_deref(), who, is_machine);
+        let caller = request.required_authority();
+        let may = match caller {
+            Authority::Anyone => true,
+            Authority::Machine => is_machine,
+            Authority::Administrator => is_operator,
+        };
+        if let Some(refusal) = request.refusal().filter(|_| !may) {
+            // A command that has no answer yet may have changed these rules already, here or at the leader.
+            // A server without a registry knows no users, and decides only who may rebuild one.
+            let rebuilds =
+                matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
+            let follows =
+                self.seat.follows().filter(|_| self.known.access().is_some() || !rebuilds);
+            let is_busy = self.calls.values().any(|it| it.may_be_done);
+            let ask_again = is_busy.then_some(RegistryError::NotLeading { leader: None });
+            if let Some(not_yet) = follows.or(ask_again) {
+                return responder.send(refusal(not_yet));
+            }
+            warn!(target: AUDIT, %who, wants = ?caller, "denied a call to the registry");
+            let for_machines = caller == Authority::Machine;
+            let denied = RegistryError::Denied { who: who.to_string(), for_machines };
+            return responder.send(refusal(denied));
+        }
+        let waiting = PendingCall {
+            responder,
+            sees_users: is_machine || is_operator,
+            is_machine: **who == Peer::Machine,
+            may_be_done: caller == Authority::Administrator && self.seat.follows().is_none(),
+        };
+        let call = self.next_call();
+        self.calls.insert(call, waiting);
+        self.step(Event::Call(call, request));
+    }
+
+    fn peer_call(&mut self, incoming: SeatRequest, responder: Responder<SeatResponse>) {
+        let SeatRequest::Ask { to, question } = incoming;
+        let call = self.next_call();
+        self.questions.insert(call, responder);
+        self.step(Event::PeerRequest(call, to, question));
+    }
+
+    fn next_call(&mut self) -> CallId {
+        self.last_call += 1;
+        CallId(self.last_call)
+    }
+
+    fn step(&mut self, event: Event) {
+        let micros = self.started.elapsed().as_micros();
+        let now = Moment(u64::try_from(micros).expect("a process lives less than 500,000 years"));
+        let happened = tracing::enabled!(tracing::Level::TRACE).then(|| format!("{event:?}"));
+        let mut effects = Vec::new();
+        self.seat.step(now, event, &mut effects);
+        if let Some(event) = happened.filter(|_| !effects.is_empty()) {
+            tracing::trace!(event, ?effects, "step");
+        }
+        self.log_election();
+        self.log_view();
+        for effect in effects {
+            self.act(effect);
+        }
+    }
+
+    /// Logs when this seat begins or ceases to lead, and each new view.
+    fn log_view(&mut self) {
+        let state = self.seat.core().map(Core::state);
+        let active = state.map(|state| state.active.as_ref());
+        let view = active.map(|view| view.map(|view| view.epoch));
+        if view == self.view {
+            return;
+        }
+        if view.is_some() != self.view.is_some() {
+            let what =
+                if view.is_some() { "this server leads" } else { "this server no longer leads" };
+            info!("{what}");
+        }
+        match (active, self.view) {
+            (Some(Some(view)), _) => info!(%view, "view active"),
+            (Some(None), Some(Some(_))) => warn!("no view: the operator abandoned the data"),
+            _ => {}
+        }
+        self.view = view;
+    }
+
+    /// Logs when an election begins, and when it ends.
+    fn log_election(&mut self) {
+        match (self.seat.core().is_some_and(Core::is_electing), &self.election) {
+            (true, None) => {
+                debug!("an election begins");
+                self.election = Some(tracing::info_span!(parent: None, "election"));
+            }
+            (false, Some(_)) => {
+                debug!("an election ends");
+                self.election = None;
+            }
+            _ => {}
+        }
+    }
+
+    fn act(&mut self, effect: Effect) {
+        match effect {
+            Effect::Save(ticket, record) => {
+                if let Some(accepted) = &record.accepted {
+                    self.known.set_id(accepted.state.cluster);
+                    self.known.apply_settings(&accepted.state.settings);
+                }
+                self.disk.write(ticket, record);
+            }
+            Effect::Reply(call, answer) => {
+                // A deposed leader may have written the command, and its successor may run it. Without an answer, the
+                // caller knows that.
+                let is_unsure = |it: &PendingCall| it.may_be_done && answer.not_leading().is_some();
+                if let Some(waiting) = self.calls.remove(&call).filter(|it| !is_unsure(it)) {
+                    let state = self.seat.core().map(Core::state);
+                    waiting.send(*answer, state.map(|state| &state.directory));
+                }
+            }
+            Effect::PeerReply(call, answer) => {
+                if let Some(responder) = self.questions.remove(&call) {
+                    responder.send(SeatResponse::Ask(*answer));
+                }
+            }
+            Effect::Ask(ask, to, address, question) => {
+                let timeout = Duration::from(self.seat.campaign_timeout());
+                self.seat_links.ask(ask, (to, address), *question, timeout);
+            }
+            Effect::Core(effect) => self.act_for_core(effect),
+            Effect::Stop(reason) => self.stopped = Some(reason),
+        }
+    }
+
+    fn act_for_core(&mut self, effect: CoreEffect) {
+        // How long a node may take to answer.
+        let timeout = Duration::from(self.seat.settings().suspect_after_ms);
+        match effect {
+            CoreEffect::Survey(id, nodes) => {
+                for (node, address) in nodes {
+                    let place = self.place(node, address);
+                    self.nodes.survey(id, node, place, timeout);
+                }
+            }
+            CoreEffect::Appoint(node, address, appointment) => {
+                info!(%node, view = %appointment.view, "appointing");
+                let place = self.place(node, address);
+                self.nodes.appoint(place, *appointment, timeout);
+            }
+            CoreEffect::Announce(nodes, announcement) => {
+                for (node, address) in nodes {
+                    let place = self.place(node, address);
+                    self.nodes.announce(place, (*announcement).clone(), timeout);
+                }
+            }
+            // Handled by the seat.
+            CoreEffect::Persist(..) | CoreEffect::Reply(..) | CoreEffect::Stop(_) => {}
+        }
+    }
+
+    /// A node's address with its store. A node that was removed meanwhile gets store zero, which no
+    /// process has.
+    fn place(&self, node: NodeId, address: String) -> Place {
+        let known = self.seat.core().and_then(|core| core.state().directory.get(&node));
+        (known.map(|known| known.store).unwrap_or_default(), address)
+    }
+}
+
+/// Whether the caller may act as operator. Without a registry there are no access rules, and nobody can log in with a
+/// password. So a caller named root has a certificate for that name, and may rebuild the registry.
+fn is_operator(access: Option<&Access>, who: &Peer, is_machine: bool) -> bool {
+    match access {
+        Some(access) => access.is_administrator(who),
+        None => is_machine || matches!(who, Peer::User(name) if name == ROOT),
+    }
+}
+
+fn random_name() -> u128 {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).expect("the system gives out randomness");
+    u128::from_le_bytes(bytes)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,83 @@
+//! Calls to the other seats.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_protocol::ids::StoreId;
+use quorate_traces::Level;
+use quorate_transport::{KnownCluster, Link, Service, Traced};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
+
+use super::node_calls::silence;
+use crate::seat::message::{PeerRequest, PeerResponse};
+use crate::seat::{AskId, Event};
+
+/// The calls between seats.
+#[tarpc::service(derive = [Clone, Serialize, Deserialize])]
+pub trait Seat {
+    /// Asks the seat with the store `to`; zero accepts any store.
+    async fn ask(to: StoreId, question: PeerRequest) -> PeerResponse;
+}
+
+impl Traced for SeatRequest {
+    fn rpc(&self) -> &'static str {
+        let Self::Ask { question, .. } = self;
+        match question {
+            PeerRequest::Poll(..) => "seat.poll",
+            PeerRequest::Promise(..) => "seat.promise",
+            PeerRequest::Accept(..) => "seat.accept",
+            PeerRequest::Join(..) => "seat.join",
+        }
+    }
+
+    /// Polling is too frequent for the debug level.
+    fn level(&self) -> Level {
+        let Self::Ask { question, .. } = self;
+        match question {
+            PeerRequest::Poll(..) | PeerRequest::Accept(_, None) => Level::Trace,
+            _ => Level::Debug,
+        }
+    }
+}
+
+impl Traced for SeatResponse {}
+
+/// The links to the other seats, one for each address.
+pub(crate) struct SeatLinks {
+    pub(crate) links: BTreeMap<String, Link<SeatRequest, SeatResponse>>,
+    pub(crate) cluster: KnownCluster,
+    /// The queue of answers. Bounded, because each seat has at most one unanswered question.
+    pub(crate) answers: mpsc::UnboundedSender<Event>,
+}
+
+/// With more links than this, some lead to old addresses of seats that moved: all are dropped.
+const LINKS_MAX: usize = 16;
+
+impl SeatLinks {
+    /// Asks a seat. Its answer arrives as an event.
+    pub(crate) fn ask(
+        &mut self,
+        ask: AskId,
+        (to, address): (StoreId, String),
+        question: PeerRequest,
+        timeout: Duration,
+    ) {
+        if self.links.len() >= LINKS_MAX {
+            self.links.clear();
+        }
+        let cluster = self.cluster.clone();
+        let link = self.links.entry(address.clone());
+        let link = link.or_insert_with(|| Link::new(address, Service::Seat, cluster)).clone();
+        let answers = self.answers.clone();
+        tokio::spawn(async move {
+            let request = SeatRequest::Ask { to, question };
+            let answer = match link.call(request, timeout).await {
+                Ok(SeatResponse::Ask(answer)) => Ok(answer),
+                Err(error) => Err(silence(&error)),
+            };
+            // Fails only when the server stops.
+            let _ = answers.send(Event::PeerResponse(ask, answer));
+        });
+    }
+}
