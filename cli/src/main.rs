@@ -2,18 +2,18 @@
 //!
 //! The commands, by who types them:
 //!
-//! * [`data`]: applications and their developers: read, write, watch, lock and the like.
-//! * [`shell`]: the same people, at a prompt or in a script.
-//! * [`admin`]: operators.
-//! * [`daemon`]: service managers: a server, a node, or both.
-//! * [`up`], [`mod@bench`], [`trace`]: people who try Quorate out, measure it, or look into it.
+//! * `data`: applications and their developers: read, write, watch, lock and the like.
+//! * `shell`: the same people at a prompt or in a script.
+//! * `admin`: operators.
+//! * `daemon`: service managers: a server, a node, or both.
+//! * `up`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
 //!
 //! Below them, each using only those after it:
 //!
-//! * [`connect`]: finds the cluster to connect to.
-//! * [`supervisor`]: the processes and files of a cluster on this machine.
-//! * [`common`]: output, exit codes, logs, signals.
-//! * [`args`]: the command line.
+//! * `connect`: finds the cluster to connect to.
+//! * `supervisor`: the processes and files of a cluster on this machine.
+//! * `common`: output, exit codes, logs, signals.
+//! * `args`: the command line.
 //!
 //! The protocol is in the libraries, not here.
 

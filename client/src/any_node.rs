@@ -2,123 +2,19 @@
 //!
 //! A client stays with one node for as long as that answers. It moves on if the node is silent, refuses, or has an old
 //! state. Each client begins with a random node, so many clients spread their load.
-//!
-//! A watch may wait for a long time, so its own timeout cannot show that a node hangs. While requests wait at a node,
-//! one of them probes it for all.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::store::{ReadReply, Refused, StoreRequest, StoreResponse};
-use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
-use crate::calls::{StoreLink, explain};
-use crate::client::random;
+use crate::calls::explain;
 use crate::error::Error;
-use crate::finder::{Finder, PROBE_TIMEOUT};
-
-/// The pause between two probes of a node at which requests wait.
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-
-/// For this long, a silent node is asked only if no other one answers at all.
-const SILENT_FOR: Duration = Duration::from_secs(3);
+use crate::finder::Finder;
 
 /// If the state behind a weak read may be older than this, the other nodes are asked for a newer one.
 const AGE_MS_MAX: u64 = 1_000;
-
-/// What a client knows about each node as a place for its reads.
-#[derive(Debug, Default)]
-pub(crate) struct Preferences(Mutex<BTreeMap<NodeId, Preference>>);
-
-#[derive(Clone, Debug)]
-struct Preference {
-    /// When it last failed a request. The node that failed longest ago, or never, is asked first.
-    failed_at: Option<Instant>,
-    /// Whether it gave no answer at all then.
-    was_silent: bool,
-    /// Orders the nodes that never failed.
-    rank: u128,
-    probe: Arc<Probe>,
-}
-
-/// Shared by the requests that wait at one node.
-#[derive(Debug, Default)]
-struct Probe {
-    /// Locked by the request that probes. Holds the number of dead connections that the others were told about.
-    turn: tokio::sync::Mutex<u64>,
-    failed: Notify,
-}
-
-impl Preferences {
-    /// Notes that a node gave no answer.
-    pub(crate) fn silent(&self, node: NodeId) {
-        self.failed(node, true);
-    }
-
-    fn failed(&self, node: NodeId, was_silent: bool) {
-        if let Some(known) = self.lock().get_mut(&node) {
-            known.failed_at = Some(Instant::now());
-            known.was_silent = was_silent;
-        }
-    }
-
-    /// These nodes with their addresses, the best first.
-    fn order(&self, nodes: BTreeMap<NodeId, String>) -> Vec<(NodeId, String, Preference)> {
-        let mut known = self.lock();
-        known.retain(|node, _| nodes.contains_key(node));
-        let new = || Preference {
-            failed_at: None,
-            was_silent: false,
-            rank: random(),
-            probe: Arc::default(),
-        };
-        let mut ordered = Vec::new();
-        for (node, address) in nodes {
-            ordered.push((node, address, known.entry(node).or_insert_with(new).clone()));
-        }
-        ordered.sort_by_key(|(_, _, it)| (it.is_silent(), it.failed_at, it.rank));
-        ordered
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Preference>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Preference {
-    fn is_silent(&self) -> bool {
-        self.was_silent && self.failed_at.is_some_and(|at| at.elapsed() < SILENT_FOR)
-    }
-}
-
-impl Probe {
-    /// Completes when the requests that wait on `link` can no longer expect an answer.
-    async fn fails(&self, link: &StoreLink) {
-        let failed = self.failed.notified();
-        let probing = async {
-            sleep(PROBE_INTERVAL).await;
-            let mut known_dead = self.turn.lock().await;
-            loop {
-                // A probe may be late behind long answers. The link decides whether nothing at all came back.
-                let probe = link.call(StoreRequest::Coordinator {}, PROBE_TIMEOUT).await;
-                let dead = link.dead_connections();
-                let is_dead = std::mem::replace(&mut *known_dead, dead) != dead;
-                if is_dead || probe.is_err_and(|error| error.is_undelivered()) {
-                    return self.failed.notify_waiters();
-                }
-                sleep(PROBE_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = failed => {}
-            () = probing => {}
-        }
-    }
-}
 
 /// Asks one node after the other, each for at most `timeout`, until one answers or the deadline has passed.
 pub(crate) async fn ask_any(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::client::random;
+use crate::random::random;
 
 /// The first wait. A planned change of the coordinator takes a few milliseconds.
 const WAIT_FIRST: Duration = Duration::from_millis(1);

@@ -16,11 +16,12 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::debug_span;
 
-use crate::address::{BadAddress, parse_address};
+use crate::address::parse_address;
 use crate::coordinator_call::CoordinatorCall;
-use crate::error::{Error, WRONG_ANSWER};
+use crate::error::{ADDRESSES_MAX, ConnectError, Error, WRONG_ANSWER};
 use crate::finder::Finder;
 use crate::options::{ChangeOptions, ReadOptions};
+use crate::random::random;
 use crate::results::{Changed, Committed, Reading};
 use crate::tokens::Tokens;
 
@@ -30,32 +31,6 @@ pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 
 /// How long [`Client::connect`] tries if nothing answers. Long enough for a server to restart.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The most addresses that a client takes.
-pub const ADDRESSES_MAX: usize = 64;
-
-/// Why a client could not connect.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConnectError {
-    /// An address is malformed.
-    #[error(transparent)]
-    BadAddress(#[from] BadAddress),
-    /// No address was given, or far too many.
-    #[error("{0} addresses were given; give from 1 to {ADDRESSES_MAX}, of servers or nodes")]
-    AddressCount(usize),
-    /// No process answered.
-    #[error("nobody answers: {why}")]
-    Unavailable {
-        /// Why each address failed.
-        why: String,
-    },
-    /// The cluster requires a login, or does not know this one.
-    #[error("{0}")]
-    LoginRefused(&'static str),
-    /// From [`Client::status`]: nodes do not know where the server is.
-    #[error("only addresses of nodes were given")]
-    OnlyNodes,
-}
 
 /// A connection to a cluster. Cheap to clone; all clones share their connections.
 ///
@@ -349,10 +324,4 @@ pub(crate) fn check_limits(txn: &Txn) -> Result<(), Error> {
         Some(why) => Err(Error::Refused(Refused::Invalid { why })),
         None => Ok(()),
     }
-}
-
-pub(crate) fn random() -> u128 {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).expect("the operating system gives random bytes");
-    u128::from_le_bytes(bytes)
 }

@@ -5,6 +5,8 @@ use quorate_protocol::entry::Token;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::store::Refused;
 
+use crate::address::BadAddress;
+
 /// Why a request failed.
 ///
 /// | kind | was it applied? | what to do |
@@ -88,4 +90,30 @@ pub enum OperatorError {
         /// Why there was no answer.
         why: String,
     },
+}
+
+/// The most addresses that a client takes.
+pub const ADDRESSES_MAX: usize = 64;
+
+/// Why a client could not connect.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnectError {
+    /// An address is malformed.
+    #[error(transparent)]
+    BadAddress(#[from] BadAddress),
+    /// No address was given, or far too many.
+    #[error("{0} addresses were given; give from 1 to {ADDRESSES_MAX}, of servers or nodes")]
+    AddressCount(usize),
+    /// No process answered.
+    #[error("nobody answers: {why}")]
+    Unavailable {
+        /// Why each address failed.
+        why: String,
+    },
+    /// The cluster requires a login, or does not know this one.
+    #[error("{0}")]
+    LoginRefused(&'static str),
+    /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.
+    #[error("only addresses of nodes were given")]
+    OnlyNodes,
 }

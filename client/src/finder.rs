@@ -22,18 +22,15 @@ use quorate_transport::{CallError, Credentials, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::any_node::Preferences;
 use crate::calls::{Links, call, explain, is_final, is_other_role};
-use crate::client::ConnectError;
+use crate::error::ConnectError;
+use crate::preferences::{PROBE_TIMEOUT, Preferences};
 
 /// The shortest time between two rounds.
 pub(crate) const POLL: Duration = Duration::from_millis(25);
 
 /// The timeout of asking one process for the coordinator.
 const ASK_TIMEOUT: Duration = Duration::from_millis(250);
-
-/// The timeout of a probe. Much longer than a stalled disk can delay the answer.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// If a request finds the known addresses older than this, a round updates them.
 const ADDRESSES_AGE_MAX: Duration = Duration::from_secs(10);

@@ -13,9 +13,10 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::client::{Client, random};
+use crate::client::Client;
 use crate::error::Error;
 use crate::options::ChangeOptions;
+use crate::random::random;
 
 /// A lease that is kept alive until the last clone is dropped. Then it expires. [`Lease::revoke`] ends
 /// it at once.

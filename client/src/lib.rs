@@ -44,7 +44,7 @@
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
-//! * `any_node`: requests that any node answers, and which node to ask.
+//! * `any_node`: requests that any node answers; `preferences`: which node to ask.
 //! * `finder`: finding the coordinator.
 //! * `calls`: the links to nodes and servers.
 //!
@@ -69,12 +69,14 @@ mod coordinator_call;
 mod any_node;
 mod backoff;
 mod finder;
+mod preferences;
 mod calls;
+mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
 pub use backup::{Backup, BackupReader, BadBackup, item_json, put_bytes, take_bytes};
-pub use client::{ADDRESSES_MAX, CONNECT_TIMEOUT, Client, ConnectError, REQUESTS_IN_FLIGHT_MAX};
-pub use error::{Error, OperatorError};
+pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
+pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
 pub use health::{Health, Warning};
 pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};

@@ -18,8 +18,8 @@ use quorate_transport::leader::ask_leader;
 use tokio::time::Instant;
 
 use crate::calls::{call, explain, is_other_role};
-use crate::client::{Client, ConnectError};
-use crate::error::{OperatorError, WRONG_ANSWER};
+use crate::client::Client;
+use crate::error::{ConnectError, OperatorError, WRONG_ANSWER};
 use crate::finder::explain_all;
 
 /// The status of a cluster, as far as its processes answered.

@@ -17,7 +17,7 @@ use quorate_protocol::version::Version;
 use super::Step;
 use super::effect::Effect;
 use super::event::CallId;
-use super::recent::Batch;
+use super::recent::{BATCH_BYTES_MAX, Batch};
 
 /// How many changes may wait to be ordered. More are refused as busy.
 pub const CHANGES_WAITING_MAX: usize = 1 << 16;
@@ -25,8 +25,6 @@ pub const CHANGES_WAITING_MAX: usize = 1 << 16;
 pub const CHANGES_WAITING_BYTES_MAX: usize = 256 << 20;
 /// How many entries one batch holds; the rest waits for the next.
 pub const BATCH_ENTRIES_MAX: usize = 4_096;
-/// How many bytes of frames one batch holds, not counting its last entry.
-pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// How many bytes the keys and values of one transaction may have together.
 pub const TXN_BYTES_MAX: usize = 16 << 20;
 

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use quorate_protocol::entry::decode_frames;
 use quorate_protocol::version::Version;
 
-use super::order::BATCH_BYTES_MAX;
-
+/// How many bytes of frames one batch holds, not counting its last entry.
+pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// How many batches are kept in memory for streams that lag a little; older ones are fed from
 /// the log.
 pub const RECENT_BATCHES_MAX: usize = 1 << 14;

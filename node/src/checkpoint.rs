@@ -24,8 +24,9 @@ use crate::core::recover::reconcile;
 use crate::core::replica::Recovered;
 use crate::log::LogState;
 use crate::log::disk::DiskLog;
+use crate::log::error::OpenError;
 use crate::log::files::Files;
-use crate::log::recover::{OpenError, check_store, io_error};
+use crate::log::recover::{check_store, io_error};
 
 const NAME: &str = "checkpoint";
 const MAGIC: &[u8; 8] = b"quorckp1";

@@ -12,6 +12,7 @@ use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use serde::{Deserialize, Serialize};
 
+use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::{Store, effort};
 
@@ -20,17 +21,6 @@ const CHANGE_BYTES: usize = 128;
 
 /// How many changes are scanned for one answer to a watcher, in its range or not.
 const SCANNED_MAX: usize = 1 << 16;
-
-/// The sequence number of a change, counted from the very first one.
-#[derive(
-    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
-)]
-pub struct ChangeSeq(pub(crate) u64);
-
-impl ChangeSeq {
-    /// No change.
-    pub(crate) const NONE: Self = Self(u64::MAX);
-}
 
 /// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

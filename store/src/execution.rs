@@ -16,8 +16,8 @@ use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::version::Version;
 
-use crate::changes::ChangeSeq;
 use crate::read::Budget;
+use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::{Store, effort};
 

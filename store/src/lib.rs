@@ -86,13 +86,15 @@ pub use load::{BadSnapshot, Loading};
 pub use sessions::{Answered, ApplyResult};
 pub use snapshot::{Part, SnapshotId};
 
-use changes::{Change, ChangeSeq, Changes};
+use changes::{Change, Changes};
 use execution::Execution;
 use leases::Lease;
 use record::Record;
 use records::Records;
 use sessions::{SESSIONS_MAX, Sessions};
 use snapshot::Snapshot;
+
+use crate::record::ChangeSeq;
 
 /// The fingerprints of this many recent entries are kept.
 pub const FINGERPRINTS_MAX: usize = 1 << 16;

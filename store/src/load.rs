@@ -8,8 +8,9 @@ use quorate_protocol::ids::{ClientId, LeaseId};
 use quorate_protocol::record::Key;
 
 use crate::Store;
-use crate::changes::{Change, ChangeSeq, Changes};
+use crate::changes::{Change, Changes};
 use crate::leases::Lease;
+use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::records::Records;
 use crate::sessions::{Session, Sessions};

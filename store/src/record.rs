@@ -6,7 +6,16 @@ use quorate_protocol::record::{Key, Value};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
-use crate::changes::ChangeSeq;
+/// The sequence number of a change, counted from the very first one.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct ChangeSeq(pub(crate) u64);
+
+impl ChangeSeq {
+    /// No change.
+    pub(crate) const NONE: Self = Self(u64::MAX);
+}
 
 /// From this length on, the hash covers checksums of the value instead of its bytes: processors
 /// compute a CRC several times as fast.

@@ -22,8 +22,9 @@ use quorate_protocol::version::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::Store;
-use crate::changes::{Change, ChangeSeq};
+use crate::changes::Change;
 use crate::read::merge;
+use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::sessions::Session;
 

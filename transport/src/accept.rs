@@ -17,9 +17,10 @@ use crate::connection::ServerConnection;
 use crate::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
 };
-use crate::hello::{self, Hello, HelloError, HelloPolicy, Service, Status};
+use crate::hello::{self, Hello, HelloError, HelloPolicy, Status};
 use crate::port::{AcceptError, Port, in_time, secure};
 use crate::rate_limit::RateLimit;
+use crate::service::Service;
 use crate::tls::Socket;
 use quorate_protocol::access::Peer;
 use quorate_protocol::ids::StoreId;
@@ -145,7 +146,8 @@ impl Acceptor {
         let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
         self.policy.reply(stream, &theirs, status).await?;
         if let Some(slot) = judged? {
-            return Ok((theirs, slot, cluster.identify(&theirs, peer)));
+            let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
+            return Ok((theirs, slot, cluster.identify(claims_machine, peer)));
         }
         let (slot, peer) = self.log_in(stream, dialer, theirs.service).await?;
         Ok((theirs, slot, peer))

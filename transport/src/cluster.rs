@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::hello::{Hello, Service};
 use crate::password::PasswordKey;
+use crate::service::Service;
 use crate::tls::Tls;
 use quorate_protocol::access::{Access, Peer};
 use quorate_protocol::ids::ClusterId;
@@ -139,10 +139,9 @@ impl KnownCluster {
         self.0.credentials.tls.is_some() && *peer == Peer::Unknown
     }
 
-    /// Identifies a dialer that does not log in. Without TLS the network is trusted, and so is the dialer's
-    /// [`IS_MACHINE`](Hello::IS_MACHINE) flag.
-    pub(crate) fn identify(&self, hello: &Hello, who: Peer) -> Peer {
-        let claims_machine = hello.flags & Hello::IS_MACHINE != 0;
+    /// Identifies a dialer that does not log in. Without TLS the network is trusted, and so is the dialer's claim to
+    /// be a machine.
+    pub(crate) fn identify(&self, claims_machine: bool, who: Peer) -> Peer {
         if claims_machine && self.0.credentials.tls.is_none() { Peer::Machine } else { who }
     }
 

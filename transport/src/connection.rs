@@ -342,7 +342,7 @@ mod tests {
     use super::*;
     use crate::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
     use crate::frame::FRAME_BYTES_MAX;
-    use crate::hello::Service;
+    use crate::service::Service;
     use quorate_protocol::ids::ClusterId;
 
     type Server<S = DuplexStream> = ServerConnection<Bytes, Bytes, S>;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Instant;
 
-use crate::hello::Service;
+use crate::service::Service;
 
 /// The most client connections. The next client evicts the one that was idle longest. If none is idle, the client is
 /// refused as busy.

@@ -12,14 +12,11 @@ use tokio::time::{Instant, timeout_at};
 use crate::Message;
 use crate::cluster::KnownCluster;
 use crate::connection::{ClientConnection, prepare};
-use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Service, Status};
+use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
+use crate::service::Service;
 use crate::tls::{self, Socket};
 use quorate_protocol::ids::StoreId;
 use quorate_protocol::since::supports;
-
-/// The most requests in flight on one connection. The dialer queues further calls. If it does not, the acceptor stops
-/// reading.
-pub const IN_FLIGHT_MAX: usize = 4_096;
 
 /// Why a connection failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

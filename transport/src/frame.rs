@@ -21,6 +21,10 @@ use serde::de::DeserializeOwned;
 /// The longest frame, not counting the length field. Batches of entries have a much lower limit of their own.
 pub const FRAME_BYTES_MAX: usize = 32 << 20;
 
+/// The most requests in flight on one connection. The dialer queues further calls. If it does not, the acceptor stops
+/// reading.
+pub const IN_FLIGHT_MAX: usize = 4_096;
+
 const LENGTH_BYTES: usize = 4;
 const FLAG_STAMPED: u8 = 1;
 const STAMP_LENGTH_BYTES: usize = 2;

@@ -23,7 +23,6 @@
 //! The magic is checked as it arrives, so clients of another protocol fail at once. Everything else has a
 //! deadline.
 
-use std::fmt;
 use std::io;
 
 use serde::Deserialize;
@@ -31,6 +30,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::cluster::KnownCluster;
 use crate::password::PasswordKey;
+use crate::service::Service;
 use quorate_protocol::access::NAME_BYTES_MAX;
 use quorate_protocol::ids::{ClusterId, StoreId};
 use quorate_protocol::since::{PROTOCOL_VERSION, supports};
@@ -46,76 +46,6 @@ const MAGIC: &[u8; 8] = b"QUORATE\n";
 /// The first byte of a TLS record.
 const TLS_HANDSHAKE: u8 = 22;
 const TLS_ALERT: u8 = 21;
-
-/// The service that a connection is for. Each service has its own connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-#[repr(u8)]
-pub enum Service {
-    /// One that this release does not know. Nobody serves it.
-    Unknown = 0,
-    /// [`rpc::registry`](quorate_protocol::rpc::registry), at the server.
-    Registry = 1,
-    /// [`rpc::appoint`](quorate_protocol::rpc::appoint), from the server to nodes.
-    Appoint = 2,
-    /// [`rpc::replica`](quorate_protocol::rpc::replica), from the coordinator to nodes.
-    Replica = 3,
-    /// [`rpc::bulk`](quorate_protocol::rpc::bulk), between nodes.
-    Bulk = 4,
-    /// [`rpc::heartbeat`](quorate_protocol::rpc::heartbeat), between nodes.
-    Heartbeat = 5,
-    /// [`rpc::store`](quorate_protocol::rpc::store), from clients to nodes.
-    Store = 6,
-    /// Between the servers of the registry.
-    Seat = 7,
-}
-
-impl Service {
-    /// Every known service.
-    pub const ALL: [Self; 7] = [
-        Self::Registry,
-        Self::Appoint,
-        Self::Replica,
-        Self::Bulk,
-        Self::Heartbeat,
-        Self::Store,
-        Self::Seat,
-    ];
-
-    /// The services of the server.
-    pub const OF_SERVER: &[Self] = &[Self::Registry, Self::Seat];
-
-    /// The services of a node.
-    pub const OF_NODE: &[Self] =
-        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Store];
-
-    /// Whether only other processes of the cluster may call it. They must name the store that is to answer.
-    #[must_use]
-    pub fn is_for_peers(self) -> bool {
-        match self {
-            Self::Appoint | Self::Replica | Self::Bulk | Self::Heartbeat => true,
-            Self::Unknown | Self::Registry | Self::Store | Self::Seat => false,
-        }
-    }
-
-    fn from_byte(byte: u8) -> Self {
-        Self::ALL.into_iter().find(|&service| service as u8 == byte).unwrap_or(Self::Unknown)
-    }
-}
-
-impl fmt::Display for Service {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Unknown => "an unknown service",
-            Self::Registry => "registry",
-            Self::Appoint => "appoint",
-            Self::Replica => "replica",
-            Self::Bulk => "bulk",
-            Self::Heartbeat => "heartbeat",
-            Self::Store => "store",
-            Self::Seat => "seat",
-        })
-    }
-}
 
 /// The contents of a hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -62,6 +62,7 @@
 //!
 //! The modules, in reading order:
 //!
+//! * [`service`]: what a connection is for.
 //! * [`hello`]: the handshake before the first frame.
 //! * [`tls`]: certificates, and the identities in them; [`password`]: the other way to log in.
 //! * `record_stream`: the socket below TLS.
@@ -101,6 +102,7 @@
 //! What is deliberately absent: retries, which only the caller can decide on, and access control: see
 //! [`access`](quorate_protocol::access).
 
+pub mod service;
 pub mod hello;
 pub mod tls;
 pub mod password;
@@ -126,12 +128,13 @@ use serde::de::DeserializeOwned;
 pub use accept::{Accepted, Listener};
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};
-pub use dial::{ConnectError, IN_FLIGHT_MAX, connect};
-pub use frame::{FRAME_BYTES_MAX, FrameError};
-pub use hello::{Hello, Service};
+pub use dial::{ConnectError, connect};
+pub use frame::{FRAME_BYTES_MAX, FrameError, IN_FLIGHT_MAX};
+pub use hello::Hello;
 pub use link::{CallError, Link};
 pub use port::{AcceptError, Port};
 pub use serve::{Responder, serve_channel};
+pub use service::Service;
 pub use tls::{Tls, TlsError};
 pub use trace_context::Traced;
 

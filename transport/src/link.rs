@@ -34,9 +34,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::Message;
 use crate::cluster::KnownCluster;
 use crate::connection::ClientConnection;
-use crate::dial::{ConnectError, IN_FLIGHT_MAX, connect};
-use crate::frame::FrameError;
-use crate::hello::{Hello, Service};
+use crate::dial::{ConnectError, connect};
+use crate::frame::{FrameError, IN_FLIGHT_MAX};
+use crate::hello::Hello;
+use crate::service::Service;
 use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
 use quorate_protocol::ids::StoreId;
 

@@ -24,8 +24,8 @@ use tokio::sync::mpsc;
 use crate::Message;
 use crate::connection::ServerConnection;
 use crate::connection_limit::Slot;
-use crate::dial::IN_FLIGHT_MAX;
 use crate::frame::FrameError;
+use crate::frame::IN_FLIGHT_MAX;
 use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
 
 /// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
@@ -285,7 +285,8 @@ mod tests {
 
     use super::*;
     use crate::frame::{self, FRAME_BYTES_MAX};
-    use crate::hello::{Hello, Service};
+    use crate::hello::Hello;
+    use crate::service::Service;
     use quorate_protocol::ids::ClusterId;
 
     type Inbox = Rc<RefCell<Vec<(Bytes, Responder<Bytes>)>>>;

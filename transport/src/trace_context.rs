@@ -15,7 +15,7 @@ use std::sync::OnceLock;
 
 use quorate_traces::{Fields, Host, Level, Recorder, Stamp};
 
-use crate::dial::IN_FLIGHT_MAX;
+use crate::frame::IN_FLIGHT_MAX;
 use quorate_protocol::entry::Token;
 use quorate_protocol::record::Key;
 
@@ -240,7 +240,8 @@ mod tests {
 
     use super::*;
     use crate::connection::{ClientConnection, ServerConnection};
-    use crate::hello::{Hello, Service};
+    use crate::hello::Hello;
+    use crate::service::Service;
     use crate::wire::{Answer as Reply, Call as Request};
     use quorate_protocol::command::{Answer, Command, Txn};
     use quorate_protocol::ids::{ClientId, ClusterId, RequestNumber};

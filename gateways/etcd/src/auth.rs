@@ -12,7 +12,7 @@ use quorate_transport::KnownCluster;
 use quorate_transport::password::{self, PasswordKey};
 
 use crate::errors;
-use crate::rpc::Status;
+use crate::status::Status;
 
 /// How long a token is valid. After that etcd's clients log in again by themselves.
 const TOKEN_LASTS: Duration = Duration::from_secs(24 * 3_600);
@@ -149,7 +149,7 @@ mod tests {
     use quorate_protocol::settings::Settings;
 
     use super::*;
-    use crate::rpc::Code;
+    use crate::status::Code;
 
     #[test]
     fn the_certificate_of_a_removed_user_is_refused() {

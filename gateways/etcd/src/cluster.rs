@@ -12,7 +12,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::auth::Caller;
 use crate::convert::{signed, unsigned};
-use crate::rpc::{Code, Replies, Requests, Status};
+use crate::rpc::{Replies, Requests};
+use crate::status::{Code, Status};
 use crate::{Backend, TIMEOUT, VERSION, errors, pb};
 
 /// The length of a snapshot without its checksum is a multiple of this.

@@ -11,7 +11,7 @@ use quorate_client::{Key, LeaseId, Revision, Value};
 use crate::errors;
 use crate::pb::range_request::{SortOrder, SortTarget};
 use crate::pb::{self, compare, request_op, response_op};
-use crate::rpc::Status;
+use crate::status::Status;
 
 /// The range end that means: up to the last key.
 const TO_THE_END: &[u8] = &[0];
@@ -257,6 +257,6 @@ mod tests {
         assert_eq!(range(b"a", b"").unwrap(), Range::Key(key("a")));
         assert_eq!(range(b"a", b"b").unwrap(), Range::Span(key("a"), Some(key("b"))));
         assert_eq!(range(b"a", b"\0").unwrap(), Range::Span(key("a"), None));
-        assert_eq!(range(b"", b"b").unwrap_err().code, crate::rpc::Code::InvalidArgument);
+        assert_eq!(range(b"", b"b").unwrap_err().code, crate::status::Code::InvalidArgument);
     }
 }

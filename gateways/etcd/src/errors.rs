@@ -3,7 +3,7 @@
 use quorate_client::command::Failure;
 use quorate_client::{Error, OperatorError, Refused};
 
-use crate::rpc::{Code, Status};
+use crate::status::{Code, Status};
 
 macro_rules! errors {
     ($($name:ident: $code:ident, $text:literal;)*) => {

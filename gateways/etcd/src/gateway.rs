@@ -4,12 +4,13 @@
 use std::sync::LazyLock;
 
 use bytes::{Bytes, BytesMut};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{Response, StatusCode};
+use hyper::StatusCode;
+use hyper::header::HeaderValue;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
-use serde_json::{Value, json};
+use serde_json::json;
 
-use crate::rpc::{Code, HttpResponse, ResponseBody, Status, bad_request, frame};
+use crate::frame::frame;
+use crate::status::{Code, Status, bad_request};
 
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
@@ -46,12 +47,6 @@ pub(crate) fn encode(method: &MethodDescriptor, answer: &[u8]) -> Result<Bytes, 
     json.map(|json| json.to_string().into()).map_err(|why| internal(&why))
 }
 
-pub(crate) fn error_response(status: &Status) -> HttpResponse {
-    let Status { code, message } = status;
-    let body = json!({ "error": message, "message": message, "code": *code as u16 });
-    json_response(http_code(*code), &body)
-}
-
 /// The line that ends a stream with an error.
 pub(crate) fn error_line(status: &Status) -> Bytes {
     let Status { code, message } = status;
@@ -60,7 +55,7 @@ pub(crate) fn error_line(status: &Status) -> Bytes {
     format!("{}\n", json!({ "error": why })).into()
 }
 
-fn http_code(code: Code) -> StatusCode {
+pub(crate) fn http_code(code: Code) -> StatusCode {
     match code {
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST
@@ -73,18 +68,4 @@ fn http_code(code: Code) -> StatusCode {
         Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         Code::Unknown | Code::Internal => StatusCode::INTERNAL_SERVER_ERROR,
     }
-}
-
-pub(crate) fn text_response(text: String) -> HttpResponse {
-    let mut answer = Response::new(ResponseBody::One(Some(text.into()), None));
-    let kind = HeaderValue::from_static("text/plain; version=0.0.4");
-    answer.headers_mut().insert(CONTENT_TYPE, kind);
-    answer
-}
-
-pub(crate) fn json_response(code: StatusCode, body: &Value) -> HttpResponse {
-    let mut answer = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
-    *answer.status_mut() = code;
-    answer.headers_mut().insert(CONTENT_TYPE, JSON);
-    answer
 }

@@ -10,7 +10,7 @@ use quorate_protocol::ids::NodeId;
 
 use crate::auth::Caller;
 use crate::convert::{self, unsigned};
-use crate::rpc::Status;
+use crate::status::Status;
 use crate::{Backend, TIMEOUT, errors, pb};
 
 /// The most bytes of one range.

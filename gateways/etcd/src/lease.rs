@@ -11,7 +11,8 @@ use tokio::time::Instant;
 
 use crate::auth::Caller;
 use crate::convert::{lease, lease_number, signed, unsigned};
-use crate::rpc::{Code, Replies, Requests, Status};
+use crate::rpc::{Replies, Requests};
+use crate::status::{Code, Status};
 use crate::{Backend, TIMEOUT, errors, pb};
 
 /// The longest time that etcd gives a lease, in seconds.

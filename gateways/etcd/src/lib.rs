@@ -9,7 +9,7 @@
 //! * `kv`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/etcd.md` has the intended differences from
 //!   etcd.
 //! * `methods`: the table of all methods.
-//! * `rpc`: gRPC over HTTP; `gateway`: the same calls in JSON.
+//! * `rpc`: gRPC over HTTP; `gateway`: the same calls in JSON; `frame`, `status`: gRPC's envelopes.
 
 mod convert;
 mod errors;
@@ -23,6 +23,8 @@ mod users;
 mod methods;
 mod rpc;
 mod gateway;
+mod frame;
+mod status;
 
 /// The messages, generated from `proto`. Public for tests only.
 #[doc(hidden)]

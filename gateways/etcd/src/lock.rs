@@ -10,7 +10,8 @@ use quorate_client::{Error, Key, Lease, Revision, held_condition};
 use crate::auth::Caller;
 use crate::convert::{self, lease, signed, unsigned};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
-use crate::rpc::{Code, Replies, Requests, Status};
+use crate::rpc::{Replies, Requests};
+use crate::status::{Code, Status};
 use crate::{Backend, errors, pb};
 
 /// The time to live of a lock whose caller names no lease.

@@ -8,7 +8,10 @@ use hyper::{Request, StatusCode};
 use quorate_protocol::access::Peer;
 use serde_json::json;
 
-use crate::rpc::{Call, Code, Encoding, HttpResponse, ResponseFuture, Status};
+use crate::rpc::{
+    Call, Encoding, HttpResponse, ResponseFuture, json_error_response, json_response, text_response,
+};
+use crate::status::{Code, Status};
 use crate::{Backend, VERSION, cluster, gateway, kv, lease, lock, users, watch};
 
 /// The path in gRPC, the paths in the gateway below `/v3/`, and the handler.
@@ -103,23 +106,24 @@ pub(crate) async fn answer(
     match path {
         "/version" => {
             let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
-            gateway::json_response(StatusCode::OK, &version)
+            json_response(StatusCode::OK, &version)
         }
         "/health" => match backend.newest().await {
-            Ok(_) => {
-                gateway::json_response(StatusCode::OK, &json!({ "health": "true", "reason": "" }))
-            }
+            Ok(_) => crate::rpc::json_response(
+                StatusCode::OK,
+                &json!({ "health": "true", "reason": "" }),
+            ),
             Err(why) => {
                 let health = json!({ "health": "false", "reason": why.message });
-                gateway::json_response(StatusCode::SERVICE_UNAVAILABLE, &health)
+                json_response(StatusCode::SERVICE_UNAVAILABLE, &health)
             }
         },
-        "/metrics" => gateway::text_response((backend.metrics)().await),
+        "/metrics" => text_response((backend.metrics)().await),
         path => {
             let named = path.strip_prefix("/v3/");
             let found = METHODS.iter().find(|it| named.is_some_and(|path| it.1.contains(&path)));
             let Some((grpc, _, method)) = found else {
-                return gateway::error_response(&Status::new(
+                return json_error_response(&Status::new(
                     Code::NotFound,
                     format!("there is no {path}"),
                 ));

@@ -10,17 +10,21 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Limited};
+use hyper::StatusCode;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, Response};
 use prost::Message;
 use prost_reflect::MethodDescriptor;
 use quorate_protocol::access::Peer;
+use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::auth::Caller;
+use crate::frame::{PREFIX_BYTES, frame};
+use crate::status::{Code, Status, bad_request};
 use crate::{Backend, errors, gateway};
 
 /// The longest request. etcd takes less by default.
@@ -29,41 +33,9 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// The most queued responses of a stream. Then the method waits for the client.
 const RESPONSES_QUEUED_MAX: usize = 16;
 
-/// Before each message: whether it is compressed, and its length.
-const PREFIX_BYTES: usize = 5;
-
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-
-/// The codes of gRPC that are used here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Code {
-    Unknown = 2,
-    InvalidArgument = 3,
-    NotFound = 5,
-    PermissionDenied = 7,
-    ResourceExhausted = 8,
-    FailedPrecondition = 9,
-    OutOfRange = 11,
-    Unimplemented = 12,
-    Internal = 13,
-    Unavailable = 14,
-    Unauthenticated = 16,
-}
-
-/// Why a call failed.
-#[derive(Clone, Debug)]
-pub(crate) struct Status {
-    pub(crate) code: Code,
-    pub(crate) message: String,
-}
-
-impl Status {
-    pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
-    }
-}
 
 pub(crate) type HttpResponse = Response<ResponseBody>;
 
@@ -212,20 +184,6 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|why| bad_request(&why))
 }
 
-pub(crate) fn bad_request(why: &dyn std::fmt::Display) -> Status {
-    Status::new(Code::InvalidArgument, format!("malformed request: {why}"))
-}
-
-/// Encodes a message, with its prefix.
-pub(crate) fn frame(message: &impl Message) -> Bytes {
-    let length = message.encoded_len();
-    let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(length).expect("answers are far shorter"));
-    message.encode(&mut bytes).expect("there is room for it");
-    bytes.freeze()
-}
-
 impl Encoding {
     /// Encodes a single response.
     fn encode(&self, frame: Bytes) -> Result<Bytes, Status> {
@@ -282,9 +240,29 @@ impl Encoding {
                 add_status(status, answer.headers_mut());
                 answer
             }
-            Self::Json(_) => gateway::error_response(status),
+            Self::Json(_) => json_error_response(status),
         }
     }
+}
+
+pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
+    let Status { code, message } = status;
+    let body = json!({ "error": message, "message": message, "code": *code as u16 });
+    json_response(gateway::http_code(*code), &body)
+}
+
+pub(crate) fn text_response(text: String) -> HttpResponse {
+    let mut answer = Response::new(ResponseBody::One(Some(text.into()), None));
+    let kind = HeaderValue::from_static("text/plain; version=0.0.4");
+    answer.headers_mut().insert(CONTENT_TYPE, kind);
+    answer
+}
+
+pub(crate) fn json_response(code: StatusCode, body: &Value) -> HttpResponse {
+    let mut answer = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
+    *answer.status_mut() = code;
+    answer.headers_mut().insert(CONTENT_TYPE, gateway::JSON);
+    answer
 }
 
 /// Adds an error to the headers or trailers of a response.

@@ -9,7 +9,7 @@ use quorate_protocol::rpc::registry::AdminCommand;
 
 use crate::auth::Caller;
 use crate::pb::permission::Type;
-use crate::rpc::{Code, Status};
+use crate::status::{Code, Status};
 use crate::{Backend, TIMEOUT, convert, errors, pb};
 
 impl Backend {

@@ -19,7 +19,8 @@ use crate::convert::{self, signed, unsigned};
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
-use crate::rpc::{ClientGone, Replies, Requests, Status};
+use crate::rpc::{ClientGone, Replies, Requests};
+use crate::status::Status;
 use crate::{Backend, errors, pb};
 
 /// The most watches of one stream.

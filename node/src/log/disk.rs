@@ -8,9 +8,10 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::ids::{Index, StoreId};
 
+use super::error::OpenError;
 use super::files::{Files, LogFile};
 use super::offset_index::{Extent, OffsetIndex};
-use super::recover::{self, OpenError, OpenReport, RecoveredLog, Segment};
+use super::recover::{self, OpenReport, RecoveredLog, Segment};
 use super::segment::{self, FileName, SegmentHeader};
 use super::shape::Shape;
 use super::{Keep, LogOp, Meta, ReadError, frame, group, state};
@@ -93,7 +94,8 @@ impl<F: Files> DiskLog<F> {
     pub fn open(files: F, options: DiskOptions) -> Result<(Self, OpenReport), OpenError> {
         let bounds = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         assert!(bounds.contains(&options.segment_bytes), "segments of {bounds:?} bytes");
-        let (place, found) = (files.place(), recover::recover(&files, options)?);
+        let (place, found) =
+            (files.place(), recover::recover(&files, options.store, options.begun)?);
         Self::finish_open(files, options, found)
             .map_err(|source| OpenError::Io { file: place, source })
     }

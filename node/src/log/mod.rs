@@ -69,6 +69,7 @@
 //!
 //! * [`shape`], `state`: which versions the log holds; what an op does to them and to the metadata.
 //! * [`files`]: the directory. `testing/faulty-disk` simulates one for tests.
+//! * [`error`]: why a log cannot be opened.
 //! * `frame`, `group`, `segment`: the encodings.
 //! * `offset_index`: where each entry is on disk.
 //! * [`recover`]: what is found at open.
@@ -83,6 +84,7 @@ use serde::{Deserialize, Serialize};
 
 mod state;
 pub mod files;
+pub mod error;
 mod frame;
 mod group;
 mod segment;

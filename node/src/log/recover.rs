@@ -7,32 +7,13 @@ use std::io;
 use bytes::Bytes;
 use quorate_protocol::ids::StoreId;
 
-use super::disk::DiskOptions;
+use super::error::OpenError;
 use super::files::{Files, LogFile};
 use super::offset_index::OffsetIndex;
 use super::segment::{self, FileName, SegmentHeader};
 use super::shape::Shape;
 use super::state::{BrokenRule, LogState};
 use super::{LogOp, group};
-
-/// Why a log or a checkpoint cannot be opened. If it is any but `Io`, nothing on disk was changed.
-#[derive(Debug, thiserror::Error)]
-pub enum OpenError {
-    /// A file is missing, or it does not belong there.
-    #[error("{0}")]
-    Refused(String),
-    /// A checkpoint is damaged.
-    #[error("{0}")]
-    Damaged(String),
-    /// The system refuses.
-    #[error("cannot use {file}: {source}")]
-    Io {
-        /// The file, or the directory.
-        file: String,
-        /// What the system says.
-        source: io::Error,
-    },
-}
 
 /// What was found at open.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -90,7 +71,8 @@ pub(super) struct RecoveredLog<File> {
 /// Reads everything in the directory.
 pub(super) fn recover<F: Files>(
     files: &F,
-    DiskOptions { store, begun, .. }: DiskOptions,
+    store: StoreId,
+    begun: bool,
 ) -> Result<RecoveredLog<F::File>, OpenError> {
     let place = files.place();
     let names = files.list().map_err(|source| io_error(&place, source))?;

@@ -20,7 +20,7 @@ use quorate_protocol::version::Version;
 use serde::{Deserialize, Serialize};
 
 use super::Meta;
-use super::recover::OpenError;
+use super::error::OpenError;
 
 /// Where the groups begin.
 pub(super) const HEADER_BYTES: usize = 4096;

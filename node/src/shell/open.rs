@@ -8,8 +8,8 @@ use super::directory::{Directory, DirectoryError};
 use crate::checkpoint;
 use crate::core::replica::Recovered;
 use crate::log::disk::{DiskLog, DiskOptions};
+use crate::log::error::OpenError;
 use crate::log::files::RealFiles;
-use crate::log::recover::OpenError;
 
 /// Why the data cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -3,12 +3,11 @@
 use quorate_faulty_disk::TornDisk;
 use quorate_node::log::LogOp;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
-use quorate_node::log::recover::OpenError;
+use quorate_node::log::error::OpenError;
 use quorate_protocol::ids::{Index, StoreId};
 use quorate_protocol::version::Version;
 
 use super::damage::Closed;
-use super::hostile::seal_header;
 use super::model::{NO_TAIL, OPTIONS, Op, STORE, open, plain_writes};
 
 /// A closed log of five segments.
@@ -99,4 +98,11 @@ fn another_segment_length_is_taken_up() {
 fn a_write_that_breaks_a_rule_panics() {
     let (mut log, _) = open(&TornDisk::default());
     let _ = log.write(&[LogOp::DurableApplied(Version::new(1, 1))]);
+}
+
+/// Corrects the checksum of a segment's header.
+pub(crate) fn seal_header(file: &mut [u8]) {
+    let body = 20 + usize::from(file[12]);
+    let sum = crc32c::crc32c_append(crc32c::crc32c(&file[8..16]), &file[20..body]);
+    file[16..20].copy_from_slice(&sum.to_le_bytes());
 }

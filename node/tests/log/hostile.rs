@@ -7,7 +7,7 @@ use quorate_node::log::{LogOp, Meta};
 use quorate_protocol::version::Version;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::errors::refused;
+use super::errors::{refused, seal_header};
 use super::model::{OPTIONS, STORE, open};
 
 const FIRST: &str = "log-000000000001.seg";
@@ -23,13 +23,6 @@ fn segment(sequence: u64, meta: Meta, last: Version, group: &[u8]) -> Vec<u8> {
     file.extend_from_slice(group);
     file.resize(8192, 0);
     file
-}
-
-/// Corrects the checksum of a segment's header.
-pub(crate) fn seal_header(file: &mut [u8]) {
-    let body = 20 + usize::from(file[12]);
-    let sum = crc32c::crc32c_append(crc32c::crc32c(&file[8..16]), &file[20..body]);
-    file[16..20].copy_from_slice(&sum.to_le_bytes());
 }
 
 /// A group of the first segment.

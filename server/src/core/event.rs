@@ -7,7 +7,7 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
 use quorate_protocol::rpc::registry::RegistryRequest;
 
-use crate::seat::record::Seats;
+use crate::core::state::Seats;
 
 /// Identifies a call until it is answered. The shell chooses it and never uses it twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::copies::Copies;
+use quorate_protocol::ids::StoreId;
 use quorate_protocol::ids::{ClusterId, Epoch, History, NodeId, ProcessId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
@@ -11,7 +12,8 @@ use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
 
-use crate::seat::record::Seats;
+/// The seats of a registry: the store of each, and where it listens.
+pub type Seats = BTreeMap<StoreId, String>;
 
 /// The durable state. Every answer of the server rests on it.
 ///

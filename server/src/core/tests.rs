@@ -52,7 +52,7 @@ use super::Core;
 use super::effect::Effect;
 use super::event::{CallId, Event, NotAppointed, Silence, SurveyId, Ticket};
 use super::state::{Kind, State};
-use crate::seat::record::Seats;
+use crate::core::state::Seats;
 
 const CLUSTER: ClusterId = ClusterId(7);
 const TICK: Millis = Millis(10);

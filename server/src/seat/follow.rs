@@ -10,8 +10,9 @@ use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
-use super::record::{Accepted, Ballot, Record, Seats, Step, is_majority};
+use super::record::{Accepted, Ballot, Record, Step, is_majority};
 use super::{POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, Place, Role, Seat};
+use crate::core::state::Seats;
 
 /// How much later each seat campaigns than the one before it.
 const STAGGER: Millis = Millis(40);

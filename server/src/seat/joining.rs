@@ -11,10 +11,11 @@ use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 use quorate_protocol::time::Millis;
 
-use super::record::{Accepted, Seats, Step};
+use super::record::{Accepted, Step};
 use super::{Peer, Place, Role, Seat};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
+use crate::core::state::Seats;
 use crate::core::state::State;
 
 /// How long a server that is alone in its list waits before it founds a registry. It may have lost its disk after its

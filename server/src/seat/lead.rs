@@ -10,11 +10,12 @@ use quorate_protocol::rpc::registry::Refusal;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
 
-use super::record::{Ballot, Seats, Step, is_majority};
+use super::record::{Ballot, Step, is_majority};
 use super::{AskId, Effect, Place, Role, Seat};
 use crate::core::Core;
 use crate::core::effect::Effect as CoreEffect;
 use crate::core::event::{CallId, Event as CoreEvent, Ticket};
+use crate::core::state::Seats;
 use crate::core::state::State;
 
 /// The state of a leader, besides its record.

@@ -49,11 +49,12 @@ use self::follow::Campaign;
 use self::joining::SeatChange;
 use self::lead::Leadership;
 use self::message::{PeerRequest, PeerResponse, PeerStatus};
-use self::record::{Ballot, Record, Seats, Step};
+use self::record::{Ballot, Record, Step};
 use crate::core::Core;
 use crate::core::effect::{Effect as CoreEffect, StopReason};
 use crate::core::event::{CallId, Event as CoreEvent, Silence, Ticket};
 use crate::core::outbox::Outbox;
+use crate::core::state::Seats;
 use crate::core::state::State;
 
 /// How often a seat polls the leader or, without one, the other seats.

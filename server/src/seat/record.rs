@@ -1,14 +1,12 @@
 //! The durable record of a seat, and when it agrees to change it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_protocol::ids::StoreId;
 use serde::{Deserialize, Serialize};
 
+use crate::core::state::Seats;
 use crate::core::state::State;
-
-/// The seats of a registry: the store of each, and where it listens.
-pub type Seats = BTreeMap<StoreId, String>;
 
 /// Identifies one attempt to lead. No two attempts have the same ballot.
 #[derive(

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::directory;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
-use quorate_node::log::recover::OpenError;
+use quorate_node::log::error::OpenError;
 use quorate_node::log::shape::Shape;
 use quorate_node::log::{Keep, LogOp, Meta, ReadError};
 use quorate_protocol::entry::{Entry, decode_batch};

@@ -17,10 +17,10 @@ use quorate_protocol::rpc::store::{
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
+use crate::address;
 use crate::check::Checks;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
-use crate::host;
 use crate::message::Response;
 use crate::rng::RngExt;
 
@@ -341,14 +341,14 @@ impl Client {
 
     fn set_coordinator(&mut self, known: CoordinatorInfo) {
         let coordinator = known.coordinator.filter(|_| !known.electing);
-        self.coordinator = coordinator.and_then(|(_, address)| host::host_of(&address));
+        self.coordinator = coordinator.and_then(|(_, address)| address::host_of(&address));
     }
 
     /// A node refused a request: turns to the coordinator that it names. If that is the one already known, the client
     /// forgets it, and asks for the coordinator next.
     fn follow_hint(&mut self, refused: &Refused) {
         let hint = match refused {
-            Refused::NotCoordinator { hint: Some((_, address)) } => host::host_of(address),
+            Refused::NotCoordinator { hint: Some((_, address)) } => address::host_of(address),
             _ => None,
         };
         self.coordinator = hint.filter(|hint| self.coordinator != Some(*hint));

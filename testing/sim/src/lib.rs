@@ -16,24 +16,24 @@
 //! ```
 //!
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
-//! * `world`: the event queue; calls between processes; machines and clients.
+//! * `world`: the event queue; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `client`: the processes, with shells as thin as the real ones.
-//! * `faults`: fault injection and healing; `operator`: repairs that need a person.
+//! * `fault`: the kinds of faults.
 //! * `check`: what must hold.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! Not simulated: threads, sockets and real files, which the tests with real processes cover; operators who
 //! abandon data, and so histories after the first; malicious nodes.
 
+mod address;
 mod batch;
 mod rng;
 mod check;
 mod client;
-mod faults;
+mod fault;
 mod figures;
 mod host;
 mod message;
-mod operator;
 mod plan;
 mod server;
 mod trace;

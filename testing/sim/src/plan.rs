@@ -7,7 +7,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 
-use crate::faults::Fault;
+use crate::fault::Fault;
 use crate::rng::RngExt;
 
 #[derive(Clone, Debug)]

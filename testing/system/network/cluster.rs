@@ -14,10 +14,10 @@ use quorate_protocol::rpc::store::Role;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
 
+use crate::address::{Host, PORT};
 use crate::ask;
-use crate::hosts::{Host, Network};
+use crate::hosts::Network;
 use crate::process::{Process, quorate, read_log, tail, within};
-use crate::proxy::PORT;
 
 /// The timeout for a cluster to recover after all faults are repaired. Generous, for busy machines.
 pub(crate) const HEAL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -14,43 +14,18 @@
 //! hidden address and advertises the other one.
 
 use std::fs::File;
-use std::net::Ipv4Addr;
 use std::os::fd::AsFd as _;
 use std::process::Command;
 
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
-use crate::proxy::{Faults, PORT, Proxy};
+use crate::address::{HUB, Host, PORT};
+use crate::proxy::{Faults, Proxy};
 
 /// The prefix of all namespaces. The pid of the test follows.
 const PREFIX: &str = "quorate-test";
 
-/// The host of the clients and of the proxy.
-pub(crate) const HUB: Host = Host(254);
-
-/// The network of the hidden addresses.
-pub(crate) const HIDDEN: [u8; 3] = [10, 77, 1];
-
-/// A host, by the last byte of its address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Host(pub(crate) u8);
-
 impl Host {
-    pub(crate) fn ip(self) -> String {
-        format!("10.77.0.{}", self.0)
-    }
-
-    /// The advertised address of the process on this host.
-    pub(crate) fn address(self) -> String {
-        format!("{}:{PORT}", self.ip())
-    }
-
-    /// The address on which a process behind the proxy listens.
-    pub(crate) fn hidden_ip(self) -> Ipv4Addr {
-        let [a, b, c] = HIDDEN;
-        Ipv4Addr::new(a, b, c, self.0)
-    }
-
     fn namespace(self) -> String {
         format!("{PREFIX}-{}-{}", std::process::id(), self.0)
     }

@@ -2,12 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use crate::address::{HUB, Host};
 use crate::ask;
 use crate::cluster::{HEAL_TIMEOUT, SERVER};
-use crate::hosts::{HUB, Host};
 use crate::process::within;
 use crate::proxy::Faults;
-use crate::scenarios::{SOME, Scene, Skipped, hold_fault, random_faults};
+use crate::scene::{SOME, Scene, Skipped, hold_fault};
 
 impl Scene {
     /// All hosts, including that of the clients.
@@ -125,13 +125,6 @@ pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) -> Result<(
              after {took:.1?}"
         );
     }
-    Ok(())
-}
-
-pub(crate) async fn everything_may_happen_to_links_at_once(
-    scene: &mut Scene,
-) -> Result<(), Skipped> {
-    random_faults(scene).await;
     Ok(())
 }
 

@@ -29,6 +29,7 @@
 #[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
 #[path = "../cluster/ask.rs"]
 mod ask;
+mod address;
 mod cluster;
 mod hosts;
 #[allow(dead_code, reason = "its unit tests run with testing/system/cluster")]
@@ -41,6 +42,7 @@ mod process;
 mod promises;
 mod proxy;
 mod scenarios;
+mod scene;
 #[path = "../../../traces/viewer/tests/view/skip.rs"]
 mod skip;
 #[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
@@ -53,10 +55,11 @@ use std::pin::Pin;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use crate::address::Host;
 use crate::cluster::Segments;
-use crate::hosts::{Host, Network, Topology};
+use crate::hosts::{Network, Topology};
 use crate::load::Figures;
-use crate::scenarios::{Scene, Skipped};
+use crate::scene::{Scene, Skipped};
 
 /// The timeout of one scenario. The longest takes some minutes.
 const SCENARIO_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -90,8 +93,8 @@ macro_rules! scenario {
 
 /// With the proxy between all hosts.
 macro_rules! by_proxy {
-    ($name:ident) => {
-        Scenario { topology: Topology::Proxied, has_own_server: true, ..scenario!(links::$name) }
+    ($module:ident::$name:ident) => {
+        Scenario { topology: Topology::Proxied, has_own_server: true, ..scenario!($module::$name) }
     };
 }
 
@@ -119,9 +122,9 @@ const SHORT: [Scenario; 22] = [
     scenario!(scenarios::a_link_may_be_cut_in_one_direction),
     scenario!(scenarios::a_link_may_be_cut_in_both_directions),
     scenario!(scenarios::a_process_may_be_cut_off),
-    by_proxy!(a_link_may_delay_data),
-    by_proxy!(a_link_may_lose_data),
-    by_proxy!(a_connection_may_be_half_open),
+    by_proxy!(links::a_link_may_delay_data),
+    by_proxy!(links::a_link_may_lose_data),
+    by_proxy!(links::a_connection_may_be_half_open),
     scenario!(scenarios::a_link_may_be_slow),
     scenario!(scenarios::nodes_may_be_restarted_one_after_the_other),
     scenario!(scenarios::every_machine_may_be_replaced),
@@ -131,7 +134,7 @@ const SHORT: [Scenario; 22] = [
     small_segments!(a_bit_of_a_stopped_node_may_flip),
     small_segments!(a_file_of_a_stopped_node_may_be_cut_short),
     small_segments!(everything_may_happen_at_once),
-    by_proxy!(everything_may_happen_to_links_at_once),
+    by_proxy!(scenarios::everything_may_happen_to_links_at_once),
 ];
 
 /// The long run also runs these, once.

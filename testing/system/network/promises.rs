@@ -5,8 +5,8 @@ use std::time::Duration;
 use quorate_client::ChangeOptions;
 use rustix::process::Signal;
 
-use crate::hosts::{HUB, Host};
-use crate::scenarios::{Scene, Skipped, hold_fault};
+use crate::address::{HUB, Host};
+use crate::scene::{Scene, Skipped, hold_fault};
 use crate::users::Users;
 
 /// The longest pause of any kind of request while one of three machines is away.

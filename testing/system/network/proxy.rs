@@ -24,10 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use crate::hosts::{HIDDEN, HUB, Host};
-
-/// The port of `quorate serve`, `server` and `node`.
-pub(crate) const PORT: u16 = 4747;
+use crate::address::{HIDDEN, HUB, Host, PORT};
 
 /// Data is delayed and lost in chunks of at most this size.
 const CHUNK_BYTES_MAX: usize = 16 << 10;

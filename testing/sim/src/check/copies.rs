@@ -11,7 +11,7 @@ use quorate_server::core::state::State;
 
 use super::FirstViolation;
 use super::durable::Durable;
-use crate::host::host_of;
+use crate::address::host_of;
 
 #[derive(Debug, Default)]
 pub(crate) struct Copies {

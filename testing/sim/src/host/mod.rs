@@ -15,6 +15,7 @@ use quorate_protocol::time::Moment;
 use quorate_protocol::version::Version;
 use quorate_store::{Loading, Store};
 
+use crate::address::address;
 use crate::plan::Plan;
 use crate::rng::RngExt;
 use process::Process;
@@ -104,12 +105,12 @@ impl Host {
         }
     }
 
-    pub(crate) fn address(&self) -> String {
-        address(self.name)
-    }
-
     pub(crate) fn store(&self) -> StoreId {
         self.store
+    }
+
+    pub(crate) fn address(&self) -> String {
+        address(self.name)
     }
 
     /// The id of the node, once it has registered.
@@ -309,15 +310,6 @@ fn load(checkpoint: &[u8]) -> Option<Store> {
     let mut loading = Loading::default();
     loading.take(checkpoint).ok()?;
     loading.finish().ok()
-}
-
-pub(crate) fn address(name: u32) -> String {
-    format!("h{name}:2")
-}
-
-/// The inverse of [`address`].
-pub(crate) fn host_of(address: &str) -> Option<u32> {
-    address.strip_prefix('h')?.strip_suffix(":2")?.parse().ok()
 }
 
 fn new_store_id(rng: &mut SeededRng) -> StoreId {

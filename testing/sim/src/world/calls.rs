@@ -10,7 +10,7 @@ use quorate_server::core::event::{Event as ServerEvent, NotAppointed, Silence};
 use quorate_server::seat::Event as SeatEvent;
 
 use super::{Context, Due, World};
-use crate::host;
+use crate::address;
 use crate::message::{CallId, Caller, Endpoint, Failure, Purpose, Request, Response};
 use crate::server::Server;
 
@@ -43,7 +43,7 @@ impl World {
         timeout_ms: u64,
     ) {
         // No machine has the number 0: calls to an unknown address are refused.
-        let host = host::host_of(address).filter(|host| self.hosts.contains_key(host));
+        let host = address::host_of(address).filter(|host| self.hosts.contains_key(host));
         self.call(caller, (Endpoint::Host(host.unwrap_or(0)), node), request, then, timeout_ms);
     }
 

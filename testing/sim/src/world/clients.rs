@@ -45,7 +45,7 @@ impl World {
         let then = Purpose::Client(ask.attempt);
         match ask.to {
             Some(host) => {
-                let to = crate::host::address(host);
+                let to = crate::address::address(host);
                 let request = Request::Node(Box::new(driver::Request::Store(ask.request)));
                 self.call_node(caller, &to, NodeId(0), request, then, CLIENT_TIMEOUT_MS);
             }

@@ -7,9 +7,11 @@
 
 mod calls;
 mod clients;
+mod faults;
 mod machines;
 mod majority;
 mod net;
+mod operator;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -30,10 +32,10 @@ use crate::client::Client;
 use crate::figures::Figures;
 use crate::host::Host;
 use crate::message::{CallId, Caller, Endpoint, Failure, Purpose, Request, Response};
-use crate::operator::Rebuilding;
 use crate::plan::Plan;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
+use crate::world::operator::Rebuilding;
 pub(crate) use net::Net;
 
 const TICK_MS: u64 = 20;

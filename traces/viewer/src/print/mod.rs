@@ -4,14 +4,16 @@
 mod merge;
 mod shiviz;
 mod clocks;
+mod question;
 mod explain;
 mod entry_ranges;
 mod timeline;
 mod page;
 
-pub use explain::{Question, explain};
+pub use explain::explain;
 pub use merge::{Merged, merge};
 pub use page::page;
+pub use question::Question;
 pub use shiviz::shiviz;
 pub use timeline::slowest_requests;
 

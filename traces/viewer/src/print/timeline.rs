@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
 
-use super::explain::{Question, select_events};
+use super::question::{Question, select_events};
 use crate::read::{NO_EVENT, Process, Trace, duration};
 
 /// A timeline has at most this many requests, the slowest ones.

@@ -10,9 +10,9 @@ use quorate_server::core::event::CallId;
 use quorate_server::rebuild;
 use quorate_server::seat::Event;
 
+use super::{Due, World};
 use crate::rng::RngExt;
 use crate::server::{self, CLUSTER, Server, Written};
-use crate::world::{Due, World};
 
 /// The time between two questions to nodes.
 const ASK_MS: u64 = 20;

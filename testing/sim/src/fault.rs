@@ -1,0 +1,177 @@
+//! The kinds of faults. `world/faults.rs` injects them.
+
+/// A kind of fault.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Fault {
+    /// A node is killed and restarts later.
+    Kill,
+    /// A follower is killed, the next one each time, and is away for long enough to be evicted.
+    KillInTurn,
+    /// The machine of a node loses power.
+    Power,
+    /// All machines lose power, including the servers.
+    PowerAll,
+    /// All nodes are killed.
+    KillAll,
+    /// A node is paused, often for longer than every timeout.
+    Pause,
+    /// The clock of a node jumps forward.
+    ClockJump,
+    /// No message arrives from one node at another.
+    CutOneWay,
+    /// The same, in both directions.
+    CutTwoWay,
+    /// A node is cut off from all other nodes and the servers. Clients still reach it.
+    Isolate,
+    /// Each node reaches only its neighbours on a ring: a majority, but a different one for each.
+    Ring,
+    /// A network partition into two random groups.
+    Split,
+    /// A link delays all messages until the same moment.
+    Clog,
+    /// The connections between two machines are reset, with messages in flight.
+    Reset,
+    /// The latency of a machine rises.
+    SlowLink,
+    /// Syncs take longer.
+    SlowDisk,
+    /// No sync ends for a while.
+    StallDisk,
+    /// A sync fails, so the process exits.
+    FailSync,
+    /// The disk is full, so the process exits.
+    FullDisk,
+    /// A planned stop.
+    Stop,
+    /// A server is killed and restarts, perhaps at once.
+    ServerKill,
+    /// All servers are down for two seconds.
+    ServerOutage,
+    /// A server is paused.
+    ServerPause,
+    /// A server's disk is replaced by an empty one or by its previous one.
+    ServerWipe,
+    /// The disks of all servers are lost, and the operator rebuilds the registry.
+    RegistryLoss,
+    /// A server is cut off from about half of the nodes and other servers.
+    ServerCut,
+    /// A new node joins.
+    Join,
+    /// The operator removes a running node. It ends, and comes back empty.
+    RemoveNode,
+    /// The operator removes a seat, and adds it again later.
+    RemoveSeat,
+    /// A bit flips in the log of a stopped node, or the whole log is lost.
+    FlipLog,
+    /// A bit flips in a value in memory.
+    DamageRecord,
+    /// A bit flips in the checkpoint of a stopped node.
+    CorruptCheckpoint,
+    /// A stopped node's checkpoint is replaced by the previous one.
+    RevertCheckpoint,
+    /// A node's disk is replaced by an empty one.
+    Wipe,
+    /// One node lags. Then a second one loses the end of its log, while a third one, which has the lost entries, is
+    /// down. So a majority without these entries could form.
+    Amnesia,
+    /// All network faults end.
+    Heal,
+}
+
+impl Fault {
+    /// Every kind.
+    pub(crate) const ALL: &'static [Self] = &[
+        Self::Kill,
+        Self::KillInTurn,
+        Self::Power,
+        Self::PowerAll,
+        Self::KillAll,
+        Self::Pause,
+        Self::ClockJump,
+        Self::CutOneWay,
+        Self::CutTwoWay,
+        Self::Isolate,
+        Self::Ring,
+        Self::Split,
+        Self::Clog,
+        Self::Reset,
+        Self::SlowLink,
+        Self::SlowDisk,
+        Self::StallDisk,
+        Self::FailSync,
+        Self::FullDisk,
+        Self::Stop,
+        Self::ServerKill,
+        Self::ServerOutage,
+        Self::ServerPause,
+        Self::ServerWipe,
+        Self::RegistryLoss,
+        Self::ServerCut,
+        Self::Join,
+        Self::RemoveNode,
+        Self::RemoveSeat,
+        Self::FlipLog,
+        Self::DamageRecord,
+        Self::CorruptCheckpoint,
+        Self::RevertCheckpoint,
+        Self::Wipe,
+        Self::Amnesia,
+        Self::Heal,
+    ];
+
+    /// The faults that lose data of a node.
+    pub(crate) const DAMAGE: &'static [Self] = &[
+        Self::RemoveNode,
+        Self::FlipLog,
+        Self::DamageRecord,
+        Self::CorruptCheckpoint,
+        Self::RevertCheckpoint,
+        Self::Wipe,
+        Self::Amnesia,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "kill",
+            Self::KillInTurn => "kill-in-turn",
+            Self::RemoveNode => "remove-node",
+            Self::RemoveSeat => "remove-seat",
+            Self::Power => "power",
+            Self::PowerAll => "power-all",
+            Self::KillAll => "kill-all",
+            Self::Pause => "pause",
+            Self::ClockJump => "clock-jump",
+            Self::CutOneWay => "cut-one-way",
+            Self::CutTwoWay => "cut",
+            Self::Isolate => "isolate",
+            Self::Ring => "ring",
+            Self::Split => "split",
+            Self::Clog => "clog",
+            Self::Reset => "reset",
+            Self::SlowLink => "slow-link",
+            Self::SlowDisk => "slow-disk",
+            Self::StallDisk => "stall-disk",
+            Self::FailSync => "fail-sync",
+            Self::FullDisk => "full-disk",
+            Self::Stop => "stop",
+            Self::ServerKill => "server-kill",
+            Self::ServerOutage => "server-outage",
+            Self::ServerPause => "server-pause",
+            Self::ServerWipe => "server-wipe",
+            Self::RegistryLoss => "registry-loss",
+            Self::ServerCut => "server-cut",
+            Self::Join => "join",
+            Self::FlipLog => "flip-log",
+            Self::DamageRecord => "damage-record",
+            Self::CorruptCheckpoint => "corrupt-checkpoint",
+            Self::RevertCheckpoint => "revert-checkpoint",
+            Self::Wipe => "wipe",
+            Self::Amnesia => "amnesia",
+            Self::Heal => "heal",
+        }
+    }
+
+    pub(crate) fn is_damage(self) -> bool {
+        Self::DAMAGE.contains(&self)
+    }
+}

@@ -1,0 +1,33 @@
+//! Hosts and their addresses. `hosts.rs` has a picture.
+
+use std::net::Ipv4Addr;
+
+/// The port of `quorate serve`, `server` and `node`.
+pub(crate) const PORT: u16 = 4747;
+
+/// The host of the clients and of the proxy.
+pub(crate) const HUB: Host = Host(254);
+
+/// The network of the hidden addresses.
+pub(crate) const HIDDEN: [u8; 3] = [10, 77, 1];
+
+/// A host, by the last byte of its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Host(pub(crate) u8);
+
+impl Host {
+    pub(crate) fn ip(self) -> String {
+        format!("10.77.0.{}", self.0)
+    }
+
+    /// The advertised address of the process on this host.
+    pub(crate) fn address(self) -> String {
+        format!("{}:{PORT}", self.ip())
+    }
+
+    /// The address on which a process behind the proxy listens.
+    pub(crate) fn hidden_ip(self) -> Ipv4Addr {
+        let [a, b, c] = HIDDEN;
+        Ipv4Addr::new(a, b, c, self.0)
+    }
+}

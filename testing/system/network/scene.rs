@@ -1,0 +1,77 @@
+//! What every scenario starts with, and what must hold when it ends.
+
+use std::time::Duration;
+
+use quorate_protocol::seeded::SeededRng;
+
+use crate::Scenario;
+use crate::address::Host;
+use crate::cluster::{Cluster, hosts};
+use crate::hosts::Network;
+use crate::load::{Figures, Load};
+use crate::small_disk::SmallDisk;
+
+/// How many acknowledged changes count as progress.
+pub(crate) const SOME: usize = 200;
+
+/// A cluster under load, and the random choices of its scenario.
+pub(crate) struct Scene {
+    pub(crate) cluster: Cluster,
+    pub(crate) load: Load,
+    pub(crate) rng: SeededRng,
+    /// How many processes were killed.
+    pub(crate) kills: usize,
+    /// The last field, so that it is unmounted after the processes end.
+    pub(crate) disk: Option<SmallDisk>,
+}
+
+/// The reason why a scenario cannot run on this machine.
+pub(crate) type Skipped = String;
+
+impl Scene {
+    /// Starts three nodes and a load.
+    pub(crate) async fn start(scenario: &Scenario, seed: u64) -> Self {
+        let network = Network::enter(&hosts(), scenario.topology).unwrap();
+        let (segments, has_own_server) = (scenario.segments, scenario.has_own_server);
+        let cluster = Cluster::start(network, segments, has_own_server, 3).await;
+        let load = Load::start(&cluster, seed).await;
+        load.progress(SOME).await;
+        Self { cluster, load, rng: SeededRng::new(seed), kills: 0, disk: None }
+    }
+
+    /// Repairs all faults, and waits until the cluster is healed. Then checks that all operations are linearizable, and
+    /// that every node has the same contents.
+    pub(crate) async fn end(self) -> Figures {
+        self.cluster.healed().await;
+        self.load.progress(SOME).await;
+        let (contents, figures) = self.load.finish(self.cluster.dir()).await;
+        self.cluster.all_have(&contents).await;
+        self.cluster.end();
+        figures
+    }
+
+    /// Waits until the cluster is healed and the load makes progress.
+    pub(crate) async fn healed(&self) {
+        self.cluster.healed().await;
+        self.load.progress(SOME).await;
+    }
+
+    /// Kills a process, and restarts it once the load has made progress without it.
+    pub(crate) async fn kill_and_restart(&mut self, host: Host) {
+        self.cluster.kill(host);
+        self.kills += 1;
+        self.load.progress(SOME).await;
+        self.cluster.restart(host).await;
+    }
+
+    /// A random follower.
+    pub(crate) async fn follower(&mut self) -> Host {
+        let followers = self.cluster.followers().await;
+        *self.rng.pick(&followers).expect("there are two")
+    }
+}
+
+/// Lets a fault last for a while.
+pub(crate) async fn hold_fault(length: Duration) {
+    tokio::time::sleep(length).await;
+}
