@@ -60,11 +60,10 @@ fn main() -> ExitCode {
     });
     ExitCode::from(match run(typed.command) {
         Ok(code) => code as u8,
-        Err(failure) => {
-            if !failure.is_stdout_closed() {
-                output::print_message(&format!("quorate: {failure}"));
-            }
-            failure.status
+        Err(Failure::StdoutClosed) => Code::Done as u8,
+        Err(Failure::Error { why, status, .. }) => {
+            output::print_message(&format!("quorate: {why}"));
+            status
         }
     })
 }

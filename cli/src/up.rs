@@ -98,7 +98,7 @@ fn plan(typed: &Start) -> Result<(Cluster, u32), Failure> {
     let trace = typed.trace.as_ref().map(std::path::absolute).transpose().map_err(cannot)?;
     let nodes = match typed.temporary {
         true => typed.nodes.unwrap_or(NODES_DEFAULT),
-        false => choose_nodes(typed.nodes, existing_nodes(&dir))?,
+        false => choose_nodes(typed.nodes, existing_nodes(&dir), ask_at_terminal)?,
     };
     let scratch = match typed.temporary {
         true => {
@@ -125,7 +125,11 @@ fn plan(typed: &Start) -> Result<(Cluster, u32), Failure> {
 
 /// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
 /// ask whether to start all.
-fn choose_nodes(wanted: Option<u32>, existing: u32) -> Result<u32, Failure> {
+fn choose_nodes(
+    wanted: Option<u32>,
+    existing: u32,
+    ask: impl FnOnce(&str) -> Result<bool, Failure>,
+) -> Result<u32, Failure> {
     let Some(wanted) = wanted else {
         return Ok(if existing == 0 { NODES_DEFAULT } else { existing });
     };
@@ -137,10 +141,15 @@ fn choose_nodes(wanted: Option<u32>, existing: u32) -> Result<u32, Failure> {
          fewer. Start all of them with --nodes {existing}, or use another directory with --data"
     );
     print_message(&why);
-    match shell::is_interactive() && ask("Start all of them?")? {
+    match ask("Start all of them?")? {
         true => Ok(existing),
         false => Err(Failure::usage("nothing was started")),
     }
+}
+
+/// Asks a question if somebody can answer it. Otherwise the answer is no.
+fn ask_at_terminal(question: &str) -> Result<bool, Failure> {
+    if shell::is_interactive() { ask(question) } else { Ok(false) }
 }
 
 /// Starts all processes, and waits until the cluster serves.
@@ -210,5 +219,32 @@ async fn serve(cluster: &mut Cluster, session: &Session, signals: &mut Signals) 
             }
             _ = ticks.tick() => cluster.reap(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn existing_nodes_are_never_left_out() {
+        let unasked = |_: &str| panic!("there is nothing to ask");
+        for (wanted, existing, started) in
+            [(None, 0, 3), (None, 5, 5), (Some(4), 0, 4), (Some(5), 3, 5)]
+        {
+            assert_eq!(choose_nodes(wanted, existing, unasked).unwrap(), started);
+        }
+        assert_eq!(choose_nodes(Some(3), 5, |_| Ok(true)).unwrap(), 5);
+        assert!(choose_nodes(Some(3), 5, |_| Ok(false)).unwrap_err().is(Code::Usage));
+    }
+
+    #[test]
+    fn existing_nodes_are_counted_by_their_directories() {
+        let dir = tempfile::tempdir().unwrap();
+        assert_eq!(existing_nodes(dir.path()), 0);
+        for slot in [1, 2, 4] {
+            std::fs::create_dir(dir.path().join(format!("node-{slot}"))).unwrap();
+        }
+        assert_eq!(existing_nodes(dir.path()), 4);
     }
 }

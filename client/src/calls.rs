@@ -94,16 +94,3 @@ impl Links {
         }
     }
 }
-
-/// Makes a call and unpacks its answer.
-macro_rules! call {
-    ($link:expr, $deadline:expr, $request:ident::$name:ident, $response:ident) => {{
-        let (link, left) = ($link, $deadline.saturating_duration_since(Instant::now()));
-        match link.call($request::$name {}, left).await {
-            Ok($response::$name(answer)) => Ok(answer),
-            Ok(_) => Err(link.wrong_answer()),
-            Err(error) => Err(error),
-        }
-    }};
-}
-pub(crate) use call;

@@ -8,9 +8,12 @@ use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, NodeId};
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::rpc::store::{Change, ChangeReply, Refused, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::store::{
+    Change, ChangeReply, Refused, StoreClient, StoreRequest, StoreResponse,
+};
 use quorate_protocol::version::Version;
 use quorate_transport::Credentials;
+use quorate_transport::stub::until;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -18,11 +21,12 @@ use tracing::debug_span;
 
 use crate::address::parse_address;
 use crate::coordinator_call::CoordinatorCall;
-use crate::error::{ADDRESSES_MAX, ConnectError, Error, WRONG_ANSWER};
+use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISFIT};
 use crate::finder::Finder;
 use crate::options::{ChangeOptions, ReadOptions};
 use crate::random::random;
 use crate::results::{Changed, Committed, Reading};
+use crate::route::Route;
 use crate::tokens::Tokens;
 
 /// The most requests in flight of one client with all its clones. Further ones wait, within their
@@ -221,7 +225,7 @@ impl Client {
             Some(token) => token,
             None => self.mint(deadline).await?,
         };
-        let (key, request) = (command.first_key().cloned().unwrap_or_default(), token.id());
+        let (key, request) = (command.first_key().unwrap_or_default(), token.id());
         let _span = debug_span!(parent: None, "client request", call = "change", %key, %request);
         // A token from the caller stays open: the program may repeat the request at any time.
         let mut open = options.token.is_none().then(|| self.shared.tokens.open(token));
@@ -234,7 +238,7 @@ impl Client {
                 },
             };
             let mut unanswered = options.sent_before;
-            // In a box, as in `ask`: the callers' futures contain this one, and are copied when they begin.
+            // In a box: the callers' futures contain this one, and are copied when they begin.
             let error = match Box::pin(call.run(&mut unanswered)).await {
                 Ok((by, StoreResponse::Change(ChangeReply::Applied { version, answer }))) => {
                     self.note_committed(version.index);
@@ -244,7 +248,7 @@ impl Client {
                     if let Some(result) = extract(answer) {
                         return Ok((version, result, by));
                     }
-                    Error::Unknown { token, why: WRONG_ANSWER.to_owned() }
+                    Error::Unknown { token, why: MISFIT.to_owned() }
                 }
                 Ok((_, StoreResponse::Change(ChangeReply::Expired { now }))) => {
                     if unanswered || options.token.is_some() {
@@ -257,7 +261,7 @@ impl Client {
                     open = Some(self.shared.tokens.open(token));
                     continue;
                 }
-                Ok(_) => Error::Unknown { token, why: WRONG_ANSWER.to_owned() },
+                Ok(_) => Error::Unknown { token, why: MISFIT.to_owned() },
                 // The refusal is only about the last attempt.
                 Err(Error::Refused(refused)) if unanswered => {
                     let why = "an earlier attempt had no answer, a later one was refused";
@@ -281,23 +285,14 @@ impl Client {
     }
 
     async fn ask_committed(&self, deadline: Instant) -> Result<Index, Error> {
-        match self.ask(StoreRequest::Committed {}, deadline).await? {
-            StoreResponse::Committed(Ok(index)) => {
-                self.note_committed(index);
-                Ok(index)
-            }
-            _ => Err(Error::wrong_answer()),
-        }
+        let index = self.coordinator().committed(until(deadline)).await?.map_err(Error::Refused)?;
+        self.note_committed(index);
+        Ok(index)
     }
 
-    /// Sends the coordinator a request that changes nothing.
-    pub(crate) async fn ask(
-        &self,
-        request: StoreRequest,
-        deadline: Instant,
-    ) -> Result<StoreResponse, Error> {
-        let call = CoordinatorCall { finder: self.finder(), deadline, request };
-        Box::pin(call.run(&mut false)).await.map(|(_, response)| response)
+    /// The coordinator, for requests that change nothing.
+    pub(crate) fn coordinator(&self) -> StoreClient<Route<'_>> {
+        Route::Coordinator(self.finder()).client()
     }
 
     /// Remembers that everything up to `index` is committed.

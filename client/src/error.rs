@@ -3,7 +3,9 @@
 use quorate_protocol::command::Failure;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::registry::RegistryError;
 use quorate_protocol::rpc::store::Refused;
+use quorate_transport::stub::{RpcError, unwrap_error};
 
 use crate::address::BadAddress;
 
@@ -60,14 +62,14 @@ pub enum Error {
     },
 }
 
-/// The reason if the answer has another type than the request.
-pub(crate) const WRONG_ANSWER: &str =
-    "the answer belongs to another kind of request; do both ends run the same release?";
+/// Only a faulty node answers a transaction with results that are not those of its operations.
+pub(crate) const MISFIT: &str =
+    "the answer does not fit the request; do both ends run the same release?";
 
-impl Error {
-    /// The error for an answer of the wrong type.
-    pub(crate) fn wrong_answer() -> Self {
-        Self::Unavailable { why: WRONG_ANSWER.to_owned() }
+/// For the stubs in `route`.
+impl From<RpcError> for Error {
+    fn from(error: RpcError) -> Self {
+        unwrap_error(error)
     }
 }
 
@@ -90,6 +92,12 @@ pub enum OperatorError {
         /// Why there was no answer.
         why: String,
     },
+}
+
+impl From<RegistryError> for OperatorError {
+    fn from(error: RegistryError) -> Self {
+        Self::Refused(error.to_string())
+    }
 }
 
 /// The most addresses that a client takes.

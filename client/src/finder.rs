@@ -16,13 +16,14 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_protocol::ids::{Epoch, NodeId};
-use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
+use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryClient};
+use quorate_protocol::rpc::store::{StoreClient, StoreRequest};
+use quorate_transport::stub::{until, unwrap_error};
 use quorate_transport::{CallError, Credentials, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::calls::{Links, call, explain, is_final, is_other_role};
+use crate::calls::{Links, explain, is_final, is_other_role};
 use crate::error::ConnectError;
 use crate::preferences::{PROBE_TIMEOUT, Preferences};
 
@@ -302,8 +303,8 @@ impl Poller {
         let (links, deadline) = (&self.finder.links, Instant::now() + ASK_TIMEOUT);
         let is_given = self.finder.given.iter().any(|given| given == address);
         if is_given && !self.nodes.contains(address) {
-            let link = links.registry(address);
-            let answer = call!(link, deadline, RegistryRequest::Coordinator, RegistryResponse);
+            let server = RegistryClient::from(links.registry(address));
+            let answer = server.coordinator(until(deadline)).await.map_err(unwrap_error);
             if !answer.as_ref().is_err_and(is_other_role) {
                 if answer.is_ok() {
                     links.learn_cluster(address, Service::Registry).await;
@@ -311,8 +312,8 @@ impl Poller {
                 return (false, answer);
             }
         }
-        let answer =
-            call!(links.store(address), deadline, StoreRequest::Coordinator, StoreResponse);
+        let node = StoreClient::from(links.store(address));
+        let answer = node.coordinator(until(deadline)).await.map_err(unwrap_error);
         if answer.is_ok() {
             links.learn_cluster(address, Service::Store).await;
         }

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Command, Failure};
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::rpc::store::{
-    KeepAliveReply, LeaseInfo, LeasesReply, StoreRequest, StoreResponse,
-};
+use quorate_protocol::rpc::store::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_protocol::time::Millis;
+use quorate_transport::stub::until;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -77,10 +76,9 @@ impl Client {
         lease: Option<LeaseId>,
         timeout: Duration,
     ) -> Result<Vec<LeaseInfo>, Error> {
-        let deadline = Instant::now() + timeout;
-        match self.ask(StoreRequest::Leases { lease }, deadline).await? {
-            StoreResponse::Leases(LeasesReply::Leases(leases)) => Ok(leases),
-            _ => Err(Error::wrong_answer()),
+        match self.coordinator().leases(until(Instant::now() + timeout), lease).await? {
+            LeasesReply::Leases(leases) => Ok(leases),
+            LeasesReply::Refused(why) => Err(Error::Refused(why)),
         }
     }
 
@@ -99,13 +97,11 @@ impl Client {
         renew: bool,
         timeout: Duration,
     ) -> Result<Option<Instant>, Error> {
-        let (begun, request) = (Instant::now(), StoreRequest::KeepAlive { lease, renew });
-        match self.ask(request, begun + timeout).await? {
-            StoreResponse::KeepAlive(KeepAliveReply::Alive { ttl }) => {
-                Ok(Some(begun + Duration::from_millis(ttl.0)))
-            }
-            StoreResponse::KeepAlive(KeepAliveReply::Gone) => Ok(None),
-            _ => Err(Error::wrong_answer()),
+        let begun = Instant::now();
+        match self.coordinator().keep_alive(until(begun + timeout), lease, renew).await? {
+            KeepAliveReply::Alive { ttl } => Ok(Some(begun + ttl.into())),
+            KeepAliveReply::Gone => Ok(None),
+            KeepAliveReply::Refused(why) => Err(Error::Refused(why)),
         }
     }
 

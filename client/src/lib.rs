@@ -43,6 +43,7 @@
 //! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`: what it offers beyond one read or change.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
+//! * `route`: whether the coordinator or any node answers a request.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
 //! * `any_node`: requests that any node answers; `preferences`: which node to ask.
 //! * `finder`: finding the coordinator.
@@ -65,6 +66,7 @@ mod results;
 mod error;
 mod address;
 mod tokens;
+mod route;
 mod coordinator_call;
 mod any_node;
 mod backoff;

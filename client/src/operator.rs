@@ -8,19 +8,23 @@ use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
 use quorate_protocol::rpc::registry::{
-    AdminCommand, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus, SettingChange,
+    AdminCommand, RegistryClient, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
+    SettingChange,
 };
-use quorate_protocol::rpc::store::{Level, NodeStatus, Read, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::store::{Level, NodeStatus, Read, ReadReply, StoreClient};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Registration;
 use quorate_transport::CallError;
 use quorate_transport::leader::ask_leader;
+use quorate_transport::stub::{
+    Context, RpcError, Stub, time_left, until, unwrap_error, within, wrap_error,
+};
 use tokio::time::Instant;
 
-use crate::calls::{call, explain, is_other_role};
+use crate::calls::{StoreLink, explain, is_other_role};
 use crate::client::Client;
-use crate::error::{ConnectError, OperatorError, WRONG_ANSWER};
-use crate::finder::explain_all;
+use crate::error::{ConnectError, OperatorError};
+use crate::finder::{Finder, explain_all};
 
 /// The status of a cluster, as far as its processes answered.
 #[derive(Clone, Debug)]
@@ -120,15 +124,15 @@ impl Client {
     async fn probe(&self, address: &str, is_node: bool, timeout: Duration) -> Probed {
         let (links, deadline) = (&self.finder().links, Instant::now() + timeout);
         if !is_node {
-            let link = links.registry(address);
-            match call!(link, deadline, RegistryRequest::Status, RegistryResponse) {
+            let server = RegistryClient::from(links.registry(address));
+            match server.status(until(deadline)).await.map_err(unwrap_error) {
                 Ok(status) => return Probed::Server(status),
                 Err(error) if is_other_role(&error) => {}
                 Err(error) => return Probed::Silent(error),
             }
         }
-        let link = links.store(address);
-        let found = async { call!(link, deadline, StoreRequest::Coordinator, StoreResponse) };
+        let node = self.node_at(address);
+        let found = node.coordinator(until(deadline));
         let (status, found) = futures::join!(self.node_status(address, deadline), found);
         let nodes = found.map(|found| found.nodes).unwrap_or_default();
         Probed::Node(status, nodes.into_iter().collect())
@@ -150,8 +154,7 @@ impl Client {
         address: &str,
         timeout: Duration,
     ) -> Result<Metrics, OperatorError> {
-        let (link, deadline) = (self.finder().links.store(address), Instant::now() + timeout);
-        match call!(link, deadline, StoreRequest::Metrics, StoreResponse) {
+        match self.node_at(address).metrics(within(timeout)).await.map_err(unwrap_error) {
             Ok(metrics) => Ok(*metrics),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
@@ -164,26 +167,30 @@ impl Client {
         timeout: Duration,
     ) -> Result<(), OperatorError> {
         let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
-        let link = self.finder().links.store(address);
-        let why = match link.call(StoreRequest::Read { read }, timeout).await {
-            Ok(response) => response.refused().map(ToString::to_string),
-            Err(error) => Some(explain(&error)),
+        let why = match self.node_at(address).read(within(timeout), read).await {
+            Ok(ReadReply::Found { .. }) => return Ok(()),
+            Ok(ReadReply::Refused(why)) => why.to_string(),
+            Err(error) => explain(&unwrap_error(error)),
         };
-        why.map_or(Ok(()), |why| Err(OperatorError::Unavailable { why }))
+        Err(OperatorError::Unavailable { why })
     }
 
     async fn node_status(&self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
-        let link = self.finder().links.store(address);
-        let status = call!(link, deadline, StoreRequest::Status, StoreResponse);
-        status.map(|status| *status).map_err(|error| explain(&error))
+        let status = self.node_at(address).status(until(deadline)).await;
+        status.map(|status| *status).map_err(|error| explain(&unwrap_error(error)))
+    }
+
+    fn node_at(&self, address: &str) -> StoreClient<StoreLink> {
+        self.finder().links.store(address).into()
     }
 
     /// The settings in force.
     pub async fn settings(&self, timeout: Duration) -> Result<Settings, OperatorError> {
-        match self.ask_leader(RegistryRequest::Settings {}, timeout).await? {
-            RegistryResponse::Settings(Ok(settings)) => Ok(settings),
-            _ => Err(wrong_answer()),
-        }
+        Ok(self
+            .leader()
+            .settings(within(timeout))
+            .await
+            .map_err(unwrap_error::<OperatorError>)??)
     }
 
     /// Changes one setting. Returns the settings then in force.
@@ -197,10 +204,11 @@ impl Client {
         timeout: Duration,
     ) -> Result<Settings, OperatorError> {
         let change = SettingChange { name: name.to_owned(), value: value.to_owned() };
-        match self.ask_leader(RegistryRequest::Set { change }, timeout).await? {
-            RegistryResponse::Set(Ok(settings)) => Ok(settings),
-            _ => Err(wrong_answer()),
-        }
+        Ok(self
+            .leader()
+            .set(within(timeout), change)
+            .await
+            .map_err(unwrap_error::<OperatorError>)??)
     }
 
     /// Runs an operator's command.
@@ -212,39 +220,42 @@ impl Client {
         command: AdminCommand,
         timeout: Duration,
     ) -> Result<(), OperatorError> {
-        match self.ask_leader(RegistryRequest::Admin { command }, timeout).await? {
-            RegistryResponse::Admin(Ok(())) => Ok(()),
-            _ => Err(wrong_answer()),
-        }
+        Ok(self
+            .leader()
+            .admin(within(timeout), command)
+            .await
+            .map_err(unwrap_error::<OperatorError>)??)
     }
 
-    async fn ask_leader(
-        &self,
-        request: RegistryRequest,
-        timeout: Duration,
-    ) -> Result<RegistryResponse, OperatorError> {
-        let links = &self.finder().links;
-        let given = self.finder().given.iter().map(|address| links.registry(address));
-        let link = |address: &str| links.registry(address);
-        match ask_leader(given, link, request, timeout).await {
-            Ok((_, answer)) => match answer.error() {
-                Some(why) => Err(OperatorError::Refused(why.to_string())),
-                None => Ok(answer),
-            },
-            Err(Some(error)) if !error.is_undelivered() => {
-                Err(OperatorError::Unknown { why: explain(&error) })
-            }
-            Err(Some(error)) => Err(OperatorError::Unavailable { why: error.to_string() }),
-            Err(None) => {
-                let why = "none of the servers leads; see `quorate status`".to_owned();
-                Err(OperatorError::Unavailable { why })
-            }
-        }
+    fn leader(&self) -> RegistryClient<Leader<'_>> {
+        Leader(self.finder()).into()
     }
 }
 
-fn wrong_answer() -> OperatorError {
-    OperatorError::Unknown { why: WRONG_ANSWER.to_owned() }
+/// Sends calls to whichever server leads. Its errors are [`OperatorError`]s.
+struct Leader<'a>(&'a Finder);
+
+impl Stub for Leader<'_> {
+    type Req = RegistryRequest;
+    type Resp = RegistryResponse;
+
+    async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
+        let Finder { given, links, .. } = self.0;
+        let link = |address: &str| links.registry(address);
+        let given = given.iter().map(|address| link(address));
+        let error = match ask_leader(given, link, request, time_left(&context)).await {
+            Ok((_, response)) => return Ok(response),
+            Err(Some(error)) if !error.is_undelivered() => {
+                OperatorError::Unknown { why: explain(&error) }
+            }
+            Err(Some(error)) => OperatorError::Unavailable { why: error.to_string() },
+            Err(None) => {
+                let why = "none of the servers leads; see `quorate status`".to_owned();
+                OperatorError::Unavailable { why }
+            }
+        };
+        Err(wrap_error(error))
+    }
 }
 
 /// The status of the leader, or else of the server that knows most, with what the others add to it.

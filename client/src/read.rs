@@ -4,15 +4,17 @@ use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Get, Got, Item, Operation, OperationResult, Range, Txn};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{Level, Read, ReadReply, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::store::{Level, Read, ReadReply};
+use quorate_transport::stub::until;
 use tokio::time::Instant;
 use tracing::debug_span;
 
-use crate::any_node::ask_any;
 use crate::client::{Client, check_limits};
 use crate::error::Error;
+use crate::error::MISFIT;
 use crate::options::ReadOptions;
 use crate::results::Found;
+use crate::route::Route;
 
 /// How long a read waits for one node before it tries another.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -26,26 +28,23 @@ impl Client {
         check_limits(&txn)?;
         let ReadOptions { level, at_least, timeout } = options;
         let deadline = Instant::now() + timeout;
-        let key = txn.first_key().cloned().unwrap_or_default();
+        let key = txn.first_key().unwrap_or_default();
         let _span = debug_span!(parent: None, "client request", call = "read", %key);
         let _slot = self.acquire_slot(deadline).await?;
-        let request = StoreRequest::Read { read: Read { txn, level, at_least } };
-        let response = match level {
-            Level::Majority => self.ask(request, deadline).await?,
-            Level::Nearby | Level::Weak => {
-                ask_any(self.finder(), request, deadline, NODE_TIMEOUT).await?
-            }
+        let route = match level {
+            Level::Majority => Route::Coordinator(self.finder()),
+            Level::Nearby | Level::Weak => Route::AnyNode(self.finder(), NODE_TIMEOUT),
         };
-        match response {
-            StoreResponse::Read(ReadReply::Found { answer, applied, by, heard_ms_ago }) => {
+        match route.client().read(until(deadline), Read { txn, level, at_least }).await? {
+            ReadReply::Found { answer, applied, by, heard_ms_ago } => {
                 self.note_committed(applied.index);
                 match answer {
                     Answer::Txn(outcome) => Ok(Found { outcome, applied, by, heard_ms_ago }),
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
-                    Answer::Done => Err(Error::wrong_answer()),
+                    Answer::Done => Err(Error::Unavailable { why: MISFIT.to_owned() }),
                 }
             }
-            _ => Err(Error::wrong_answer()),
+            ReadReply::Refused(why) => Err(Error::Refused(why)),
         }
     }
 
@@ -54,7 +53,7 @@ impl Client {
         let mut found = self.query(Txn::of([Operation::Get(get)]), options).await?;
         match found.outcome.results.pop() {
             Some(OperationResult::Got(got)) => Ok((got, found)),
-            _ => Err(Error::wrong_answer()),
+            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
         }
     }
 

@@ -6,13 +6,14 @@ use quorate_protocol::command::Outcome;
 use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse, Watch, WatchReply};
+use quorate_protocol::rpc::store::{Watch, WatchReply};
+use quorate_transport::stub::until;
 use tokio::time::Instant;
 
-use crate::any_node::ask_any;
 use crate::client::Client;
 use crate::error::Error;
 use crate::options::ReadOptions;
+use crate::route::Route;
 
 /// The timeout of a long poll. The node answers by then, even if nothing has changed.
 const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -150,17 +151,15 @@ impl Changes {
     /// Polls the nodes until one answers, perhaps without changes.
     async fn poll(&mut self, mut timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         loop {
-            let request = StoreRequest::Watch { watch: self.watch.clone() };
+            let node = Route::AnyNode(self.client.finder(), timeout).client();
             let deadline = Instant::now() + timeout * 2;
-            match ask_any(self.client.finder(), request, deadline, timeout).await {
-                Ok(StoreResponse::Watch(WatchReply::Changes { changes, up_to })) => {
+            match node.watch(until(deadline), self.watch.clone()).await.map_err(Error::from) {
+                Ok(WatchReply::Changes { changes, up_to }) => {
                     self.watch.after = up_to;
                     return Ok(changes);
                 }
-                Ok(StoreResponse::Watch(WatchReply::Compacted { oldest })) => {
-                    return Err(Error::Compacted { oldest });
-                }
-                Ok(_) => return Err(Error::wrong_answer()),
+                Ok(WatchReply::Compacted { oldest }) => return Err(Error::Compacted { oldest }),
+                Ok(WatchReply::Refused(why)) => return Err(Error::Refused(why)),
                 // The nodes are down, or they need more time for the answer.
                 Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
                 Err(error) => return Err(error),

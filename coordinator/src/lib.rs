@@ -55,7 +55,7 @@ use history::History;
 use leases::Leases;
 use members::Membership;
 use order::Orderer;
-use round::Rounds;
+use round::{OwnStateDamaged, Rounds};
 use stream::Stream;
 use streams::Streams;
 use takeover::Phase;
@@ -368,7 +368,7 @@ impl Core {
         }
         let header = self.header_for_others(step.replica);
         if self.is_serving() {
-            if !self.run_rounds(step, &header) {
+            if let Err(OwnStateDamaged) = self.run_rounds(step, &header) {
                 return self.resign_damaged(step);
             }
             if self.may_order(step) {

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use quorate_protocol::command::{Barrier, Command, Delete, Get, Operation, Put, Range, Txn};
+use quorate_protocol::command::{Barrier, Command, Footprint, Range, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::store::{Change, ChangeReply, Refused, StoreResponse};
@@ -228,17 +228,11 @@ fn check(
         return Err(invalid(format!("the transaction writes more than {max} MiB; split it")));
     }
     match full {
-        Some((bytes, max)) if writes(txn) => {
+        Some((bytes, max)) if txn.grows() => {
             Err(Refused::Full { bytes: bytes >> 20, max: max >> 20 })
         }
         _ => Ok(()),
     }
-}
-
-fn writes(txn: &Txn) -> bool {
-    let mut writes = false;
-    txn.visit(&mut |operation| writes |= matches!(operation, Operation::Put(_)));
-    writes
 }
 
 /// Checks the size of a transaction, its keys and its values. Patterns apply only to writes: a key
@@ -247,29 +241,19 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
     if let Some(why) = txn.excess() {
         return Err(invalid(why));
     }
-    let mut checked = Ok(());
-    txn.visit(&mut |operation| {
-        if checked.is_ok() {
-            checked = check_operation(operation, patterns);
-        }
-    });
-    checked
+    txn.footprints().try_for_each(|footprint| check_operation(&footprint, patterns))
 }
 
-fn check_operation(operation: &Operation, patterns: &Patterns) -> Result<(), Refused> {
-    let about_key = |why| invalid(format!("invalid key: {why}"));
-    match operation {
-        Operation::Put(Put { key, value, .. }) => {
-            patterns.check_key(key).map_err(about_key)?;
-            let value = value.as_ref().map_or(Ok(()), |value| patterns.check_value(value));
-            value.map_err(|why| invalid(format!("invalid value: {why}")))
-        }
-        Operation::Get(Get { range: Range::Key(key), .. })
-        | Operation::Delete(Delete { range: Range::Key(key), .. }) => {
-            patterns.check_key_size(key).map_err(about_key)
-        }
-        Operation::Get(_) | Operation::Delete(_) | Operation::Txn(_) => Ok(()),
+fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(), Refused> {
+    if let Range::Key(key) = &*footprint.range {
+        let checked =
+            if footprint.grows { patterns.check_key(key) } else { patterns.check_key_size(key) };
+        checked.map_err(|why| invalid(format!("invalid key: {why}")))?;
     }
+    if let Some(value) = footprint.value {
+        patterns.check_value(value).map_err(|why| invalid(format!("invalid value: {why}")))?;
+    }
+    Ok(())
 }
 
 fn invalid(why: impl Into<String>) -> Refused {

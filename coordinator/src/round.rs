@@ -90,8 +90,10 @@ impl Rounds {
         let in_flight: usize = self.running.iter().map(|round| round.waiting.len()).sum();
         let has_rested =
             self.running.back().is_none_or(|round| now >= round.begun + BATCH_INTERVAL_MIN);
-        let is_wanted = self.waiting.len() >= in_flight || has_rested;
-        !self.waiting.is_empty() && is_wanted || now >= self.begun_at + ROUND_INTERVAL_MAX
+        let is_worth_it = self.waiting.len() >= in_flight || has_rested;
+        let is_wanted = !self.waiting.is_empty() && is_worth_it;
+        let is_overdue = now >= self.begun_at + ROUND_INTERVAL_MAX;
+        is_wanted || is_overdue
     }
 
     /// Takes a member's answer. Answers from another epoch are ignored.
@@ -162,7 +164,10 @@ impl Rounds {
     }
 }
 
-/// The outcome of a round.
+/// Our own state is damaged: it fails its own check, or a majority holds another.
+pub(super) struct OwnStateDamaged;
+
+/// What a round has shown.
 enum Verdict {
     Open,
     /// A majority holds what we hold.
@@ -203,16 +208,22 @@ impl Round {
             return Verdict::Contradicted;
         }
         let answered = self.answers.values().filter(|holds| **holds != Holds::Unknown).count() + 1;
-        if answered >= members.len() || is_late && answered >= quorum {
+        let awaited = if is_late { quorum } else { members.len() };
+        if answered >= awaited {
             return Verdict::NoMajority;
         }
         Verdict::Open
     }
 
-    /// Answers all requests from our own state. `false`: it is damaged.
-    fn answer_all(&mut self, step: &mut Step<'_>, by: NodeId, leases: &mut Leases) -> bool {
+    /// Answers all requests from our own state.
+    fn answer_all(
+        &mut self,
+        step: &mut Step<'_>,
+        by: NodeId,
+        leases: &mut Leases,
+    ) -> Result<(), OwnStateDamaged> {
         let applied = step.replica.applied;
-        let mut is_sound = true;
+        let mut soundness = Ok(());
         for waiting in std::mem::take(&mut self.waiting) {
             let call = waiting.call;
             step.effects.push(match &waiting.query {
@@ -225,7 +236,7 @@ impl Round {
                         Effect::Reply { call, reply: StoreResponse::Read(found) }
                     }
                     None => {
-                        is_sound = false;
+                        soundness = Err(OwnStateDamaged);
                         refuse(&waiting, Refused::Damaged)
                     }
                 },
@@ -242,7 +253,7 @@ impl Round {
                 }
             });
         }
-        is_sound
+        soundness
     }
 
     fn refuse(&mut self, refused: &Refused, effects: &mut Vec<Effect>) {
@@ -272,17 +283,28 @@ fn refuse(waiting: &Waiting, refused: Refused) -> Effect {
 }
 
 impl Core {
-    /// Begins and judges rounds. `false`: our own state is damaged.
-    pub(super) fn run_rounds(&mut self, step: &mut Step<'_>, header: &Append) -> bool {
-        // Twice: a decided round makes room for another, which a view of one member can decide at once.
-        (0..2).all(|_| self.begin_rounds(step, header) && self.judge_rounds(step, header))
+    /// Begins and judges rounds.
+    pub(super) fn run_rounds(
+        &mut self,
+        step: &mut Step<'_>,
+        header: &Append,
+    ) -> Result<(), OwnStateDamaged> {
+        self.begin_rounds(step, header)?;
+        self.judge_rounds(step, header)?;
+        // A decided round makes room for another, which a view of one member can decide at once.
+        self.begin_rounds(step, header)?;
+        self.judge_rounds(step, header)
     }
 
     /// Begins rounds with the waiting requests, if any are due.
-    fn begin_rounds(&mut self, step: &mut Step<'_>, header: &Append) -> bool {
+    fn begin_rounds(
+        &mut self,
+        step: &mut Step<'_>,
+        header: &Append,
+    ) -> Result<(), OwnStateDamaged> {
         let rounds = &mut self.rounds;
         while rounds.running.len() < ROUNDS_IN_FLIGHT_MAX && rounds.is_due(step.now) {
-            let Some(ours) = step.replica.fingerprint() else { return false };
+            let ours = step.replica.fingerprint().ok_or(OwnStateDamaged)?;
             rounds.next_number += 1;
             rounds.begun_at = step.now;
             rounds.unfinished_since.get_or_insert(step.now);
@@ -299,14 +321,18 @@ impl Core {
             round.ask(step, &self.view, header, &mut self.streams);
             rounds.running.push_back(round);
         }
-        true
+        Ok(())
     }
 
     /// Judges the running rounds, and answers those that are decided.
-    fn judge_rounds(&mut self, step: &mut Step<'_>, header: &Append) -> bool {
+    fn judge_rounds(
+        &mut self,
+        step: &mut Step<'_>,
+        header: &Append,
+    ) -> Result<(), OwnStateDamaged> {
         let Self { rounds, view, me, .. } = self;
         let mut running = std::mem::take(&mut rounds.running);
-        let mut is_sound = true;
+        let mut soundness = Ok(());
         running.retain_mut(|round| {
             let is_late = step.now >= round.begun + self.settings.suspect_after_ms;
             match round.verdict(&view.members, is_late) {
@@ -319,7 +345,9 @@ impl Core {
                         round.at.epoch >= view.epoch,
                         "a round confirms the barrier or more"
                     );
-                    is_sound &= round.answer_all(step, *me, &mut self.leases);
+                    if let Err(damaged) = round.answer_all(step, *me, &mut self.leases) {
+                        soundness = Err(damaged);
+                    }
                     rounds.confirmed.push_back((round.number, round.ours));
                     for (node, holds) in
                         round.answers.iter().filter(|(_, it)| it.differs(round.ours))
@@ -328,7 +356,7 @@ impl Core {
                     }
                 }
                 Verdict::Contradicted => {
-                    is_sound = false;
+                    soundness = Err(OwnStateDamaged);
                     round.refuse(&Refused::Damaged, step.effects);
                 }
                 Verdict::NoMajority => {
@@ -342,7 +370,7 @@ impl Core {
         rounds.running = running;
         let surplus = rounds.confirmed.len().saturating_sub(ROUNDS_CONFIRMED_MAX);
         rounds.confirmed.drain(..surplus);
-        is_sound
+        soundness
     }
 
     /// Asks members again whose answer may be lost.

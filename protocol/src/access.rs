@@ -9,7 +9,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Operation, Range, Txn};
+use crate::command::{Command, Footprint, Range, Txn};
 
 /// The administrator: may do everything, and alone may change settings and access rules.
 pub const ROOT: &str = "root";
@@ -155,18 +155,11 @@ impl Access {
         let denied = |keys: &Range, writes| {
             (!self.allows(peer, keys, writes)).then(|| (keys.clone(), writes))
         };
-        let compares = txn.compares.iter().find_map(|compare| denied(&compare.range, false));
-        let mut operations = txn.then.iter().chain(&txn.otherwise);
-        compares.or_else(|| {
-            operations.find_map(|operation| {
-                let (keys, reads, writes) = match operation {
-                    Operation::Get(get) => (get.range.clone(), true, false),
-                    Operation::Put(put) => (Range::Key(put.key.clone()), put.previous, true),
-                    Operation::Delete(delete) => (delete.range.clone(), delete.previous, true),
-                    Operation::Txn(nested) => return self.denies_txn(peer, nested),
-                };
-                let read = if reads { denied(&keys, false) } else { None };
-                read.or_else(|| if writes { denied(&keys, true) } else { None })
+        let compared = txn.all_compares().into_iter().find_map(|it| denied(&it.range, false));
+        compared.or_else(|| {
+            txn.footprints().find_map(|Footprint { range, reads, writes, .. }| {
+                let read = if reads { denied(&range, false) } else { None };
+                read.or_else(|| if writes { denied(&range, true) } else { None })
             })
         })
     }
@@ -274,7 +267,7 @@ fn covers(granted: &Range, wanted: &Range) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Delete, Get, Put};
+    use crate::command::{Delete, Get, Operation, Put};
     use crate::record::Key;
 
     fn prefix(prefix: &str) -> Range {

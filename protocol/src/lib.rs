@@ -14,6 +14,7 @@
 //! * [`access`]: users, roles, and the keys they may read and write.
 //! * [`settings`]: what an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
+//! * [`units`]: durations and sizes as people type them.
 //! * [`mutant`]: deliberate bugs, for the simulator only.
 //! * [`metrics`]: a node's measurements of itself.
 //! * [`rpc`]: the messages, by service.
@@ -33,6 +34,7 @@ pub mod since;
 pub mod access;
 pub mod settings;
 pub mod time;
+pub mod units;
 pub mod seeded;
 pub mod mutant;
 pub mod metrics;

@@ -125,9 +125,18 @@ pub struct Store {
     next_snapshot: SnapshotId,
     /// A record did not match its hash when it was used.
     damaged: Cell<bool>,
+    /// The cost of all work so far.
     effort: Cell<u64>,
-    /// The part of it that does not make the store busy: all before the last [`rest`](Self::rest), and that of entries.
-    excused: u64,
+    turn: Turn,
+}
+
+/// The time since the node last did its other work. Reads may cost only so much in it.
+#[derive(Debug, Default)]
+struct Turn {
+    /// The cost of all work before it.
+    effort_before: u64,
+    /// What applying entries has cost in it. That never makes the store refuse a read.
+    apply_effort: u64,
 }
 
 impl Store {
@@ -154,7 +163,7 @@ impl Store {
             next_snapshot: SnapshotId(1),
             damaged: Cell::new(false),
             effort: Cell::new(0),
-            excused: 0,
+            turn: Turn::default(),
         }
     }
 
@@ -199,7 +208,7 @@ impl Store {
     /// Runs a slice that began at the effort `begun`.
     fn run(&mut self, begun: u64, mut execution: Execution) -> Option<ApplyResult> {
         let answer = execution.advance(self);
-        self.excused += self.effort() - begun;
+        self.turn.apply_effort += self.effort() - begun;
         let Some(answer) = answer else {
             self.execution = Some(Box::new(execution));
             return None;
@@ -255,7 +264,7 @@ impl Store {
         self.changes.drop_old(needed, 256 * DROPPED_AT_ONCE);
     }
 
-    /// Does what follows when the record of a key was replaced or deleted.
+    /// Updates history, leases and open snapshots after a change.
     fn note_change(&mut self, key: Key, before: Option<Arc<Record>>, after: Option<Arc<Record>>) {
         if let Some(before) = &before {
             // It moves to the history, which the fingerprint does not cover. So this is the last chance to check it.
@@ -296,15 +305,17 @@ impl Store {
         self.effort.get()
     }
 
-    /// Whether so much was read since the last [`rest`](Self::rest) that further reads should be refused.
+    /// Whether reads have cost so much in this turn that further ones should be refused.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        self.effort() - self.excused > effort::BUSY
+        let turn_effort = self.effort() - self.turn.effort_before;
+        let read_effort = turn_effort - self.turn.apply_effort;
+        read_effort > effort::BUSY
     }
 
-    /// Call it when the node's other work has had its turn.
-    pub fn rest(&mut self) {
-        self.excused = self.effort();
+    /// Call it when the node has done its other work. Reads then get their full share again.
+    pub fn begin_turn(&mut self) {
+        self.turn = Turn { effort_before: self.effort(), apply_effort: 0 };
     }
 
     /// Whether a record did not match its hash. Then no answer of this store can be trusted.

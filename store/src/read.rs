@@ -139,28 +139,33 @@ impl Store {
         let effort_max = if is_page { budget.effort.min(effort::SLICE) } else { budget.effort };
         let end = self.effort() + effort_max;
         let mut got = Got { count: get.count.then_some(0), ..Got::default() };
-        for (nth, (key, record)) in self.select(&get.range, at, get.reverse).enumerate() {
-            let wants_item = got.items.len() < limit;
-            let is_full = wants_item && bytes_left == 0;
+        let mut is_first = true;
+        for (key, record) in self.select(&get.range, at, get.reverse) {
+            let is_beyond_limit = got.items.len() >= limit;
+            // Keys beyond the limit are only counted, so they need no room.
+            let is_page_full = bytes_left == 0 && !is_beyond_limit;
+            let must_stop = is_page_full || self.effort() > end;
             // The first key is always looked at, so that every page makes progress.
-            if nth > 0 && (is_full || self.effort() > end) {
+            if must_stop && !is_first {
                 got.next = Some(key.clone());
                 break;
             }
+            is_first = false;
             let Some(record) = record else { continue };
-            got.more = !wants_item;
-            if got.more && !get.count {
-                break;
-            }
-            self.spend(effort::NEXT_KEY);
-            got.count = got.count.map(|count| count + 1);
-            if wants_item {
+            if is_beyond_limit {
+                got.more = true;
+                if !get.count {
+                    break;
+                }
+            } else {
                 self.check(key, record);
                 let item = record.item(key, get.keys_only);
                 budget.take_item(&item)?;
                 bytes_left = bytes_left.saturating_sub(item.bytes());
                 got.items.push(item);
             }
+            self.spend(effort::NEXT_KEY);
+            got.count = got.count.map(|count| count + 1);
         }
         Ok(got)
     }

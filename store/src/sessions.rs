@@ -12,10 +12,11 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::command::{ANSWER_BYTES_MAX, Answer, Failure, Item, OperationResult};
+use quorate_protocol::command::{ANSWER_BYTES_MAX, Answer, Item, OperationResult};
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::store::{ChangeReply, Refused};
 use quorate_protocol::version::Version;
 use serde::{Deserialize, Serialize};
@@ -240,9 +241,7 @@ fn answer_bytes(answer: &Answer) -> usize {
     fn results_bytes(results: &[OperationResult]) -> usize {
         let items = |items: &[Item]| items.iter().map(|item| ANSWER_BYTES + item.bytes()).sum();
         let bytes = |done: &OperationResult| match done {
-            OperationResult::Got(got) => {
-                items(&got.items) + got.next.as_ref().map_or(0, quorate_protocol::record::Key::len)
-            }
+            OperationResult::Got(got) => items(&got.items) + got.next.as_ref().map_or(0, Key::len),
             OperationResult::Deleted { previous, .. } => items(previous),
             OperationResult::Put { previous } => {
                 items(previous.as_deref().map_or(&[], std::slice::from_ref))
@@ -254,7 +253,7 @@ fn answer_bytes(answer: &Answer) -> usize {
     ANSWER_BYTES
         + match answer {
             Answer::Txn(outcome) => results_bytes(&outcome.results),
-            Answer::Failed(Failure::NoKey { key } | Failure::ChangedTwice { key }) => key.len(),
-            Answer::Done | Answer::Failed(_) => 0,
+            Answer::Failed(failure) => failure.key().map_or(0, Key::len),
+            Answer::Done => 0,
         }
 }

@@ -437,7 +437,7 @@ mod tests {
         };
         let _ = tokio::join!(greeting, hearing);
         let expected =
-            [&b"QUORATE\n"[..], &[9, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
+            [&b"QUORATE\n"[..], &[11, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
                 .concat();
         assert_eq!(sent[..], expected);
     }

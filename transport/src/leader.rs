@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep};
 
 use crate::{CallError, ConnectError, Link};
-use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
+use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 
 /// A link to a server.
 pub type RegistryLink = Link<RegistryRequest, RegistryResponse>;
@@ -55,7 +55,7 @@ pub async fn ask_leader(
                 continue;
             }
         };
-        let Some(leader) = answer.not_leading() else {
+        let Some(RegistryError::NotLeading { leader }) = answer.error() else {
             // An earlier attempt may have been executed, and be the reason for this refusal.
             return match worst {
                 Some(error) if answer.error().is_some() && !error.is_undelivered() => {
@@ -65,7 +65,9 @@ pub async fn ask_leader(
             };
         };
         is_leaderless = true;
-        if let Some(leader) = leader.filter(|at| asked.insert((*at).to_owned())) {
+        if let Some(leader) = leader
+            && asked.insert(leader.clone())
+        {
             asks.push(ask(link(leader), Duration::ZERO));
         }
         // An election may be under way, and this server may win it. Leave time for the answer: a call that times out

@@ -1,6 +1,6 @@
 //! The transport: carries the messages of [`rpc`](quorate_protocol::rpc) between processes.
 //!
-//! tarpc generates the request and response types of the services. The connections are our own, because input
+//! tarpc generates the requests, responses and typed clients of the services. The connections are our own, because input
 //! from the network must be checked before any other code sees it. So is the bookkeeping of calls, because
 //! tarpc's costs more than the rest of a call (see [`link`]).
 //!
@@ -77,6 +77,7 @@
 //! * [`port`], [`accept`]: accepting them.
 //! * [`serve`]: the server side of a connection.
 //! * [`link`]: the client side: calls, and connections for them as needed.
+//! * [`stub`]: tarpc's typed clients over a link.
 //! * [`leader`]: calls to whichever server leads.
 //!
 //! # Bounds
@@ -120,6 +121,7 @@ pub mod port;
 pub mod accept;
 pub mod serve;
 pub mod link;
+pub mod stub;
 pub mod leader;
 
 use serde::Serialize;

@@ -221,8 +221,14 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             let timeout = timeout.min(TIMEOUT_MAX);
             let deadline = Instant::now() + timeout;
             let (caller, answer) = oneshot::channel();
+            let method = method_of(&request);
             let call = shared.enqueue(QueuedCall { request, deadline, caller });
             match timeout_at(deadline, answer).await {
+                // A generated client would panic.
+                Ok(Ok(Ok(response))) if method_of(&response) != method => {
+                    let why = "it answered another call; both ends must run the same version";
+                    Err(CallError::lost(&shared.address, why))
+                }
                 Ok(Ok(outcome)) => outcome,
                 Ok(Err(_)) => Err(CallError::lost(&shared.address, "the connection was closed")),
                 Err(_) => Err(call.time_out(timeout)),
@@ -234,13 +240,6 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
     /// peer is dead, but it is a reason to check.
     pub async fn broken(&self) {
         self.shared.broken.notified().await;
-    }
-
-    /// The error for an answer of the wrong type, which means that the peer runs another version.
-    #[must_use]
-    pub fn wrong_answer(&self) -> CallError {
-        let why = "it answered another call; both ends must run the same version";
-        CallError::lost(&self.shared.address, why)
     }
 }
 
@@ -345,6 +344,15 @@ impl<Req, Resp> Drop for WaitingCall<'_, Req, Resp> {
     fn drop(&mut self) {
         self.shared.state().queue.remove(&self.id);
     }
+}
+
+/// The number of the method that a request or a response belongs to. tarpc generates both as enums with the methods in
+/// the same order, and postcard writes the number of the variant first.
+fn method_of(message: &impl Message) -> u8 {
+    let mut first = [0];
+    // Fails after the first byte, unless there is no more.
+    let _ = postcard::to_slice(message, &mut first);
+    first[0]
 }
 
 /// The task of a link. It ends when no link and no call is left.
@@ -522,10 +530,34 @@ impl<Req, Resp> fmt::Debug for Link<Req, Resp> {
 mod tests {
     use bytes::Bytes;
     use futures::{SinkExt, StreamExt};
+    use quorate_protocol::rpc::registry::{RegistryClient, RegistryRequest, RegistryResponse};
+    use quorate_protocol::view::Directory;
 
     use super::*;
     use crate::accept::Listener;
+    use crate::serve::serve_channel;
+    use crate::stub::{unwrap_error, within};
     use quorate_protocol::ids::ClusterId;
+
+    #[tokio::test]
+    async fn the_answer_to_another_method_is_an_error_and_no_panic() {
+        let cluster = KnownCluster::default();
+        let mut listener =
+            Listener::bind("127.0.0.1:0", Service::OF_SERVER, cluster.clone()).await.unwrap();
+        let address = listener.local_address().unwrap().to_string();
+        tokio::spawn(async move {
+            let connection = listener.accept().await.unwrap().into_connection();
+            serve_channel(connection, |_: RegistryRequest, responder| {
+                responder.send(RegistryResponse::Nodes(Directory::default()));
+            })
+            .await
+        });
+        let registry = RegistryClient::from(Link::new(address, Service::Registry, cluster));
+        assert!(registry.nodes(within(TIMEOUT_MAX)).await.unwrap().is_empty());
+        let error: CallError =
+            unwrap_error(registry.status(within(TIMEOUT_MAX)).await.unwrap_err());
+        assert!(error.to_string().contains("another call") && !error.is_undelivered(), "{error}");
+    }
 
     #[tokio::test]
     async fn requests_over_the_bound_wait_and_dropped_ones_are_never_sent() {

@@ -217,16 +217,14 @@ where
         // The client has stopped waiting, or is about to. A long answer would only delay the next ones.
         let body = body.filter(|_| bytes <= LATE_BYTES_MAX || Instant::now() < deadline);
         let mut connection = Pin::new(&mut self.connection);
-        let (kind, detail) = match body {
-            None => {
-                (0, "the request was dropped unanswered; it may or may not have been done".into())
-            }
+        let detail = match body {
+            None => "the request was dropped unanswered; it may or may not have been done".into(),
             Some(body) => match connection.as_mut().start_send(Answer::Done { id, body }) {
                 Ok(()) => return Ok(()),
-                Err(error) => (1, format!("the answer could not be sent: {error}")),
+                Err(error) => format!("the answer could not be sent: {error}"),
             },
         };
-        connection.start_send(Answer::Failed { id, kind, detail })
+        connection.start_send(Answer::Failed { id, detail })
     }
 
     fn slot(&self) -> Option<&Slot> {

@@ -32,7 +32,7 @@ pub trait Traced {
     }
 
     /// The key of the request, if it has one.
-    fn key(&self) -> Option<&Key> {
+    fn key(&self) -> Option<Key> {
         None
     }
 

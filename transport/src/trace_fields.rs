@@ -3,9 +3,9 @@
 use quorate_traces::{Fields, Level};
 
 use crate::Traced;
-use quorate_protocol::command::{Answer, Command, Operation, Put, Txn};
+use quorate_protocol::command::{Answer, Command, Description, Txn};
 use quorate_protocol::entry::{Token, count_frames};
-use quorate_protocol::record::Key;
+use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
@@ -36,11 +36,11 @@ impl Traced for StoreRequest {
         }
     }
 
-    fn key(&self) -> Option<&Key> {
+    fn key(&self) -> Option<Key> {
         match self {
             Self::Read { read } => read.txn.first_key(),
             Self::Change { change } => change.command.first_key(),
-            Self::Watch { watch } => Some(watch.range.first()),
+            Self::Watch { watch } => Some(watch.range.first().clone()),
             _ => None,
         }
     }
@@ -57,13 +57,8 @@ impl Traced for StoreRequest {
             Self::Read { read } => out.field("level", format_args!("{:?}", read.level)),
             Self::Change { change } => {
                 let Command::Txn(txn) = &change.command else { return out };
-                let mut bytes = 0;
-                txn.visit(&mut |operation| {
-                    if let Operation::Put(Put { value: Some(value), .. }) = operation {
-                        bytes += value.len();
-                    }
-                });
-                out.field("bytes", bytes)
+                let values = txn.footprints().filter_map(|footprint| footprint.value);
+                out.field("bytes", values.map(Value::len).sum::<usize>())
             }
             Self::KeepAlive { lease, .. } => out.field("lease", lease),
             _ => out,
@@ -73,11 +68,10 @@ impl Traced for StoreRequest {
 
 /// A transaction with one operation has the name of that operation.
 fn name_of_txn(txn: &Txn) -> &'static str {
-    match txn.then.as_slice() {
-        [Operation::Put(_)] => "store.write",
-        [Operation::Delete(_)] => "store.delete",
-        [Operation::Txn(inner)] => name_of_txn(inner),
-        _ => "store.txn",
+    let [only] = txn.then.as_slice() else { return "store.txn" };
+    match only.describe() {
+        Description::Keys(footprint) => footprint.traced_as,
+        Description::Nested(nested) => name_of_txn(nested),
     }
 }
 
@@ -119,7 +113,6 @@ impl Traced for ReplicaRequest {
             Self::Confirm {} => "replica.majority",
             Self::CopyFrom { .. } => "replica.copy_from",
             Self::ReportNode { .. } => "replica.report_node",
-            Self::Alert { .. } => "replica.alert",
         }
     }
 
@@ -145,9 +138,6 @@ impl Traced for ReplicaRequest {
             Self::ReportNode { report } => {
                 out.field("epoch", report.epoch).field("silent", report.silent)
             }
-            Self::Alert { alert } => {
-                out.field("epoch", alert.view.epoch).field("view", &alert.view)
-            }
         }
     }
 }
@@ -171,7 +161,7 @@ impl Traced for ReplicaResponse {
             | Self::Append(Appended::Declined(why))
             | Self::Pull(Pulled::Declined(why))
             | Self::CopyFrom(Err(why)) => out.field("declined", why),
-            Self::CopyFrom(Ok(())) | Self::ReportNode(()) | Self::Alert(()) => out,
+            Self::CopyFrom(Ok(())) | Self::ReportNode(()) => out,
         }
     }
 }

@@ -39,8 +39,6 @@ pub enum Answer<B> {
     Failed {
         /// The id of the call.
         id: u64,
-        /// 0 if the request was dropped, 1 if its answer could not be encoded. Nobody reads it.
-        kind: u8,
         /// The reason.
         detail: String,
     },
@@ -85,9 +83,7 @@ mod tests {
     fn messages_have_the_same_bytes_in_all_versions() {
         check(&Call::Request { id: 300, deadline_ms: 1_000, body: 7_u32 }, &[0, 172, 2, 232, 7, 7]);
         check(&Answer::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
-        for kind in [0, 1] {
-            let failed = Answer::<u32>::Failed { id: 3, kind, detail: "no".to_owned() };
-            check(&failed, &[1, 3, kind, 2, b'n', b'o']);
-        }
+        let failed = Answer::<u32>::Failed { id: 3, detail: "no".to_owned() };
+        check(&failed, &[1, 3, 2, b'n', b'o']);
     }
 }

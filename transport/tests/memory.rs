@@ -19,7 +19,6 @@ use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
 };
-use quorate_protocol::rpc::replica::{ReplicaRequest, ViewAlert};
 use quorate_protocol::rpc::store::{
     NodeStatus, Read, ReadReply, Refused, StoreRequest, StoreResponse, WatchReply,
 };
@@ -157,10 +156,6 @@ fn nodes() {
     check_numbered("members", true, |n| {
         let view = View { members: members(n), ..View::default() };
         request(HeartbeatRequest::Beat { beat: Beat { view, ..Beat::default() } })
-    });
-    check("alert", |n| {
-        let alert = ViewAlert { view: View::default(), evicted: vec![NodeId(1); n] };
-        request(ReplicaRequest::Alert { alert })
     });
     check("holders", |n| {
         let refused = Refused::NoMajority { holders: vec![(NodeId(1), None); n] };

@@ -27,15 +27,16 @@ pub(crate) async fn status(typed: Status) -> Result<Code, Failure> {
     let format = typed.output.format();
     loop {
         let health = Health::take(&client, typed.timeout).await;
-        let shown = print(&health, format).map_err(|failure| match failure.code {
-            Code::Unavailable if !health.reached() => failure.hint(target.hint),
-            _ => failure,
-        });
-        match shown {
-            shown if !typed.watch => return shown.map(|()| Code::Done),
-            Err(failure) if failure.is_stdout_closed() => return Err(failure),
-            Err(failure) => print_message(&failure.to_string()),
+        print(&health, format)?;
+        let mut verdict = judge(&health);
+        if !health.reached() {
+            verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
+        }
+        match verdict {
+            Ok(()) if !typed.watch => return Ok(Code::Done),
+            Err(failure) if !typed.watch => return Err(failure),
             Ok(()) => {}
+            Err(failure) => print_message(&failure.to_string()),
         }
         if format == Format::Text {
             print_data("\n")?;
@@ -47,19 +48,27 @@ pub(crate) async fn status(typed: Status) -> Result<Code, Failure> {
     }
 }
 
-/// Prints everything. Fails if the cluster does not serve or is degraded, so that the exit code is a health check.
+/// Prints everything.
 pub(crate) fn print(health: &Health, format: Format) -> Result<(), Failure> {
     print_data(match format {
         Format::Json => format!("{}\n", health.json()),
         Format::Text => format!("{}\n{}", head_text(health), nodes_text(health)),
-    })?;
+    })
+}
+
+/// Fails if the cluster does not serve or is degraded, so that the exit code is a health check.
+pub(crate) fn judge(health: &Health) -> Result<(), Failure> {
     check_serves(health)?;
-    let trouble = health.degraded().or_else(|| health.full());
-    trouble.map_or(Ok(()), |why| Err(Failure::new(Code::Degraded, why)))
+    match health.degraded().or_else(|| health.full()) {
+        Some(why) => Err(Failure::new(Code::Degraded, why)),
+        None => Ok(()),
+    }
 }
 
 fn check_serves(health: &Health) -> Result<(), Failure> {
-    if let (Err(why), false) = (&health.found.server, health.reached()) {
+    if !health.reached()
+        && let Err(why) = &health.found.server
+    {
         return Err(why.clone().into());
     }
     let Some(why) = health.outage() else { return Ok(()) };
@@ -182,7 +191,7 @@ mod tests {
         }));
         assert!(head_text(&health).contains("epoch 4 under n1, not active yet"));
         assert!(nodes_text(&health).contains("does not answer"));
-        assert_eq!(check_serves(&health).unwrap_err().code, Code::Unavailable);
+        assert!(check_serves(&health).unwrap_err().is(Code::Unavailable));
     }
 
     #[test]

@@ -14,6 +14,7 @@ use clap::builder::{FalseyValueParser, PossibleValuesParser, TypedValueParser as
 use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::units::{self, TIMES};
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
 pub(crate) use cluster::{
@@ -557,28 +558,21 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As [`parse_duration`], but zero is allowed.
-fn parse_wait(text: &str) -> Result<Duration, String> {
-    if ["0", "0s", "0ms", "0m"].contains(&text) { Ok(Duration::ZERO) } else { parse_duration(text) }
+/// As [`parse_wait`], but not zero.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
+    match parse_wait(text)? {
+        Duration::ZERO => Err("zero is too short".to_owned()),
+        time => Ok(time),
+    }
 }
 
-/// Parses a duration such as `500ms` or `2h`. A bare number is seconds.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let wrong = || "write a time such as 500ms, 10s, 5m or 2h".to_owned();
-    let unit_ms = match &text[digits.len()..] {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 24 * 3_600_000,
-        _ => return Err(wrong()),
-    };
-    let number = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit_ms));
-    match number.map(Duration::from_millis).ok_or_else(wrong)? {
-        time if time.is_zero() => Err("zero is too short".to_owned()),
-        time if time > DURATION_MAX => Err("at most 3650d".to_owned()),
-        time => Ok(time),
+/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `sleep` and `timeout` in a shell.
+fn parse_wait(text: &str) -> Result<Duration, String> {
+    let ms = units::parse(text, TIMES).or_else(|| units::parse(&format!("{text}s"), TIMES));
+    match ms.map(Duration::from_millis) {
+        None => Err("write a time such as 500ms, 10s, 5m or 2h".to_owned()),
+        Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
+        Some(time) => Ok(time),
     }
 }
 

@@ -201,12 +201,48 @@ mod tests {
         assert!((0..100).all(|_| draw(1) == 0));
     }
 
-    #[tokio::test]
-    async fn latency_counts_from_when_a_request_was_due() {
-        let typed = ["quorate", "bench", "--rate", "100", "--duration", "60ms", "--warmup", "0"];
+    /// A run in an open loop, without a warm-up.
+    fn paced(rate: &str, duration: &str) -> Arc<Run> {
+        let typed = ["quorate", "bench", "--rate", rate, "--duration", duration, "--warmup", "0"];
         let Command::Bench(plan) = Cli::parse_from(typed).command else { panic!("a bench") };
         let client = Client::connect_lazily(["127.0.0.1:1"], Default::default()).unwrap();
-        let run = Run::begin(Arc::new(Load::new(plan, client)));
+        Run::begin(Arc::new(Load::new(plan, client)))
+    }
+
+    #[tokio::test]
+    async fn every_due_request_is_started_once_and_times_do_not_drift() {
+        // A third of a millisecond is no whole number of nanoseconds.
+        let run = paced("3000", "100ms");
+        // After the end, all are overdue, and count from exactly when they were due.
+        std::thread::sleep(Duration::from_millis(100));
+        let client = || async {
+            let mut starts = Vec::new();
+            while let Some(start) = run.next_start().await {
+                starts.push(start - run.first);
+            }
+            starts
+        };
+        let (one, other) = tokio::join!(client(), client());
+        let mut starts = [one, other].concat();
+        starts.sort();
+        assert_eq!(starts.len(), 300);
+        for (number, start) in (0..).zip(starts) {
+            let due = Duration::from_secs(number) / 3_000;
+            assert!(start.abs_diff(due) <= Duration::from_nanos(1), "request {number}: {start:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nothing_is_started_after_a_stop() {
+        let run = paced("1000", "1h");
+        assert!(run.next_start().await.is_some());
+        run.tally().end = run.first;
+        assert_eq!(run.next_start().await, None);
+    }
+
+    #[tokio::test]
+    async fn latency_counts_from_when_a_request_was_due() {
+        let run = paced("100", "60ms");
         let after = |ms| run.first + Duration::from_millis(ms);
         assert_eq!(run.next_start().await, Some(run.first));
         // It waits, and is at most a little early.

@@ -28,18 +28,23 @@ pub(crate) enum Code {
     Degraded = 7,
 }
 
-/// Why the process, or one step of a script, failed.
+/// Why the process, or one step of a script, ends early.
 #[derive(Debug)]
-pub(crate) struct Failure {
-    pub(crate) code: Code,
-    why: String,
-    /// The exit status of this process. For a command run by `lock`, `elect` or `register`, that of the command.
-    pub(crate) status: u8,
+pub(crate) enum Failure {
+    Error {
+        code: Code,
+        why: String,
+        /// The exit status of this process. For a command run by `lock`, `elect` or `register`, that of the command.
+        status: u8,
+    },
+    /// The reader of standard output has had enough, as `head` does. That ends the process without a message.
+    StdoutClosed,
 }
 
 impl Failure {
     pub(crate) fn new(code: Code, why: impl fmt::Display) -> Self {
-        Self { code, why: why.to_string(), status: code as u8 }
+        assert_ne!(code, Code::Done, "success is no failure");
+        Self::Error { code, why: why.to_string(), status: code as u8 }
     }
 
     /// The user has to change the command line or a file.
@@ -68,29 +73,40 @@ impl Failure {
         let number = number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1);
         // As in a shell, 126 and 127 mean that it could not be started.
         let code = if matches!(number, 126 | 127) { Code::Usage } else { Code::Refused };
-        Self { status: number, ..Self::new(code, format!("the command ended with {status}")) }
+        Self::Error { code, why: format!("the command ended with {status}"), status: number }
     }
 
     /// The command could not be started. A shell uses the same codes.
     pub(crate) fn cannot_run(program: &str, error: &std::io::Error) -> Self {
         let status = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
-        Self { status, ..Self::usage(format!("cannot run {program}: {error}")) }
+        Self::Error { code: Code::Usage, why: format!("cannot run {program}: {error}"), status }
     }
 
-    /// Whether standard output is closed. That ends the process without an error message.
-    pub(crate) fn is_stdout_closed(&self) -> bool {
-        self.code == Code::Done
+    /// Whether this is an error with this code.
+    pub(crate) fn is(&self, wanted: Code) -> bool {
+        matches!(self, Self::Error { code, .. } if *code == wanted)
     }
 
     /// Adds a line that says what to do.
-    pub(crate) fn hint(self, hint: impl fmt::Display) -> Self {
-        Self { why: format!("{self}\n{hint}"), ..self }
+    pub(crate) fn hint(mut self, hint: impl fmt::Display) -> Self {
+        if let Self::Error { why, .. } = &mut self {
+            *why = format!("{why}\n{hint}");
+        }
+        self
+    }
+
+    /// Adds the hint only to an error with this code.
+    pub(crate) fn hint_if(self, code: Code, hint: impl fmt::Display) -> Self {
+        if self.is(code) { self.hint(hint) } else { self }
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.why)
+        f.write_str(match self {
+            Self::Error { why, .. } => why,
+            Self::StdoutClosed => "standard output is closed",
+        })
     }
 }
 

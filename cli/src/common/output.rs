@@ -80,12 +80,12 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
     }
 }
 
-/// Prints data on standard output. See [`Failure::is_stdout_closed`].
+/// Prints data on standard output. See [`Failure::StdoutClosed`].
 pub(crate) fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let printed = out.write_all(data.as_ref()).and_then(|()| out.flush());
     printed.map_err(|error| match error.kind() {
-        io::ErrorKind::BrokenPipe => Failure::new(Code::Done, error),
+        io::ErrorKind::BrokenPipe => Failure::StdoutClosed,
         _ => Failure::cannot("write to standard output")(error),
     })
 }
@@ -105,7 +105,10 @@ pub(crate) fn progress(text: &str) {
 
 /// Continues if `--yes` was given, or if the user confirms.
 pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
-    if yes || io::stdin().is_terminal() && ask(question)? {
+    if yes {
+        return Ok(());
+    }
+    if io::stdin().is_terminal() && ask(question)? {
         return Ok(());
     }
     Err(Failure::usage("nothing was changed; add --yes to do it without being asked"))

@@ -270,7 +270,7 @@ pub(crate) async fn keep(client: &Client, typed: args::Keep) -> Result<Reply, Fa
     match change(client, common.request, (&key, &holding), Vec::new(), put).await {
         Ok(Ok(committed)) => Ok(reply_to(&committed, "kept", json!({ "key": name }))),
         Ok(Err(unmet)) => Ok(unmet),
-        Err(failure) if failure.code == Code::Missing => {
+        Err(failure) if failure.is(Code::Missing) => {
             Ok(Reply::missing(&name, json!({ "key": name, "revision": null })))
         }
         Err(failure) => Err(failure),

@@ -85,7 +85,7 @@ pub(crate) async fn answer(
 
 /// If the cluster is unavailable, adds which machines it waits for.
 async fn explain_outage(client: &Client, failure: Failure) -> Failure {
-    if !matches!(failure.code, Code::Unavailable | Code::Unknown) {
+    if !failure.is(Code::Unavailable) && !failure.is(Code::Unknown) {
         return failure;
     }
     let Ok((address, server)) = client.status(STATUS_TIMEOUT).await.server else { return failure };

@@ -88,8 +88,8 @@ impl Statements {
             let numbers = self.read_numbers(client, request).await?;
             let txn = fenced(self.txn(&numbers)?, holding)?;
             let committed = client.txn_with(txn, options).await?;
-            let has_changed = matches!(unfenced(&committed), Some((false, _)));
-            if has_changed && Instant::now() < deadline {
+            let numbers_changed = unfenced(&committed).is_some_and(|(unchanged, _)| !unchanged);
+            if numbers_changed && Instant::now() < deadline {
                 continue;
             }
             if let Ok((held, _)) = outcome(&committed) {
@@ -123,29 +123,44 @@ impl Statements {
         Ok(keys.into_iter().cloned().zip(items).collect())
     }
 
-    /// The transaction, on condition that the numbers are still the same. Only the cluster knows which branch it takes,
-    /// so an impossible branch is no error yet: it has no operations.
+    /// The transaction for these numbers, inside one that requires that they are still the same.
+    ///
+    /// Only the cluster knows which branch it takes. So a branch whose sums are impossible is no error yet: it is sent
+    /// without operations.
     fn txn(&self, numbers: &Numbers) -> Result<Txn, Failure> {
-        let is_still = |key: &Key, relation| {
-            let modified = numbers[key].as_ref().map_or(Revision(0), |item| item.modified);
-            let (range, target) = (Range::Key(key.clone()), Target::Modified(modified));
-            Compare { range, relation, target }
+        let operations = |branch: &Branch| branch.operations(numbers).unwrap_or_default();
+        let mut inner = Txn {
+            compares: self.compares.clone(),
+            then: operations(&self.then),
+            otherwise: operations(&self.otherwise),
         };
-        let mut compares = self.compares.clone();
-        for NumberCondition { key, is, than } in &self.number_conditions {
-            // A false condition becomes one that the cluster finds false too: that the revision has changed. The outer
-            // transaction requires that it has not.
-            if !is(&whole_number(numbers, key)?, than) {
-                compares.push(is_still(key, Relation::NotEqual));
+        for condition in &self.number_conditions {
+            if !condition.holds(numbers)? {
+                inner.compares.push(never(&condition.key));
             }
         }
-        let operations = |branch: &Branch| branch.operations(numbers).unwrap_or_default();
-        let (then, otherwise) = (operations(&self.then), operations(&self.otherwise));
-        let inner = Txn { compares, then, otherwise };
-        Ok(Txn {
-            compares: numbers.keys().map(|key| is_still(key, Relation::Equal)).collect(),
-            ..Txn::of([Operation::Txn(Box::new(inner))])
-        })
+        let unchanged = numbers.iter().map(|(key, item)| Compare {
+            range: Range::Key(key.clone()),
+            relation: Relation::Equal,
+            target: Target::Modified(item.as_ref().map_or(Revision(0), |item| item.modified)),
+        });
+        Ok(Txn { compares: unchanged.collect(), ..Txn::of([Operation::Txn(Box::new(inner))]) })
+    }
+}
+
+impl NumberCondition {
+    fn holds(&self, numbers: &Numbers) -> Result<bool, Failure> {
+        let number = whole_number(numbers, &self.key)?;
+        Ok((self.is)(&number, &self.than))
+    }
+}
+
+/// A condition on this key that never holds: no revision is below zero.
+fn never(key: &Key) -> Compare {
+    Compare {
+        range: Range::Key(key.clone()),
+        relation: Relation::Less,
+        target: Target::Modified(Revision(0)),
     }
 }
 
@@ -311,14 +326,12 @@ fn parse_number(text: &str) -> Result<i64, String> {
 
 /// `add` uses the number from before the transaction, so no other line may change the same key.
 fn check_adds(branch: &Branch) -> Result<(), String> {
+    let others = Txn::of(branch.operations.clone());
     let mut seen = BTreeSet::new();
     for AddLine { key, .. } in &branch.adds {
-        let changes = |operation: &Operation| match operation {
-            Operation::Put(put) => put.key == *key,
-            Operation::Delete(delete) => delete.range.contains(key),
-            _ => false,
-        };
-        if !seen.insert(key) || branch.operations.iter().any(changes) {
+        let is_added_twice = !seen.insert(key);
+        let is_changed = others.footprints().any(|it| it.writes && it.range.contains(key));
+        if is_added_twice || is_changed {
             return Err(format!(
                 "{key} has an add, and another line that changes it; combine them into one"
             ));
@@ -356,31 +369,36 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
 }
 
 fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
-    let relation = |sign: &str| match sign {
-        "=" => Some(Relation::Equal),
-        "!=" => Some(Relation::NotEqual),
-        "<" => Some(Relation::Less),
-        ">" => Some(Relation::Greater),
-        _ => None,
-    };
-    let (key, relation, target) = match words {
-        [key, "exists"] => (key, Some(Relation::NotEqual), Target::Created(Revision(0))),
-        [key, "absent"] => (key, Some(Relation::Equal), Target::Created(Revision(0))),
-        [key, "revision", sign, number] => {
-            let number = number.parse().map_err(|_| format!("'{number}' is no revision"))?;
-            (key, relation(sign), Target::Modified(Revision(number)))
-        }
-        [key, sign @ ("=" | "!="), value] => (key, relation(sign), Target::Value((*value).into())),
-        _ => (&"", None, Target::Created(Revision(0))),
-    };
-    let relation = relation.ok_or_else(|| {
+    let unknown = || {
         format!(
             "'{line}' is none of: if KEY = VALUE (or !=), if KEY >= N (or >, <, <=), if KEY exists, \
              if KEY absent, if KEY revision = N (or !=, <, >). Put spaces around the sign: a key \
              may contain it. A value with spaces needs quotes"
         )
-    })?;
-    Ok(Compare { range: Range::Key((*key).into()), relation, target })
+    };
+    let relation = |sign: &str| match sign {
+        "=" => Ok(Relation::Equal),
+        "!=" => Ok(Relation::NotEqual),
+        "<" => Ok(Relation::Less),
+        ">" => Ok(Relation::Greater),
+        _ => Err(unknown()),
+    };
+    let compare = |key: &str, relation, target| {
+        Ok(Compare { range: Range::Key(key.into()), relation, target })
+    };
+    match *words {
+        // A missing key was created at revision zero.
+        [key, "exists"] => compare(key, Relation::NotEqual, Target::Created(Revision(0))),
+        [key, "absent"] => compare(key, Relation::Equal, Target::Created(Revision(0))),
+        [key, "revision", sign, number] => {
+            let number = number.parse().map_err(|_| format!("'{number}' is no revision"))?;
+            compare(key, relation(sign)?, Target::Modified(Revision(number)))
+        }
+        [key, sign @ ("=" | "!="), value] => {
+            compare(key, relation(sign)?, Target::Value(value.into()))
+        }
+        _ => Err(unknown()),
+    }
 }
 
 #[cfg(test)]

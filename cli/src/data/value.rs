@@ -76,7 +76,7 @@ mod tests {
             assert_eq!(take_value(typed, false).unwrap(), meant.as_bytes(), "{typed}");
         }
         let failure = take_value("-", false).unwrap_err();
-        assert_eq!(failure.code, Code::Usage);
+        assert!(failure.is(Code::Usage));
         assert!(failure.to_string().contains("@=-"), "{failure}");
     }
 }

@@ -157,11 +157,11 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
         match outcome {
             Ok(()) => {}
             // Standard output is closed: stop, and exit with the current code.
-            Err(failure) if failure.is_stdout_closed() => break,
+            Err(Failure::StdoutClosed) => break,
             Err(failure) if interactive => print_message(&failure.to_string()),
-            Err(failure) => {
-                print_message(&format!("line {number}: {failure}"));
-                first_failure.get_or_insert(failure.code);
+            Err(Failure::Error { code, why, .. }) => {
+                print_message(&format!("line {number}: {why}"));
+                first_failure.get_or_insert(code);
             }
         }
         if is_broken {
@@ -221,12 +221,13 @@ async fn perform_in_script(
 async fn run_steps(session: &Session, steps: Vec<Step>) -> Code {
     let mut first_failure = None;
     for (at, step) in steps.into_iter().enumerate() {
-        if let Err(failure) = session.perform(step).await {
-            if failure.is_stdout_closed() {
-                break;
+        match session.perform(step).await {
+            Ok(()) => {}
+            Err(Failure::StdoutClosed) => break,
+            Err(Failure::Error { code, why, .. }) => {
+                print_message(&format!("step {}: {why}", at + 1));
+                first_failure.get_or_insert(code);
             }
-            print_message(&format!("step {}: {failure}", at + 1));
-            first_failure.get_or_insert(failure.code);
         }
     }
     first_failure.unwrap_or(Code::Done)

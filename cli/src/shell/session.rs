@@ -56,6 +56,7 @@ impl Session {
             Step::Status => {
                 let health = Health::take(&self.client, STATUS_TIMEOUT).await;
                 status::print(&health, self.request.format())?;
+                status::judge(&health)?;
             }
             Step::Kill { node } => control::kill(self.own_cluster()?, node).await?,
             Step::Restart { node } => control::restart(self.own_cluster()?, node).await?,

@@ -172,7 +172,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for text in ["{", "{}", r#"{"format": 1}"#] {
             std::fs::write(dir.path().join(FILE), text).unwrap();
-            assert_eq!(RuntimeFile::read(dir.path()).unwrap_err().code, Code::Usage);
+            assert!(RuntimeFile::read(dir.path()).unwrap_err().is(Code::Usage));
         }
+    }
+
+    #[test]
+    fn a_directory_is_locked_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let lock = Lock::take(dir.path()).unwrap();
+        let Err(failure) = Lock::take(dir.path()) else { panic!("it was locked twice") };
+        assert!(failure.to_string().contains("quorate down"), "{failure}");
+        drop(lock);
+        drop(Lock::take(dir.path()).unwrap());
     }
 }

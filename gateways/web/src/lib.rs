@@ -28,7 +28,7 @@ use quorate_client::Health;
 use quorate_client::command::{Get, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
 use quorate_protocol::access::Peer;
-use quorate_protocol::rpc::store::Role;
+use quorate_protocol::rpc::store::{NodeStatus, Role};
 use quorate_transport::KnownCluster;
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
@@ -159,8 +159,8 @@ struct HttpState {
 impl HttpState {
     async fn answer<B>(&self, request: &Request<B>, is_trusted: bool) -> Answer {
         match request.uri().path() {
-            "/healthz" => self.health(false).await,
-            "/readyz" => self.health(true).await,
+            "/healthz" => verdict(self.own_status().await.map(drop)),
+            "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
                 page(metrics(&self.client, &self.node).await, "text/plain; version=0.0.4")
             }
@@ -197,22 +197,20 @@ impl HttpState {
         }
     }
 
-    /// Whether this machine's node answers; with `ready`, also whether it is a member that serves. Its role does not
-    /// tell that: a node that is cut off keeps it.
-    async fn health(&self, ready: bool) -> Answer {
-        let why = match self.client.status_of(&self.node, CLUSTER_TIMEOUT).await {
-            Err(error) => Some(error.to_string()),
-            Ok(_) if !ready => None,
-            Ok(node) if matches!(node.role, Role::Coordinator | Role::Member) => {
-                let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
-                serving.err().map(|why| format!("the node does not serve: {why}"))
-            }
-            Ok(node) => Some(format!("the node is no member of the cluster yet: {:?}", node.role)),
-        };
-        match why {
-            Some(why) => status(StatusCode::SERVICE_UNAVAILABLE, why),
-            None => page("ok\n", "text/plain"),
+    /// The status of this machine's node, or why it does not answer.
+    async fn own_status(&self) -> Result<NodeStatus, String> {
+        self.client.status_of(&self.node, CLUSTER_TIMEOUT).await.map_err(|why| why.to_string())
+    }
+
+    /// Checks that this machine's node is a member that serves.
+    async fn check_ready(&self) -> Result<(), String> {
+        let role = self.own_status().await?.role;
+        if !matches!(role, Role::Coordinator | Role::Member) {
+            return Err(format!("the node is no member of the cluster yet: {role:?}"));
         }
+        // A node that is cut off keeps its role.
+        let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
+        serving.map_err(|why| format!("the node does not serve: {why}"))
     }
 
     /// The state of all machines, for the dashboard.
@@ -321,21 +319,16 @@ fn shown(value: &str) -> String {
 /// Returns a decoded query parameter.
 fn parameter(uri: &Uri, name: &str) -> String {
     let query = uri.query().unwrap_or_default();
-    let found = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='));
-    let mut bytes = Vec::new();
-    let mut rest = found.unwrap_or_default().bytes();
-    while let Some(byte) = rest.next() {
-        let hex = |digit: Option<u8>| char::from(digit?).to_digit(16);
-        bytes.push(match byte {
-            b'+' => b' ',
-            b'%' => match (hex(rest.next()), hex(rest.next())) {
-                (Some(high), Some(low)) => u8::try_from(high * 16 + low).unwrap_or(b'?'),
-                _ => b'?',
-            },
-            byte => byte,
-        });
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned()).unwrap_or_default()
+}
+
+/// The response to a health check.
+fn verdict(checked: Result<(), String>) -> Answer {
+    match checked {
+        Ok(()) => page("ok\n", "text/plain"),
+        Err(why) => status(StatusCode::SERVICE_UNAVAILABLE, why),
     }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn page(text: impl Into<Bytes>, kind: &'static str) -> Answer {
@@ -357,7 +350,7 @@ mod tests {
     #[test]
     fn parameters_are_decoded() {
         let uri: Uri = "/api/keys?x=1&prefix=a%2Fb+c%zz&y=2".parse().unwrap();
-        assert_eq!(parameter(&uri, "prefix"), "a/b c?");
+        assert_eq!(parameter(&uri, "prefix"), "a/b c%zz");
         assert_eq!(parameter(&uri, "none"), "");
     }
 }

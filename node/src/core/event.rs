@@ -39,7 +39,7 @@ pub enum Event {
     Appoint(CallId, Box<Appointment>),
     /// From the server: this is the view now.
     Announce(Box<Announcement>),
-    /// From our own coordinator: this view is active. Other nodes send it only if they run an older version.
+    /// From our own coordinator: this view is active.
     Activated(View),
     /// The log has finished this step and every one before it.
     Persisted(Ticket),

@@ -90,9 +90,11 @@ impl Driver {
     }
 
     /// Gives reading and applying their full share of effort again.
-    pub(super) fn rest(&mut self) {
+    pub(super) fn begin_turn(&mut self) {
         self.applying.effort = 0;
-        self.store.iter_mut().for_each(Store::rest);
+        if let Some(store) = &mut self.store {
+            store.begin_turn();
+        }
     }
 
     fn pause(&mut self) {

@@ -189,10 +189,10 @@ impl Driver {
     /// ready, so that batches are as large as possible.
     pub fn settle(&mut self, observer: &mut impl Observer) -> Vec<Output> {
         // Before and after, so that neither the reads of rounds nor other reads can starve the other kind.
-        self.rest();
+        self.begin_turn();
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Drained));
         self.run_cores(observer);
-        self.rest();
+        self.begin_turn();
         std::mem::take(&mut self.out)
     }
 

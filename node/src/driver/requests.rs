@@ -47,10 +47,6 @@ impl Driver {
             ReplicaRequest::Prepare { prepare } => Event::Prepare(call, prepare),
             ReplicaRequest::Pull { pull } => Event::Pull(call, pull),
             ReplicaRequest::CopyFrom { order } => Event::CopyFrom(call, order),
-            ReplicaRequest::Alert { alert } => {
-                self.answer(call, Response::Replica(ReplicaResponse::Alert(())));
-                Event::Activated(alert.view)
-            }
             ReplicaRequest::ReportNode { report } => {
                 self.answer(call, Response::Replica(ReplicaResponse::ReportNode(())));
                 return self.work.push_back(Work::Coordinator(CoordinatorEvent::Reported(report)));

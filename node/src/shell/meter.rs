@@ -33,7 +33,7 @@ pub(super) struct PendingRequest {
 
 impl PendingRequest {
     pub(super) fn new(request: &StoreRequest) -> Self {
-        Self { at: Instant::now(), what: request.rpc(), key: request.key().cloned() }
+        Self { at: Instant::now(), what: request.rpc(), key: request.key() }
     }
 }
 

@@ -59,7 +59,7 @@ use self::inbox::{Inbox, Input};
 use self::job_thread::JobThread;
 use self::meter::PendingRequest;
 use self::open::Opened;
-use self::registry::RegistryClient;
+use self::registry::Servers;
 use self::trace::Timeline;
 use crate::core::event::Event;
 use crate::core::{Core, NodeIdentity};
@@ -152,7 +152,7 @@ async fn run_once(
     let directory = Directory::open(&config.data, StoreId(random_u128()));
     let directory = directory.map_err(OpenFailed::from)?;
     let cluster = config.cluster.clone();
-    let server = RegistryClient::new(&config.servers, &cluster);
+    let server = Servers::new(&config.servers, &cluster);
     if let Some((known, _)) = directory.identity {
         cluster.set_id(known);
         // Check this before opening the files. Opening changes them, and they may belong to another cluster.
@@ -231,7 +231,7 @@ struct Shell {
     log_thread: JobThread<LogJob>,
     checkpoint_thread: JobThread<(u64, CheckpointStep)>,
     heartbeats: HeartbeatThread,
-    server: RegistryClient,
+    server: Servers,
     cluster: KnownCluster,
     inbox: Inbox,
     directory: Directory,

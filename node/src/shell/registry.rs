@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::rpc::registry::{
-    RegisterRequest, Registered, RegistryError, RegistryRequest, RegistryResponse,
+    RegisterRequest, Registered, RegistryClient, RegistryError, RegistryRequest, RegistryResponse,
 };
 use quorate_transport::leader::{RegistryLink, ask_leader};
+use quorate_transport::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
 use quorate_transport::{CallError, KnownCluster, Link, Service};
 
 /// The timeout of one call to a server.
@@ -22,7 +23,7 @@ const RESIGN_ATTEMPTS_MAX: u32 = 20;
 
 /// A client of the registry, which is one server, or several of which one leads.
 #[derive(Clone)]
-pub(crate) struct RegistryClient {
+pub(crate) struct Servers {
     /// The servers from the configuration.
     given: Vec<RegistryLink>,
     /// The last leader.
@@ -30,7 +31,7 @@ pub(crate) struct RegistryClient {
     cluster: KnownCluster,
 }
 
-impl RegistryClient {
+impl Servers {
     pub(crate) fn new(addresses: &[String], cluster: &KnownCluster) -> Self {
         let link = |address: &String| link(address, cluster);
         let given = addresses.iter().map(link).collect();
@@ -45,7 +46,7 @@ impl RegistryClient {
             let is_only = self.given.iter().all(|given| given.address() == leader.address());
             let patience = if is_only { TIMEOUT } else { ATTEMPT_TIMEOUT };
             match leader.call(request.clone(), patience).await {
-                Ok(answer) if answer.not_leading().is_none() => return Ok(answer),
+                Ok(answer) if !answer.is_not_leading() => return Ok(answer),
                 Err(error) if is_only => return Err(error),
                 _ => *self.leader() = None,
             }
@@ -106,20 +107,18 @@ impl RegistryClient {
         &self,
         mut registering: RegisterRequest,
     ) -> Result<Registered, RegisterFailed> {
+        let registry = RegistryClient::from(self.clone());
         let mut wait = REGISTER_AGAIN_MIN;
         let mut last_error = None;
         loop {
-            let request = RegistryRequest::Register { registering: registering.clone() };
-            let error = match self.ask(request).await {
-                Ok(RegistryResponse::Register(Ok(registered))) => return Ok(registered),
-                Ok(RegistryResponse::Register(Err(RegistryError::Prove { proof }))) => {
+            let answer = registry.register(within(TIMEOUT), registering.clone()).await;
+            let error = match answer.map_err(unwrap_error) {
+                Ok(Ok(registered)) => return Ok(registered),
+                Ok(Err(RegistryError::Prove { proof })) => {
                     registering.proof = proof;
                     continue;
                 }
-                Ok(RegistryResponse::Register(Err(refused))) => {
-                    return Err(RegisterFailed::Refused(refused));
-                }
-                Ok(_) => self.given[0].wrong_answer(),
+                Ok(Err(refused)) => return Err(RegisterFailed::Refused(refused)),
                 Err(error @ CallError::Rejected(_)) => return Err(RegisterFailed::Rejected(error)),
                 Err(error) => error,
             };
@@ -131,6 +130,16 @@ impl RegistryClient {
             tokio::time::sleep(wait).await;
             wait = (wait * 2).min(REGISTER_AGAIN_MAX);
         }
+    }
+}
+
+impl Stub for Servers {
+    type Req = RegistryRequest;
+    type Resp = RegistryResponse;
+
+    /// The timeouts are those of [`ask`](Self::ask).
+    async fn call(&self, _: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
+        self.ask(request).await.map_err(wrap_error)
     }
 }
 

@@ -169,7 +169,7 @@ impl Timeline {
     fn change_arrived(&mut self, call: CallId, change: &Change) {
         if self.unanswered.len() < OPEN_SPANS_MAX {
             let (id, key) = (change.token.id(), change.command.first_key());
-            let key = key.map(Key::to_string).unwrap_or_default();
+            let key = key.as_ref().map(Key::to_string).unwrap_or_default();
             let span = tracing::debug_span!(parent: None, "order", request = %id, key);
             self.ordering.insert(id, span);
             self.unanswered.insert(call, id);
@@ -191,7 +191,7 @@ impl Timeline {
             let Some(id) = entry.token.map(|token| token.id()) else { continue };
             self.ordering.remove(&id);
             let (key, version) = (entry.command.first_key(), entry.version);
-            let key = key.map(Key::to_string).unwrap_or_default();
+            let key = key.as_ref().map(Key::to_string).unwrap_or_default();
             tracing::debug!(request = %id, key, %version, "order");
         }
         if self.committing.len() < OPEN_SPANS_MAX {

@@ -55,3 +55,28 @@ fn a_range_whose_end_is_before_its_start_is_empty() {
     assert_eq!(map.range::<Key, _>(range.bounds()).count(), 0);
     assert!(!range.contains(&"a".into()) && !range.contains(&"b".into()));
 }
+
+#[test]
+fn footprints_cover_both_branches_and_nested_transactions_in_order() {
+    let nested = Txn { otherwise: Txn::put("c", "value").then, ..Txn::delete("b") };
+    let txn = Txn {
+        otherwise: Txn::get("d").then,
+        ..Txn::of([Txn::get("a").then.remove(0), Operation::Txn(Box::new(nested))])
+    };
+    let found = txn.footprints().map(|it| (it.range.to_string(), it.reads, it.writes, it.grows));
+    let wanted = [
+        ("a", true, false, false),
+        ("b", false, true, false),
+        ("c", false, true, true),
+        ("d", true, false, false),
+    ];
+    assert!(found.eq(wanted.map(|(key, reads, writes, grows)| (
+        key.to_owned(),
+        reads,
+        writes,
+        grows
+    ))));
+    assert_eq!(txn.bytes(), "abcdvalue".len());
+    assert!(txn.grows() && !Txn::delete("b").grows());
+    assert!(!txn.is_read() && Txn::get("a").is_read());
+}

@@ -377,12 +377,9 @@ impl RegistryResponse {
         }
     }
 
-    /// If this answer is from a server that does not lead: the leader's address, as far as it is known.
+    /// Whether this answer is from a server that does not lead.
     #[must_use]
-    pub fn not_leading(&self) -> Option<Option<&str>> {
-        match self.error()? {
-            RegistryError::NotLeading { leader } => Some(leader.as_deref()),
-            _ => None,
-        }
+    pub fn is_not_leading(&self) -> bool {
+        matches!(self.error(), Some(RegistryError::NotLeading { .. }))
     }
 }

@@ -4,11 +4,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{Epoch, Fingerprint, History, NodeId};
-use crate::list;
 use crate::rpc::Declined;
 use crate::rpc::store::Refused;
 use crate::version::{Promise, Version};
-use crate::view::{NODES_MAX, View};
 
 /// The calls that nodes answer for one another.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -26,9 +24,6 @@ pub trait Replica {
     async fn confirm() -> Result<Confirmed, Refused>;
     /// From any node to the coordinator: another node is silent.
     async fn report_node(report: NodeReport);
-    /// From the coordinator to all nodes: the view has changed. Only older versions call this, because the
-    /// server and heartbeats say it as well.
-    async fn alert(alert: ViewAlert);
 }
 
 /// Asks for a promise.
@@ -171,13 +166,4 @@ pub struct NodeReport {
     pub epoch: Epoch,
     pub reporter: NodeId,
     pub silent: NodeId,
-}
-
-/// Announces a new view.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ViewAlert {
-    pub view: View,
-    /// The nodes that were removed because they were silent.
-    #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
-    pub evicted: Vec<NodeId>,
 }

@@ -1,7 +1,8 @@
 //! The table of settings: name, format, bounds and meaning of each.
 
-use super::{HOUR, ROWS, SECOND, Settings};
+use super::{ROWS, Settings};
 use crate::time::Millis;
+use crate::units::{self, SIZES, TIMES};
 
 /// The longest pattern.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
@@ -42,8 +43,8 @@ impl Row {
         // The accessor needs `&mut`, and so a copy. Settings are small and rarely printed.
         let mut copy = settings.clone();
         match self.kind {
-            Kind::Time(_, _, at) => format_with_unit(at(&mut copy).0, TIMES),
-            Kind::Size(_, _, at) => format_with_unit(*at(&mut copy), SIZES),
+            Kind::Time(_, _, at) => units::format(at(&mut copy).0, TIMES),
+            Kind::Size(_, _, at) => units::format(*at(&mut copy), SIZES),
             Kind::Count(_, _, at) => at(&mut copy).to_string(),
             Kind::Pattern(at) => at(&mut copy).clone(),
             Kind::Switch(at) => if *at(&mut copy) { "on" } else { "off" }.to_owned(),
@@ -53,10 +54,10 @@ impl Row {
     /// Writes a typed value into `settings`, if it is within the setting's own bounds.
     pub(super) fn write(&self, settings: &mut Settings, value: &str) -> Result<(), String> {
         let written = match self.kind {
-            Kind::Time(least, most, at) => parse_with_unit(value, TIMES)
+            Kind::Time(least, most, at) => units::parse(value, TIMES)
                 .filter(|time| (least..=most).contains(time))
                 .map(|time| *at(settings) = Millis(time)),
-            Kind::Size(least, most, at) => parse_with_unit(value, SIZES)
+            Kind::Size(least, most, at) => units::parse(value, SIZES)
                 .filter(|size| (least..=most).contains(size))
                 .map(|size| *at(settings) = size),
             Kind::Count(least, most, at) => (value.parse().ok())
@@ -72,7 +73,9 @@ impl Row {
         written.ok_or_else(|| {
             let bounds = self.bounds();
             let fix = match self.kind {
-                Kind::Time(..) => format!("write a time from {bounds}, with a unit (ms, s, m, h)"),
+                Kind::Time(..) => {
+                    format!("write a time from {bounds}, with a unit (ms, s, m, h, d)")
+                }
                 Kind::Size(..) => {
                     format!("write a size from {bounds}, with a unit (B, KiB, MiB, GiB)")
                 }
@@ -86,8 +89,8 @@ impl Row {
 
     /// The bounds, as text.
     fn bounds(&self) -> String {
-        let range = |least, most, units| {
-            format!("{} to {}", format_with_unit(least, units), format_with_unit(most, units))
+        let range = |least, most, table| {
+            format!("{} to {}", units::format(least, table), units::format(most, table))
         };
         match self.kind {
             Kind::Time(least, most, _) => range(least, most, TIMES),
@@ -97,28 +100,6 @@ impl Row {
             Kind::Switch(_) => "on or off".to_owned(),
         }
     }
-}
-
-const TIMES: &[(&str, u64)] = &[("ms", 1), ("h", HOUR), ("m", 60 * SECOND), ("s", SECOND)];
-const SIZES: &[(&str, u64)] =
-    &[("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("B", 1)];
-
-/// Parses a whole number with a unit. Units match in order, so `KiB` must come before `B`.
-fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (number, factor) = units
-        .iter()
-        .find_map(|(unit, factor)| Some((text.strip_suffix(unit)?.trim_end(), *factor)))?;
-    // `u64` would accept a plus sign.
-    let digits = number.starts_with(|first: char| first.is_ascii_digit());
-    digits.then(|| number.parse::<u64>().ok()?.checked_mul(factor)).flatten()
-}
-
-/// Formats a number with the largest unit that leaves it whole.
-fn format_with_unit(number: u64, units: &[(&str, u64)]) -> String {
-    let fits = |factor: u64| factor == 1 || number >= factor && number.is_multiple_of(factor);
-    let largest = units.iter().filter(|(_, factor)| fits(*factor)).max_by_key(|it| it.1);
-    let (unit, factor) = largest.expect("each table has a unit of one");
-    format!("{}{unit}", number / factor)
 }
 
 /// The table in `docs/settings.md`.

@@ -20,7 +20,7 @@ fn valid_values_and_how_they_print() {
         ("stop_grace", "2m", "2m"),
         ("stop_grace", "0ms", "0ms"),
         ("stop_grace", "60s", "1m"),
-        ("history_keep", "24h", "24h"),
+        ("history_keep", "24h", "1d"),
         ("reconnect_attempts", "3", "3"),
         ("key_pattern", "", ""),
         ("key_pattern", "[a-z]+", "[a-z]+"),

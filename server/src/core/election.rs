@@ -76,6 +76,16 @@ enum Phase {
     Appointing,
 }
 
+/// Whether the incumbent keeps its role, which would end the election without a new coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Incumbent {
+    Stays,
+    /// Its answer decides, and has not come yet.
+    Awaited,
+    /// It has no special claim.
+    Competes,
+}
+
 impl Election {
     pub(super) fn new(cause: Cause, since: Moment) -> Self {
         Self {
@@ -95,6 +105,11 @@ impl Election {
     /// Whether the answer to an appointment is awaited.
     pub(super) fn is_appointing(&self) -> bool {
         self.phase == Phase::Appointing
+    }
+
+    /// What is known of a node in this round; `None` until it has answered or failed to.
+    fn standing(&self, node: NodeId) -> Option<Standing> {
+        self.answers.get(&node).copied().flatten()
     }
 
     /// The nodes whose answer passes `test`.
@@ -254,8 +269,18 @@ impl Core {
             // All candidates were tried. Those that still answer may be tried again.
             election.tried.clear();
         }
-        if self.restore_members(&active, closed) || self.incumbent_wins(&active, closed) {
-            return;
+        match self.incumbent_after_failed_change(&active, closed) {
+            Incumbent::Stays => return self.restore_members(&active),
+            Incumbent::Awaited => return,
+            Incumbent::Competes => self.give_up_restoring(),
+        }
+        match self.incumbent_of_two(&active, closed) {
+            Incumbent::Stays => {
+                self.election = None;
+                return;
+            }
+            Incumbent::Awaited => return,
+            Incumbent::Competes => {}
         }
         if awaits_member {
             return;
@@ -281,45 +306,45 @@ impl Core {
         })
     }
 
-    /// After a failed change of members: restores the old ones, if the incumbent answers. Returns `false` if the
-    /// election must go on, and `true` if the old members are restored or the incumbent's answer is still awaited.
-    fn restore_members(&mut self, active: &View, closed: bool) -> bool {
-        let Some(election) = &mut self.election else { return false };
-        let Some(incumbent) = election.to_restore else { return false };
-        match election.answers.get(&incumbent).copied().flatten() {
-            Some(Standing::Fit) if self.state.copies().allows(&active.members) => {
-                self.election = None;
-                self.propose(active.members.clone(), incumbent, Kind::Restored);
-                self.appoint();
-                true
-            }
-            None if !closed => true,
-            _ => {
-                election.to_restore = None;
-                false
-            }
+    /// After a failed change of members, the incumbent stays with the old ones if it answers.
+    fn incumbent_after_failed_change(&self, active: &View, closed: bool) -> Incumbent {
+        let Some(election) = &self.election else { return Incumbent::Competes };
+        let Some(incumbent) = election.to_restore else { return Incumbent::Competes };
+        match election.standing(incumbent) {
+            Some(Standing::Fit) if self.state.copies().allows(&active.members) => Incumbent::Stays,
+            None if !closed => Incumbent::Awaited,
+            _ => Incumbent::Competes,
         }
     }
 
-    /// With two members, each could depose the other. So the incumbent wins while the server is in contact with it.
-    /// Returns `false` if the election must go on, and `true` if the incumbent has won or its answer is still awaited.
-    fn incumbent_wins(&mut self, active: &View, closed: bool) -> bool {
-        let Some(election) = &self.election else { return false };
+    /// Ends the election, and proposes the old members under the incumbent again.
+    fn restore_members(&mut self, active: &View) {
+        let Some(incumbent) = self.election.take().and_then(|it| it.to_restore) else { return };
+        self.propose(active.members.clone(), incumbent, Kind::Restored);
+        self.appoint();
+    }
+
+    fn give_up_restoring(&mut self) {
+        if let Some(election) = &mut self.election {
+            election.to_restore = None;
+        }
+    }
+
+    /// With two members, each could depose the other. So the incumbent stays while the server is in contact with it.
+    fn incumbent_of_two(&self, active: &View, closed: bool) -> Incumbent {
+        let Some(election) = &self.election else { return Incumbent::Competes };
         if !self.incumbent_may_stay(election) || active.members.len() != 2 {
-            return false;
+            return Incumbent::Competes;
         }
-        let wins = match election.answers.get(&active.coordinator).copied().flatten() {
-            Some(standing) if standing.counts() => true,
+        let is_alive = match election.standing(active.coordinator) {
+            None if !closed => return Incumbent::Awaited,
             // A timeout proves nothing: recent contact decides.
-            Some(Standing::Silent(Silence::Timeout)) => self.is_in_contact(active.coordinator),
-            None if closed => self.is_in_contact(active.coordinator),
-            None => return true,
-            Some(_) => false,
+            None | Some(Standing::Silent(Silence::Timeout)) => {
+                self.is_in_contact(active.coordinator)
+            }
+            Some(standing) => standing.counts(),
         };
-        if wins {
-            self.election = None;
-        }
-        wins
+        if is_alive { Incumbent::Stays } else { Incumbent::Competes }
     }
 
     /// Whether the coordinator stays if it is back in contact: it was only reported, and has not resigned since.

@@ -510,30 +510,43 @@ impl Seat {
 
     /// What to ask a seat now, if anything, and when to ask again.
     fn question(&self, place: &Place, peer: &Peer) -> Option<(PeerRequest, Millis)> {
-        let is_due = self.now >= peer.next;
+        let is_time = self.now >= peer.next;
+        if place.store == StoreId::default() {
+            // Nobody is known at this address yet.
+            return is_time.then(|| self.poll(place, peer));
+        }
         match &self.role {
-            _ if place.store == StoreId::default() => is_due.then(|| self.poll(place, peer)),
             Role::Leader(lead) => {
                 let record = &self.start.record;
-                let lacks = peer.step != record.step();
-                // The last case: an effect waits for a newer confirmation than this peer's last one.
-                let is_due = is_due || lacks || lead.must_follow() >= Some(peer.confirmed.0);
-                let state = record.state().filter(|_| lacks).map(|state| Box::new(state.clone()));
-                let question = PeerRequest::Accept(record.step(), state);
-                is_due.then_some((question, Millis(self.suspect_after().0 / 5)))
+                let lacks_state = peer.step != record.step();
+                // An effect waits for a newer confirmation than this seat's last one.
+                let must_confirm = lead.must_follow().is_some_and(|ask| ask >= peer.confirmed.0);
+                if !(is_time || lacks_state || must_confirm) {
+                    return None;
+                }
+                let state = record.state().filter(|_| lacks_state).cloned().map(Box::new);
+                Some((
+                    PeerRequest::Accept(record.step(), state),
+                    Millis(self.suspect_after().0 / 5),
+                ))
             }
             Role::Candidate(campaign) => {
                 let asks = self.outbox.is_durable() && !campaign.promises.contains(&place.store);
                 asks.then_some((PeerRequest::Promise(campaign.ballot), POLL_INTERVAL))
             }
             Role::Follower => {
-                // Only an answer from after the loss of the leader shows that the other seat has lost it, too.
-                let known = peer.seen.as_ref().map(|(at, _)| *at);
-                let since = self.leaderless_since.filter(|since| *since <= self.now);
-                let is_old = since.is_some_and(|since| known < Some(since));
-                (is_due || is_old).then(|| self.poll(place, peer))
+                (is_time || self.was_polled_before_loss(peer)).then(|| self.poll(place, peer))
             }
         }
+    }
+
+    /// Whether the leader is lost, and this seat was not polled since. Only a later answer shows whether it has lost the
+    /// leader too.
+    fn was_polled_before_loss(&self, peer: &Peer) -> bool {
+        let Some(lost_at) = self.leaderless_since.filter(|since| *since <= self.now) else {
+            return false;
+        };
+        peer.seen.as_ref().is_none_or(|(asked_at, _)| *asked_at < lost_at)
     }
 }
 

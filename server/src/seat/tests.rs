@@ -220,7 +220,7 @@ fn an_isolated_leader_answers_nothing_that_a_node_relies_on() {
     world.wait(LONG);
     let leaders = world.leaders();
     assert!(leaders.len() == 1 && leaders != [first], "{leaders:?}");
-    let is_refused = |answer: &RegistryResponse| answer.not_leading().is_some();
+    let is_refused = |answer: &RegistryResponse| answer.is_not_leading();
     assert!(world.answers.values().all(is_refused), "{:?}", world.answers);
     // What it wrote alone is gone.
     world.away.clear();

@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-use super::state_file::{Store, StoreError};
+use super::state_file::StoreError;
 use crate::core::event::Ticket;
 use crate::seat::record::Record;
 
@@ -23,7 +23,7 @@ impl Disk {
     /// Starts the thread. It reports every write to `done` and ends after a failed one. It owns
     /// `done`, so the receiver notices its end even after a panic.
     pub(crate) fn start(
-        store: Store,
+        save: impl Fn(&Record) -> Result<(), StoreError> + Send + 'static,
         done: mpsc::UnboundedSender<Result<Ticket, StoreError>>,
     ) -> std::io::Result<Self> {
         let (next, mut queued) = watch::channel(Next::None);
@@ -31,7 +31,7 @@ impl Disk {
         let thread = std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
             while runtime.block_on(queued.changed()).is_ok() {
                 let Some((ticket, state)) = queued.borrow_and_update().clone() else { continue };
-                let outcome = store.save(&state).map(|()| ticket);
+                let outcome = save(&state).map(|()| ticket);
                 let failed = outcome.is_err();
                 if done.send(outcome).is_err() || failed {
                     break;

@@ -153,58 +153,69 @@ impl Server {
     /// When the state cannot be written, or the core finds that it was lost.
     pub async fn run(self, port: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { store, start, known } = self;
-        let mut listener =
-            Listener::from_tcp(port, Service::OF_SERVER, known.clone(), StoreId::default());
-        let (inbox, mut incoming) = mpsc::unbounded_channel();
-        let (done, mut written) = mpsc::unbounded_channel();
-        let (asked, mut questions) = mpsc::unbounded_channel();
-        let (answers, mut answered) = mpsc::unbounded_channel();
-        let disk = Disk::start(store, done).map_err(Error::Thread)?;
-        let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
-        let mut shell = Shell {
-            seat: Seat::new(start, rng, Moment(0)),
-            started: Instant::now(),
-            calls: BTreeMap::new(),
-            questions: BTreeMap::new(),
-            last_call: 0,
-            nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
-            seat_links: SeatLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
-            known,
-            view: None,
-            disk,
-            stopped: None,
-            election: None,
-        };
-        let mut connections = JoinSet::new();
-        let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut stop = pin!(stop);
-        loop {
-            tokio::select! {
-                () = &mut stop => return Ok(()),
-                Some((who, request, responder)) = incoming.recv() => {
-                    shell.call(&who, request, responder);
-                }
-                Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
-                Some(event) = answered.recv() => shell.step(event),
-                outcome = written.recv() => {
-                    let ticket = outcome.ok_or(Error::DiskThread)??;
-                    shell.step(Event::Saved(ticket));
-                }
-                _ = ticks.tick() => shell.step(Event::Tick),
-                accepted = listener.accept() => match accepted {
-                    Ok(accepted) if accepted.service() == Service::Seat => {
-                        connections.spawn(serve(accepted, asked.clone()));
-                    }
-                    Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
-                    Err(why) => debug!(%why, "turned away"),
-                },
-                Some(_) = connections.join_next() => {}
+        run(start, known, move |record| store.save(record), port, stop).await
+    }
+}
+
+/// The event loop. `save` makes a record durable.
+async fn run(
+    start: Start,
+    known: KnownCluster,
+    save: impl Fn(&Record) -> Result<(), StoreError> + Send + 'static,
+    port: TcpListener,
+    stop: impl Future<Output = ()>,
+) -> Result<(), Error> {
+    let mut listener =
+        Listener::from_tcp(port, Service::OF_SERVER, known.clone(), StoreId::default());
+    let (inbox, mut incoming) = mpsc::unbounded_channel();
+    let (done, mut written) = mpsc::unbounded_channel();
+    let (asked, mut questions) = mpsc::unbounded_channel();
+    let (answers, mut answered) = mpsc::unbounded_channel();
+    let disk = Disk::start(save, done).map_err(Error::Thread)?;
+    let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
+    let mut shell = Shell {
+        seat: Seat::new(start, rng, Moment(0)),
+        started: Instant::now(),
+        calls: BTreeMap::new(),
+        questions: BTreeMap::new(),
+        last_call: 0,
+        nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
+        seat_links: SeatLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
+        known,
+        logged: Logged::Follows,
+        disk,
+        stopped: None,
+        election: None,
+    };
+    let mut connections = JoinSet::new();
+    let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut stop = pin!(stop);
+    loop {
+        tokio::select! {
+            () = &mut stop => return Ok(()),
+            Some((who, request, responder)) = incoming.recv() => {
+                shell.call(&who, request, responder);
             }
-            if let Some(reason) = shell.stopped.take() {
-                tokio::time::sleep(Duration::from_millis(LINGER_MS)).await;
-                return Err(Error::Stopped(reason));
+            Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
+            Some(event) = answered.recv() => shell.step(event),
+            outcome = written.recv() => {
+                let ticket = outcome.ok_or(Error::DiskThread)??;
+                shell.step(Event::Saved(ticket));
             }
+            _ = ticks.tick() => shell.step(Event::Tick),
+            accepted = listener.accept() => match accepted {
+                Ok(accepted) if accepted.service() == Service::Seat => {
+                    connections.spawn(serve(accepted, asked.clone()));
+                }
+                Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
+                Err(why) => debug!(%why, "turned away"),
+            },
+            Some(_) = connections.join_next() => {}
+        }
+        if let Some(reason) = shell.stopped.take() {
+            tokio::time::sleep(Duration::from_millis(LINGER_MS)).await;
+            return Err(Error::Stopped(reason));
         }
     }
 }
@@ -232,8 +243,8 @@ struct PendingCall {
     sees_users: bool,
     /// Whether the caller is a machine of the cluster.
     is_machine: bool,
-    /// Whether this is an operator's command that this server may have begun to carry out.
-    may_be_done: bool,
+    /// Whether this is an operator's command that came while this server led. It may be carried out.
+    is_command_at_leader: bool,
 }
 
 impl PendingCall {
@@ -269,9 +280,15 @@ struct Shell {
     stopped: Option<StopReason>,
     /// The span of the election that is under way.
     election: Option<tracing::Span>,
-    /// The last logged leadership and view: outer `None` while this seat does not lead, inner
-    /// `None` without an active view.
-    view: Option<Option<Epoch>>,
+    logged: Logged,
+}
+
+/// What the log last said of this server.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Logged {
+    Follows,
+    LeadsWithoutView,
+    Leads(Epoch),
 }
 
 impl Shell {
@@ -283,38 +300,44 @@ impl Shell {
     ) {
         let is_machine = self.known.is_machine(who);
         let is_operator = is_operator(self.known.access().as_deref(), who, is_machine);
-        let caller = request.required_authority();
-        let may = match caller {
+        let needed = request.required_authority();
+        let has_authority = match needed {
             Authority::Anyone => true,
             Authority::Machine => is_machine,
             Authority::Administrator => is_operator,
         };
-        if let Some(refusal) = request.refusal().filter(|_| !may) {
-            // A command that has no answer yet may have changed these rules already, here or at the leader.
-            // A server without a registry knows no users, and decides only who may rebuild one.
-            let rebuilds =
-                matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
-            let follows =
-                self.seat.follows().filter(|_| self.known.access().is_some() || !rebuilds);
-            let is_busy = self.calls.values().any(|it| it.may_be_done);
-            let ask_again = is_busy.then_some(RegistryError::NotLeading { leader: None });
-            if let Some(not_yet) = follows.or(ask_again) {
-                return responder.send(refusal(not_yet));
-            }
-            warn!(target: AUDIT, %who, wants = ?caller, "denied a call to the registry");
-            let for_machines = caller == Authority::Machine;
-            let denied = RegistryError::Denied { who: who.to_string(), for_machines };
-            return responder.send(refusal(denied));
+        if !has_authority && let Some(refusal) = request.refusal() {
+            return responder.send(refusal(self.deny(who, &request)));
         }
+        let leads = self.seat.follows().is_none();
         let waiting = PendingCall {
             responder,
             sees_users: is_machine || is_operator,
             is_machine: **who == Peer::Machine,
-            may_be_done: caller == Authority::Administrator && self.seat.follows().is_none(),
+            is_command_at_leader: needed == Authority::Administrator && leads,
         };
         let call = self.next_call();
         self.calls.insert(call, waiting);
         self.step(Event::Call(call, request));
+    }
+
+    /// The error for a caller who lacks the authority by our rules. Those may be out of date: then the caller is told to
+    /// ask again.
+    fn deny(&self, who: &Peer, request: &RegistryRequest) -> RegistryError {
+        // A server without a registry has no leader to refer to, and decides by itself who may rebuild one.
+        let is_rebuild =
+            matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
+        let decides_alone = is_rebuild && self.known.access().is_none();
+        if !decides_alone && let Some(ask_the_leader) = self.seat.follows() {
+            return ask_the_leader;
+        }
+        // An unanswered command may have changed the rules already.
+        if self.calls.values().any(|call| call.is_command_at_leader) {
+            return RegistryError::NotLeading { leader: None };
+        }
+        let needed = request.required_authority();
+        warn!(target: AUDIT, %who, wants = ?needed, "denied a call to the registry");
+        RegistryError::Denied { who: who.to_string(), for_machines: needed == Authority::Machine }
     }
 
     fn peer_call(&mut self, incoming: SeatRequest, responder: Responder<SeatResponse>) {
@@ -348,22 +371,25 @@ impl Shell {
     /// Logs when this seat begins or ceases to lead, and each new view.
     fn log_view(&mut self) {
         let state = self.seat.core().map(Core::state);
-        let active = state.map(|state| state.active.as_ref());
-        let view = active.map(|view| view.map(|view| view.epoch));
-        if view == self.view {
-            return;
-        }
-        if view.is_some() != self.view.is_some() {
-            let what =
-                if view.is_some() { "this server leads" } else { "this server no longer leads" };
-            info!("{what}");
-        }
-        match (active, self.view) {
-            (Some(Some(view)), _) => info!(%view, "view active"),
-            (Some(None), Some(Some(_))) => warn!("no view: the operator abandoned the data"),
+        let active = state.and_then(|state| state.active.as_ref());
+        let now = match (state, active) {
+            (None, _) => Logged::Follows,
+            (Some(_), None) => Logged::LeadsWithoutView,
+            (Some(_), Some(view)) => Logged::Leads(view.epoch),
+        };
+        let before = std::mem::replace(&mut self.logged, now);
+        match (before, now) {
+            _ if before == now => return,
+            (Logged::Follows, _) => info!("this server leads"),
+            (_, Logged::Follows) => info!("this server no longer leads"),
+            (Logged::Leads(_), Logged::LeadsWithoutView) => {
+                warn!("no view: the operator abandoned the data");
+            }
             _ => {}
         }
-        self.view = view;
+        if let Some(view) = active {
+            info!(%view, "view active");
+        }
     }
 
     /// Logs when an election begins, and when it ends.
@@ -391,13 +417,14 @@ impl Shell {
                 self.disk.write(ticket, record);
             }
             Effect::Reply(call, answer) => {
-                // A deposed leader may have written the command, and its successor may run it. Without an answer, the
-                // caller knows that.
-                let is_unsure = |it: &PendingCall| it.may_be_done && answer.not_leading().is_some();
-                if let Some(waiting) = self.calls.remove(&call).filter(|it| !is_unsure(it)) {
-                    let state = self.seat.core().map(Core::state);
-                    waiting.send(*answer, state.map(|state| &state.directory));
+                let Some(waiting) = self.calls.remove(&call) else { return };
+                // A deposed leader may have written the command, and its successor may run it. So it must not say that
+                // nothing was done. Without an answer, the caller knows that the outcome is unknown.
+                if waiting.is_command_at_leader && answer.is_not_leading() {
+                    return;
                 }
+                let state = self.seat.core().map(Core::state);
+                waiting.send(*answer, state.map(|state| &state.directory));
             }
             Effect::PeerReply(call, answer) => {
                 if let Some(responder) = self.questions.remove(&call) {

@@ -5,11 +5,14 @@
 //! with elections and new views. The connection names the store that the directory binds to the
 //! node. If another store answers, that proves only that the node is gone.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use quorate_protocol::ids::{NodeId, StoreId};
 use quorate_protocol::rpc::appoint::{
-    Announcement, AppointeeRequest, AppointeeResponse, Appointment, Survey,
+    Announcement, AppointeeClient, AppointeeRequest, AppointeeResponse, Appointment, Survey,
+};
+use quorate_transport::stub::{
+    Context, RpcError, Stub, time_left, unwrap_error, within, wrap_error,
 };
 use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service};
 use tokio::sync::mpsc;
@@ -30,72 +33,71 @@ pub(crate) struct NodeCalls {
 impl NodeCalls {
     /// Asks a node for its identity.
     pub(crate) fn survey(&self, id: SurveyId, node: NodeId, place: Place, timeout: Duration) {
-        self.call(place, AppointeeRequest::Survey {}, timeout, move |answer| {
-            let result = match answer {
-                Ok(AppointeeResponse::Survey(survey)) => Ok(survey),
-                Ok(_) => Err(Silence::Timeout),
+        let node_client = self.client(place);
+        self.report(async move {
+            let result = match node_client.survey(within(timeout)).await.map_err(unwrap_error) {
+                Ok(survey) => Ok(survey),
                 Err(CallError::Rejected(ConnectError::OtherStore { found, .. })) => {
                     Ok(stranger(found))
                 }
                 Err(error) => Err(silence(&error)),
             };
-            Some(Event::SurveyAnswer(id, node, result))
+            Event::SurveyAnswer(id, node, result)
         });
     }
 
     /// Tells a node to coordinate.
     pub(crate) fn appoint(&self, place: Place, appointment: Appointment, timeout: Duration) {
         let epoch = appointment.view.epoch;
-        self.call(place, AppointeeRequest::Appoint { appointment }, timeout, move |answer| {
-            let result = match answer {
-                Ok(AppointeeResponse::Appoint(result)) => result.map_err(NotAppointed::Refused),
-                Ok(_) => Err(NotAppointed::Unreachable(Silence::Timeout)),
-                Err(error) => Err(NotAppointed::Unreachable(silence(&error))),
+        let node = self.client(place);
+        self.report(async move {
+            let result = match node.appoint(within(timeout), appointment).await {
+                Ok(result) => result.map_err(NotAppointed::Refused),
+                Err(error) => Err(NotAppointed::Unreachable(silence(&unwrap_error(error)))),
             };
-            Some(Event::AppointAnswer(epoch, result))
+            Event::AppointAnswer(epoch, result)
         });
     }
 
     /// Sends a node the views and the directory. If that fails, it learns them from heartbeats.
     pub(crate) fn announce(&self, place: Place, announcement: Announcement, timeout: Duration) {
-        self.call(place, AppointeeRequest::Announce { announcement }, timeout, |_| None);
+        let node = self.client(place);
+        tokio::spawn(async move { node.announce(within(timeout), announcement).await });
     }
 
-    fn call(
-        &self,
-        (store, address): Place,
-        request: AppointeeRequest,
-        timeout: Duration,
-        event: impl FnOnce(Result<AppointeeResponse, CallError>) -> Option<Event> + Send + 'static,
-    ) {
-        let link = Link::to_store(store, address, Service::Appoint, self.cluster.clone());
+    fn client(&self, (store, address): Place) -> AppointeeClient<Retrying> {
+        Retrying(Link::to_store(store, address, Service::Appoint, self.cluster.clone())).into()
+    }
+
+    /// Runs a call in its own task, and passes its result to the core.
+    fn report(&self, call: impl Future<Output = Event> + Send + 'static) {
         let answers = self.answers.clone();
         tokio::spawn(async move {
-            if let Some(event) = event(ask(&link, &request, timeout).await) {
-                // Fails only when the server stops.
-                let _ = answers.send(seat::Event::Core(event));
-            }
+            // Fails only when the server stops.
+            let _ = answers.send(seat::Event::Core(call.await));
         });
     }
 }
 
-/// Makes one call. Every call here may be repeated. A broken connection says nothing about the
-/// node, so the call is tried once more on a new one. A node that has not registered is retried
-/// until the deadline: its appointment may overtake the answer to its registration.
-async fn ask(
-    link: &Link<AppointeeRequest, AppointeeResponse>,
-    request: &AppointeeRequest,
-    timeout: Duration,
-) -> Result<AppointeeResponse, CallError> {
-    let deadline = Instant::now() + timeout;
-    let mut broke = false;
-    loop {
-        let left = deadline.saturating_duration_since(Instant::now());
-        match link.call(request.clone(), left).await {
-            Err(CallError::Lost { .. }) if !broke => broke = true,
-            // The link rests before it dials again.
-            Err(CallError::NotSent(ConnectError::NotRegistered { .. })) if !left.is_zero() => {}
-            outcome => return outcome,
+/// A link that repeats calls, which is harmless for all of these. A broken connection says nothing about the node, so
+/// the call is tried once more on a new one. A node that has not registered is retried until the deadline: its
+/// appointment may overtake the answer to its registration.
+struct Retrying(Link<AppointeeRequest, AppointeeResponse>);
+
+impl Stub for Retrying {
+    type Req = AppointeeRequest;
+    type Resp = AppointeeResponse;
+
+    async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
+        let mut broke = false;
+        loop {
+            let left = time_left(&context);
+            match Link::call(&self.0, request.clone(), left).await {
+                Err(CallError::Lost { .. }) if !broke => broke = true,
+                // The link rests before it dials again.
+                Err(CallError::NotSent(ConnectError::NotRegistered { .. })) if !left.is_zero() => {}
+                outcome => return outcome.map_err(wrap_error),
+            }
         }
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_protocol::ids::StoreId;
 use quorate_traces::Level;
+use quorate_transport::stub::{unwrap_error, within};
 use quorate_transport::{KnownCluster, Link, Service, Traced};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -71,11 +72,8 @@ impl SeatLinks {
         let link = link.or_insert_with(|| Link::new(address, Service::Seat, cluster)).clone();
         let answers = self.answers.clone();
         tokio::spawn(async move {
-            let request = SeatRequest::Ask { to, question };
-            let answer = match link.call(request, timeout).await {
-                Ok(SeatResponse::Ask(answer)) => Ok(answer),
-                Err(error) => Err(silence(&error)),
-            };
+            let answer = SeatClient::from(link).ask(within(timeout), to, question).await;
+            let answer = answer.map_err(|error| silence(&unwrap_error(error)));
             // Fails only when the server stops.
             let _ = answers.send(Event::PeerResponse(ask, answer));
         });

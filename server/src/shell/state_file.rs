@@ -51,7 +51,7 @@ pub enum StoreError {
     },
     /// The state file has a format that this program does not know.
     #[error(
-        "{} is of format {found}, this program knows {FORMAT_VERSION}; run the release that wrote it, or a newer one",
+        "{} is of format {found}, this program knows {FORMAT_VERSION}; run the release that wrote it. To move the data to this one, make a backup with that release, and restore it into a new cluster",
         .file.display()
     )]
     OtherVersion {

@@ -7,13 +7,12 @@ use super::*;
 
 const PATIENCE: Duration = Duration::from_secs(20);
 
-#[tokio::test]
-async fn a_server_with_lost_state_says_so_and_stops() {
-    let dir = tempfile::tempdir().unwrap();
+/// A server that is the only one of its registry, its port, and its address.
+async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = port.local_addr().unwrap().to_string();
     let config = Config {
-        data: dir.path().to_owned(),
+        data: dir.to_owned(),
         alphanumeric: false,
         address: address.clone(),
         servers: Vec::new(),
@@ -21,7 +20,24 @@ async fn a_server_with_lost_state_says_so_and_stops() {
         node_cluster: None,
         has_node: false,
     };
-    let server = Server::open(&config).unwrap();
+    (Server::open(&config).unwrap(), port, address)
+}
+
+#[tokio::test]
+async fn a_server_whose_disk_thread_dies_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let (Server { start, known, .. }, port, _) = open(dir.path()).await;
+    // It writes as soon as it takes the lead.
+    let running =
+        run(start, known, |_| panic!("the disk thread dies"), port, std::future::pending());
+    let error = tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap_err();
+    assert!(matches!(error, Error::DiskThread), "{error}");
+}
+
+#[tokio::test]
+async fn a_server_with_lost_state_says_so_and_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let (server, port, address) = open(dir.path()).await;
     let running = tokio::spawn(server.run(port, std::future::pending()));
     let link = Link::new(address, Service::Registry, KnownCluster::default());
     let view = Promise { epoch: Epoch(9), coordinator: NodeId(1) };

@@ -428,7 +428,7 @@ impl Client {
                     (Command::Txn(txn), Answer::Txn(outcome)) => {
                         self.remember(outcome);
                         if let Some(lease) = self.lease
-                            && txn.first_key() == Some(&lock())
+                            && txn.first_key() == Some(lock())
                             && outcome.held
                         {
                             env.figures.count("locked");

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Output, Stdio};
 
-use crate::common::quorate;
+use crate::common::{free_pair, quorate};
 
 struct Ended {
     code: i32,
@@ -267,4 +267,25 @@ fn a_closed_standard_output_causes_no_panic() {
     drop(child.stdout.take());
     let ended = ended(child.wait_with_output().unwrap());
     assert!(!ended.stderr.contains("panicked"), "{}", ended.stderr);
+}
+
+#[test]
+fn a_port_that_is_taken_founds_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
+    let address = format!("127.0.0.1:{port}");
+    let server = ["server", "--data", "data", "--listen", &address];
+    let machine = ["serve", "--data", "data", "--cluster", &address];
+    // The node of a machine needs the port after that of its server.
+    for (args, taken) in [(server, port), (machine, port), (machine, port + 1)] {
+        let _taken = std::net::TcpListener::bind(("127.0.0.1", taken)).unwrap();
+        let ended = ended(quorate(dir.path(), &args).output().unwrap());
+        assert_eq!(ended.code, 2, "{args:?}: {}", ended.stderr);
+        assert!(
+            ended.stderr.contains(&format!("cannot listen at 127.0.0.1:{taken}")),
+            "{}",
+            ended.stderr
+        );
+        assert!(!dir.path().join("data").exists(), "{args:?} has founded a cluster");
+    }
 }

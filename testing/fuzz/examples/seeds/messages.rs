@@ -23,7 +23,7 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
-    ReplicaResponse, RoundAnswer, ViewAlert,
+    ReplicaResponse, RoundAnswer,
 };
 use quorate_protocol::rpc::store::{
     Change, ChangeReply, KeepAliveReply, Level, Read, ReadReply, Refused, StoreRequest,
@@ -71,7 +71,7 @@ fn answer<M: Serialize + DeserializeOwned + Traced>(seeds: &Seeds, choice: u8, a
     for (number, body) in answers.into_iter().enumerate() {
         message(seeds, choice, number, &Reply::Done { id: 3, body });
     }
-    let failed = Reply::<M>::Failed { id: 3, kind: 0, detail: "dropped".to_owned() };
+    let failed = Reply::<M>::Failed { id: 3, detail: "dropped".to_owned() };
     message(seeds, choice, 99, &failed);
 }
 
@@ -226,7 +226,6 @@ fn replica_requests(seeds: &Seeds) {
             ReplicaRequest::Pull { pull },
             ReplicaRequest::CopyFrom { order },
             ReplicaRequest::Confirm {},
-            ReplicaRequest::Alert { alert: ViewAlert { view: view(), evicted: vec![NodeId(3)] } },
         ],
     );
 }

@@ -310,7 +310,7 @@ impl World {
                 self.with(host, |process, checks, now, _| match (other, then) {
                     (Endpoint::Seat(_), then) => {
                         let answer = match outcome {
-                            Ok(Response::Registry(answer)) if answer.not_leading().is_none() => {
+                            Ok(Response::Registry(answer)) if !answer.is_not_leading() => {
                                 Some(*answer)
                             }
                             _ => None,
@@ -378,7 +378,7 @@ impl World {
 
 /// Whether no other server needs to be asked.
 fn is_final(response: &Response) -> bool {
-    !matches!(response, Response::Registry(answer) if answer.not_leading().is_some())
+    !matches!(response, Response::Registry(answer) if answer.is_not_leading())
 }
 
 /// The answer of a node to a server.

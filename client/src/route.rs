@@ -1,0 +1,42 @@
+//! The way of a request that changes nothing, as a stub for tarpc's typed client.
+
+use std::time::Duration;
+
+use quorate_protocol::rpc::store::{StoreClient, StoreRequest, StoreResponse};
+use quorate_transport::stub::{Context, RpcError, Stub, wrap_error};
+
+use crate::any_node::ask_any;
+use crate::coordinator_call::CoordinatorCall;
+use crate::finder::Finder;
+
+/// Who answers a request. Both try until the deadline, and fail with an [`Error`](crate::Error).
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Route<'a> {
+    Coordinator(&'a Finder),
+    /// One node after the other, each for at most this long.
+    AnyNode(&'a Finder, Duration),
+}
+
+impl Route<'_> {
+    pub(crate) fn client(self) -> StoreClient<Self> {
+        self.into()
+    }
+}
+
+impl Stub for Route<'_> {
+    type Req = StoreRequest;
+    type Resp = StoreResponse;
+
+    async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
+        let deadline = context.deadline.into();
+        let response = match *self {
+            Self::Coordinator(finder) => {
+                let call = CoordinatorCall { finder, deadline, request };
+                // In a box: the callers' futures contain this one, and are copied when they begin.
+                Box::pin(call.run(&mut false)).await.map(|(_, response)| response)
+            }
+            Self::AnyNode(finder, timeout) => ask_any(finder, request, deadline, timeout).await,
+        };
+        response.map_err(wrap_error)
+    }
+}

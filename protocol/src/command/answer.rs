@@ -1,0 +1,190 @@
+//! What commands and watches return.
+
+use serde::{Deserialize, Serialize};
+
+use super::nesting::bounded;
+use crate::ids::{LeaseId, Revision};
+use crate::list;
+use crate::record::{Key, Value};
+
+/// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
+/// nothing.
+pub const ANSWER_BYTES_MAX: usize = 16 << 20;
+
+/// About how many bytes of records the conditions and reads of one transaction may look at, returned or not. Finding a
+/// record counts as well: see `docs/guarantees.md`.
+pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
+
+/// A stored key with its value and metadata.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Item {
+    pub key: Key,
+    /// Its value; empty if the read was `keys_only`.
+    pub value: Value,
+    /// The revision that created it.
+    pub created: Revision,
+    /// The revision of its last change.
+    pub modified: Revision,
+    /// How many changes it has had since it was created, the first one included.
+    pub changes: u64,
+    pub lease: LeaseId,
+}
+
+impl Item {
+    /// About how many bytes of an answer it takes.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value.len() + ITEM_BYTES
+    }
+}
+
+/// The most bytes that an encoded item takes besides its key and value.
+const ITEM_BYTES: usize = 48;
+
+/// The most items of an answer.
+pub const ITEMS_MAX: usize = ANSWER_BYTES_MAX / ITEM_BYTES;
+
+/// The result of a command: the same on every node, and for every retry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Answer {
+    /// Success without data: a barrier, a grant, a compaction.
+    Done,
+    /// The result of a transaction, or the number of keys that a revoked lease deleted.
+    Txn(Outcome),
+    /// An error. Nothing has changed.
+    Failed(Failure),
+}
+
+/// The result of a transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcome {
+    /// The store's revision after it.
+    pub revision: Revision,
+    /// Whether the compares held: `then` ran, not `otherwise`.
+    pub held: bool,
+    /// One result for each operation that ran.
+    #[serde(deserialize_with = "bounded")]
+    pub results: Vec<OperationResult>,
+}
+
+impl Outcome {
+    /// The item that the first operation read, if it read a key that exists.
+    #[must_use]
+    pub fn item(&self) -> Option<&Item> {
+        match self.results.first()? {
+            OperationResult::Got(got) => got.items.first(),
+            _ => None,
+        }
+    }
+
+    /// How many keys the first operation deleted.
+    #[must_use]
+    pub fn deleted(&self) -> u64 {
+        match self.results.first() {
+            Some(OperationResult::Deleted { count, .. }) => *count,
+            _ => 0,
+        }
+    }
+}
+
+/// The result of one operation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperationResult {
+    /// The answer to a `Get`.
+    Got(Got),
+    /// The key was written. Has what was there before, if asked for.
+    Put { previous: Option<Box<Item>> },
+    /// The keys were deleted.
+    Deleted {
+        count: u64,
+        /// The deleted items, if asked for.
+        #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
+        previous: Vec<Item>,
+    },
+    /// The result of a nested transaction.
+    Txn {
+        /// Whether its compares held.
+        held: bool,
+        /// One result for each operation that ran.
+        #[serde(deserialize_with = "bounded")]
+        results: Vec<Self>,
+    },
+}
+
+/// The keys that a `Get` found.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Got {
+    /// The keys, in the order asked for.
+    #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
+    pub items: Vec<Item>,
+    /// Whether a key was found beyond the limit.
+    pub more: bool,
+    /// The number of keys in the range, if asked for. A page counts only those before `next`.
+    pub count: Option<u64>,
+    /// The key to go on from, if this is a page and it ended before the range did. The page may be empty.
+    pub next: Option<Key>,
+}
+
+/// A change of one key, as watchers get it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyChange {
+    /// The revision that made it.
+    pub revision: Revision,
+    pub key: Key,
+    /// The new state; `None` if the key was deleted.
+    pub item: Option<Item>,
+    /// The state before, if asked for.
+    pub previous: Option<Item>,
+}
+
+/// How far a watcher has read. It may be in the middle of a revision, for one revision can change more
+/// keys than fit into an answer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WatchPosition {
+    /// The watcher has all changes up to this revision.
+    pub revision: Revision,
+    /// And this many of the next one, counting changes of all keys.
+    pub changes: u64,
+}
+
+/// Why a command failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Failure {
+    #[error(
+        "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
+         a smaller range, a limit, no values, or a newer revision",
+        answer = ANSWER_BYTES_MAX >> 20,
+        scanned = SCANNED_BYTES_MAX >> 20
+    )]
+    TooLarge,
+    #[error(
+        "revision {oldest} is the oldest that is kept; see the settings history_keep and history_bytes"
+    )]
+    Compacted { oldest: Revision },
+    #[error("the newest revision is {newest}")]
+    Future { newest: Revision },
+    #[error("there is no lease {lease}; it has expired or was never granted")]
+    NoLease { lease: LeaseId },
+    #[error("there is a lease {lease} already; choose another number")]
+    LeaseExists { lease: LeaseId },
+    /// A `Put` without a value or a lease needs an existing key.
+    #[error("there is no key {key} whose value or lease could be kept")]
+    NoKey { key: Key },
+    #[error("the transaction changes {key} twice; a key changes once in a transaction")]
+    ChangedTwice { key: Key },
+}
+
+impl Failure {
+    /// The key that it names, if any.
+    #[must_use]
+    pub fn key(&self) -> Option<&Key> {
+        match self {
+            Self::NoKey { key } | Self::ChangedTwice { key } => Some(key),
+            Self::TooLarge
+            | Self::Compacted { .. }
+            | Self::Future { .. }
+            | Self::NoLease { .. }
+            | Self::LeaseExists { .. } => None,
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The parameters of the operations of a transaction.
+
+use serde::{Deserialize, Serialize};
+
+use super::range::Range;
+use crate::ids::{LeaseId, Revision};
+use crate::record::{Key, Value};
+
+/// Reads the keys of a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Get {
+    pub range: Range,
+    /// The revision to read at; `None` is the current one.
+    pub at: Option<Revision>,
+    /// The most keys to return.
+    pub limit: Option<u32>,
+    /// Asks for a page of about this many bytes: see [`Got::next`](super::Got::next). Without it, a read that is too long is an error.
+    pub bytes_max: Option<u32>,
+    /// Start with the last key.
+    pub reverse: bool,
+    /// Leave the values out.
+    pub keys_only: bool,
+    /// Also count all keys of the range, beyond `limit`. The cost grows with their number.
+    pub count: bool,
+}
+
+impl Get {
+    /// Reads the whole range as it is now.
+    #[must_use]
+    pub fn of(range: Range) -> Self {
+        Self {
+            range,
+            at: None,
+            limit: None,
+            bytes_max: None,
+            reverse: false,
+            keys_only: false,
+            count: false,
+        }
+    }
+}
+
+/// Writes a key.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Put {
+    pub key: Key,
+    /// The new value. `None` keeps the old one; then the key must exist.
+    pub value: Option<Value>,
+    /// The new lease. `None` keeps the old one; then the key must exist.
+    pub lease: Option<LeaseId>,
+    /// Also return what was there before.
+    pub previous: bool,
+}
+
+impl Put {
+    /// Writes a value without a lease.
+    #[must_use]
+    pub fn of(key: Key, value: Value) -> Self {
+        Self { key, value: Some(value), lease: Some(LeaseId::NONE), previous: false }
+    }
+}
+
+/// Deletes the keys of a range.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delete {
+    pub range: Range,
+    /// Also return what was there before.
+    pub previous: bool,
+}
+
+impl Delete {
+    /// Deletes a range, without returning what was there.
+    #[must_use]
+    pub fn of(range: Range) -> Self {
+        Self { range, previous: false }
+    }
+}

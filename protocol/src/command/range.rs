@@ -1,0 +1,81 @@
+//! Ranges of keys.
+
+use std::fmt;
+use std::ops::Bound;
+
+use serde::{Deserialize, Serialize};
+
+use crate::record::Key;
+
+/// One key, or all keys between two.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Range {
+    Key(Key),
+    /// From the first key up to, but not including, the second; `None` is the end of the key space.
+    Span(Key, Option<Key>),
+}
+
+impl Range {
+    /// Every key.
+    #[must_use]
+    pub fn all() -> Self {
+        Self::Span(Key::default(), None)
+    }
+
+    /// Every key with this prefix.
+    #[must_use]
+    pub fn prefix(prefix: &Key) -> Self {
+        let mut end = prefix.as_bytes().to_vec();
+        while end.pop_if(|last| *last == u8::MAX).is_some() {}
+        let end = end.split_last().map(|(last, rest)| Key::from([rest, &[last + 1]].concat()));
+        Self::Span(prefix.clone(), end)
+    }
+
+    /// The first key of the range.
+    #[must_use]
+    pub fn first(&self) -> &Key {
+        match self {
+            Self::Key(key) | Self::Span(key, _) => key,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Key(key) => key.len(),
+            Self::Span(from, to) => from.len() + to.as_ref().map_or(0, Key::len),
+        }
+    }
+
+    /// The bounds for a `BTreeMap`.
+    #[must_use]
+    pub fn bounds(&self) -> (Bound<&Key>, Bound<&Key>) {
+        match self {
+            Self::Key(key) => (Bound::Included(key), Bound::Included(key)),
+            Self::Span(from, to) => {
+                // `BTreeMap` panics if the end is before the start.
+                let to = to.as_ref().map(|to| to.max(from));
+                (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded))
+            }
+        }
+    }
+
+    /// Whether a key is in it.
+    #[must_use]
+    pub fn contains(&self, key: &Key) -> bool {
+        match self {
+            Self::Key(this) => key == this,
+            Self::Span(from, to) => key >= from && to.as_ref().is_none_or(|to| key < to),
+        }
+    }
+}
+
+impl fmt::Display for Range {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Span(from, None) if from.is_empty() => f.write_str("every key"),
+            Self::Key(key) => write!(f, "{key}"),
+            Self::Span(from, None) => write!(f, "{from}.."),
+            Self::Span(from, Some(to)) => write!(f, "{from}..{to}"),
+        }
+    }
+}

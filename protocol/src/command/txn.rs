@@ -1,0 +1,243 @@
+//! Transactions: conditions, and operations that may nest.
+
+use std::borrow::Cow;
+use std::{iter, mem};
+
+use serde::{Deserialize, Serialize};
+
+use super::nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX, bounded};
+use super::operations::{Delete, Get, Put};
+use super::range::Range;
+use crate::ids::{LeaseId, Revision};
+use crate::record::{Key, Value};
+
+/// Reads and changes that take effect atomically.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Txn {
+    /// All of them, nested ones included, are evaluated before anything changes.
+    #[serde(deserialize_with = "bounded")]
+    pub compares: Vec<Compare>,
+    /// Runs if all compares hold.
+    #[serde(deserialize_with = "bounded")]
+    pub then: Vec<Operation>,
+    /// Runs if any compare fails.
+    #[serde(deserialize_with = "bounded")]
+    pub otherwise: Vec<Operation>,
+}
+
+impl Txn {
+    /// A transaction without conditions.
+    #[must_use]
+    pub fn of(operations: impl Into<Vec<Operation>>) -> Self {
+        Self { then: operations.into(), ..Self::default() }
+    }
+
+    /// Reads one key.
+    #[must_use]
+    pub fn get(key: impl Into<Key>) -> Self {
+        Self::of([Operation::Get(Get::of(Range::Key(key.into())))])
+    }
+
+    /// Writes one key.
+    #[must_use]
+    pub fn put(key: impl Into<Key>, value: impl Into<Value>) -> Self {
+        Self::of([Operation::Put(Put::of(key.into(), value.into()))])
+    }
+
+    /// Deletes one key.
+    #[must_use]
+    pub fn delete(key: impl Into<Key>) -> Self {
+        Self::of([Operation::Delete(Delete::of(Range::Key(key.into())))])
+    }
+
+    /// The operations of both branches, without those nested in them.
+    fn operations(&self) -> impl Iterator<Item = &Operation> {
+        self.then.iter().chain(&self.otherwise)
+    }
+
+    /// The transactions directly within this one.
+    fn nested(&self) -> impl Iterator<Item = &Self> {
+        self.operations().filter_map(|operation| match operation.describe() {
+            Description::Nested(nested) => Some(nested),
+            Description::Keys(_) => None,
+        })
+    }
+
+    /// What it may do with which keys: the operations of both branches, and of nested transactions.
+    pub fn footprints(&self) -> impl Iterator<Item = Footprint<'_>> {
+        let mut current = self.operations();
+        let mut outer = Vec::new();
+        iter::from_fn(move || {
+            loop {
+                match current.next().map(Operation::describe) {
+                    Some(Description::Keys(footprint)) => return Some(footprint),
+                    Some(Description::Nested(nested)) => {
+                        outer.push(mem::replace(&mut current, nested.operations()));
+                    }
+                    None => current = outer.pop()?,
+                }
+            }
+        })
+    }
+
+    /// All conditions, nested ones included.
+    #[must_use]
+    pub fn all_compares(&self) -> Vec<&Compare> {
+        self.compares.iter().chain(self.nested().flat_map(Self::all_compares)).collect()
+    }
+
+    /// Whether it only reads.
+    #[must_use]
+    pub fn is_read(&self) -> bool {
+        self.footprints().all(|footprint| !footprint.writes)
+    }
+
+    /// Whether it may make the state larger.
+    #[must_use]
+    pub fn grows(&self) -> bool {
+        self.footprints().any(|footprint| footprint.grows)
+    }
+
+    /// The key of the first operation, for traces.
+    #[must_use]
+    pub fn first_key(&self) -> Option<Key> {
+        self.footprints().next().map(|footprint| footprint.range.first().clone())
+    }
+
+    /// How many operations and compares it has, nested ones included.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        let own = self.compares.len() + self.then.len() + self.otherwise.len();
+        own + self.nested().map(Self::count).sum::<usize>()
+    }
+
+    /// The total size of its keys, values and range bounds.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let compares = self.all_compares().into_iter().map(|compare| {
+            let value = if let Target::Value(value) = &compare.target { value.len() } else { 0 };
+            compare.range.bytes() + value
+        });
+        let operations =
+            self.footprints().map(|it| it.range.bytes() + it.value.map_or(0, Value::len));
+        compares.chain(operations).sum()
+    }
+
+    /// How deep transactions nest in it.
+    fn depth(&self) -> u32 {
+        self.nested().map(|nested| 1 + nested.depth()).max().unwrap_or(0)
+    }
+
+    /// What is wrong, if it has too many operations or nests too deep.
+    #[must_use]
+    pub fn excess(&self) -> Option<String> {
+        let (count, max) = (self.count(), OPERATIONS_MAX);
+        if count > max {
+            return Some(format!(
+                "the transaction has {count} operations; the limit is {max}, so split it"
+            ));
+        }
+        let (depth, max) = (self.depth(), TXN_DEPTH_MAX);
+        (depth > max).then(|| format!("transactions nest {depth} deep; the limit is {max}"))
+    }
+}
+
+/// A condition that every key of a range must meet. For a missing key all numbers are zero.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compare {
+    pub range: Range,
+    /// How the stored side relates to `target`.
+    pub relation: Relation,
+    /// The property to compare, and the value to compare it with.
+    pub target: Target,
+}
+
+/// How the stored side relates to the other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Relation {
+    Equal,
+    NotEqual,
+    Less,
+    Greater,
+}
+
+/// A property of a key, with the value to compare it with.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Target {
+    /// The revision that created the key.
+    Created(Revision),
+    /// The revision of its last change.
+    Modified(Revision),
+    /// How many changes it has had since it was created.
+    Changes(u64),
+    Lease(LeaseId),
+    /// Its value. A missing key fails this, whatever the relation.
+    Value(Value),
+}
+
+/// One operation of a transaction.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Operation {
+    Get(Get),
+    Put(Put),
+    Delete(Delete),
+    /// Another transaction within this one.
+    Txn(Box<Txn>),
+}
+
+/// What an operation is, for everything that does not execute it.
+#[derive(Clone, Debug)]
+pub enum Description<'a> {
+    Keys(Footprint<'a>),
+    Nested(&'a Txn),
+}
+
+/// What an operation does with which keys. Rights, limits, patterns and traces follow from this.
+#[derive(Clone, Debug)]
+pub struct Footprint<'a> {
+    /// The name in traces of a transaction that has only this operation.
+    pub traced_as: &'static str,
+    pub range: Cow<'a, Range>,
+    /// It returns what the keys hold.
+    pub reads: bool,
+    /// It may change them.
+    pub writes: bool,
+    /// It may make the state larger, so a full store refuses it. The keys must match the setting `key_pattern`.
+    pub grows: bool,
+    /// The value that it stores.
+    pub value: Option<&'a Value>,
+}
+
+impl Operation {
+    /// The one description of each operation.
+    #[must_use]
+    pub fn describe(&self) -> Description<'_> {
+        Description::Keys(match self {
+            Self::Get(get) => Footprint {
+                traced_as: "store.txn",
+                range: Cow::Borrowed(&get.range),
+                reads: true,
+                writes: false,
+                grows: false,
+                value: None,
+            },
+            Self::Put(put) => Footprint {
+                traced_as: "store.write",
+                range: Cow::Owned(Range::Key(put.key.clone())),
+                reads: put.previous,
+                writes: true,
+                grows: true,
+                value: put.value.as_ref(),
+            },
+            Self::Delete(delete) => Footprint {
+                traced_as: "store.delete",
+                range: Cow::Borrowed(&delete.range),
+                reads: delete.previous,
+                writes: true,
+                grows: false,
+                value: None,
+            },
+            Self::Txn(nested) => return Description::Nested(nested),
+        })
+    }
+}

@@ -1,0 +1,45 @@
+//! Numbers with units, as people type them: `500ms`, `2h`, `16MiB`. Flags and settings share this parser.
+
+/// The names of units, each with its factor.
+pub type Units = [(&'static str, u64)];
+
+/// Durations, in milliseconds.
+pub const TIMES: &Units =
+    &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000), ("d", 24 * 3_600_000)];
+
+/// Sizes, in bytes.
+pub const SIZES: &Units =
+    &[("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
+
+/// Parses an integer and its unit, which a space may separate.
+#[must_use]
+pub fn parse(text: &str, units: &Units) -> Option<u64> {
+    let (digits, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit())?);
+    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
+    digits.parse::<u64>().ok()?.checked_mul(*factor)
+}
+
+/// Formats a number with the largest unit that divides it.
+#[must_use]
+pub fn format(number: u64, units: &Units) -> String {
+    let dividing =
+        units.iter().rfind(|(_, factor)| number >= *factor && number.is_multiple_of(*factor));
+    let (unit, factor) = dividing.unwrap_or(&units[0]);
+    format!("{}{unit}", number / factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_number_needs_a_known_unit() {
+        for (text, ms) in [("0ms", 0), ("150 ms", 150), ("2m", 120_000), ("1d", 86_400_000)] {
+            assert_eq!(parse(text, TIMES), Some(ms), "{text}");
+            assert_eq!(format(ms, TIMES), text.replace(' ', ""));
+        }
+        for text in ["", "5", "s", "+5s", "-5s", "1.5s", "5µs", "5B", "18446744073709551615h"] {
+            assert_eq!(parse(text, TIMES), None, "{text}");
+        }
+    }
+}

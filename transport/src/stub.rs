@@ -1,0 +1,76 @@
+//! tarpc's generated, typed clients, over our own connections.
+//!
+//! A generated client such as `RegistryClient` builds the request, passes it to a [`Stub`], and unpacks the response. A
+//! [`Link`] is such a stub. So is anything else that gets a request answered, such as a search for the leader.
+//!
+//! ```no_run
+//! # async fn example(link: quorate_transport::leader::RegistryLink) -> Result<(), quorate_transport::CallError> {
+//! use std::time::Duration;
+//!
+//! use quorate_protocol::rpc::registry::RegistryClient;
+//! use quorate_transport::CallError;
+//! use quorate_transport::stub::{unwrap_error, within};
+//!
+//! let registry = RegistryClient::from(link);
+//! let status = registry.status(within(Duration::from_secs(1))).await.map_err(unwrap_error::<CallError>)?;
+//! # Ok(()) }
+//! ```
+
+use std::error::Error;
+use std::sync::LazyLock;
+use std::time::Duration;
+
+pub use tarpc::client::RpcError;
+pub use tarpc::client::stub::Stub;
+pub use tarpc::context::Context;
+use tokio::time::Instant;
+
+use crate::Message;
+use crate::link::Link;
+
+/// The context of a call with this deadline.
+#[must_use]
+pub fn until(deadline: Instant) -> Context {
+    // Making one looks at the current span, for a kind of tracing that we do not use.
+    static BLANK: LazyLock<Context> = LazyLock::new(Context::current);
+    let mut context = *BLANK;
+    context.deadline = deadline.into_std();
+    context
+}
+
+/// The context of a call with this timeout.
+#[must_use]
+pub fn within(timeout: Duration) -> Context {
+    until(Instant::now() + timeout)
+}
+
+/// How long a call may still take.
+#[must_use]
+pub fn time_left(context: &Context) -> Duration {
+    Instant::from_std(context.deadline).saturating_duration_since(Instant::now())
+}
+
+/// Passes the error of a stub through a generated client. tarpc's own errors do not say whether a request may have been
+/// executed.
+pub fn wrap_error(error: impl Error + Send + Sync + 'static) -> RpcError {
+    RpcError::Send(Box::new(error))
+}
+
+/// Takes the error of a stub out again. That of a [`Link`] is a [`CallError`](crate::CallError).
+///
+/// # Panics
+/// If the stub has another type of error.
+#[must_use]
+pub fn unwrap_error<E: Error + 'static>(error: RpcError) -> E {
+    let RpcError::Send(wrapped) = error else { panic!("our stubs wrap all their errors") };
+    *wrapped.downcast().expect("a stub has one type of error")
+}
+
+impl<Req: Message + tarpc::RequestName, Resp: Message> Stub for Link<Req, Resp> {
+    type Req = Req;
+    type Resp = Resp;
+
+    async fn call(&self, context: Context, request: Req) -> Result<Resp, RpcError> {
+        Self::call(self, request, time_left(&context)).await.map_err(wrap_error)
+    }
+}
