@@ -42,7 +42,7 @@ use common::{logging, output};
 use data::{backup, lock};
 
 fn main() -> ExitCode {
-    let typed = Cli::try_parse().unwrap_or_else(|mut error| {
+    let args = Cli::try_parse().unwrap_or_else(|mut error| {
         if error.kind() == ErrorKind::InvalidUtf8 {
             output::print_message(
                 "quorate: arguments must be UTF-8; read other values from standard input (-) or \
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
         }
         error.exit()
     });
-    ExitCode::from(match run(typed.command) {
+    ExitCode::from(match run(args.command) {
         Ok(code) => code as u8,
         Err(Failure::StdoutClosed) => Code::Done as u8,
         Err(Failure::Error { why, status, .. }) => {
@@ -70,13 +70,13 @@ fn main() -> ExitCode {
 
 fn run(command: Command) -> Result<Code, Failure> {
     match command {
-        Command::Up(typed) => up::up(typed),
+        Command::Up(args) => up::up(args),
         Command::Down { data } => {
             block_on(supervisor::control::down(&data.unwrap_or_else(connect::data_dir)))
         }
-        Command::Serve(typed) => daemon::serve(&typed),
-        Command::Server(typed) => daemon::server(typed),
-        Command::Node(typed) => daemon::node(typed),
+        Command::Serve(args) => daemon::serve(&args),
+        Command::Server(args) => daemon::server(args),
+        Command::Node(args) => daemon::node(args),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
@@ -88,40 +88,38 @@ fn run(command: Command) -> Result<Code, Failure> {
             std::thread::sleep(std::time::Duration::from_millis(ms));
             Ok(Code::Done)
         }
-        Command::Doctor(typed) => client(&typed.connect.clone(), doctor::doctor(typed)),
+        Command::Doctor(args) => client(&args.connect.clone(), doctor::doctor(args)),
         Command::Manual => {
             let mut page = Vec::new();
             clap_mangen::Man::new(Cli::command()).render(&mut page).map_err(Failure::usage)?;
             output::print_data(page)?;
             Ok(Code::Done)
         }
-        Command::Certs(typed) => certs::certs(typed),
+        Command::Certs(args) => certs::certs(args),
         Command::User { command, operator } => {
             client(&operator.connect, users::user(command, &operator))
         }
         Command::Role { command, operator } => {
             client(&operator.connect, users::role(command, &operator))
         }
-        Command::Bench(typed) => client(&typed.connect.clone(), bench::bench(typed)),
-        Command::Trace(typed) => trace::trace(&typed),
-        Command::Data(mut typed) => {
-            let connect = typed.common().connect.clone();
-            client(&connect, data::data(&connect, *typed))
+        Command::Bench(args) => client(&args.connect.clone(), bench::bench(args)),
+        Command::Trace(args) => trace::trace(&args),
+        Command::Data(mut args) => {
+            let connect = args.common().connect.clone();
+            client(&connect, data::data(&connect, *args))
         }
         Command::Verify { file, output } => backup::verify(&file, output.format()),
-        Command::Shell(typed) => client(&typed.connect.clone(), shell::shell(typed)),
-        Command::Run(typed) => client(&typed.connect.clone(), shell::run(typed)),
-        Command::Status(typed) => client(&typed.connect.clone(), status::status(typed)),
+        Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
+        Command::Run(args) => client(&args.connect.clone(), shell::run(args)),
+        Command::Status(args) => client(&args.connect.clone(), status::status(args)),
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
         }
-        Command::Rebuild(typed) => {
-            client(&typed.operator.connect.clone(), recovery::rebuild(typed))
-        }
+        Command::Rebuild(args) => client(&args.operator.connect.clone(), recovery::rebuild(args)),
         Command::AbandonData { yes, operator } => {
             client(&operator.connect, recovery::abandon_data(yes, &operator))
         }
-        Command::Settings(typed) => client(&typed.connect.clone(), settings::settings(typed)),
+        Command::Settings(args) => client(&args.connect.clone(), settings::settings(args)),
     }
 }
 

@@ -16,8 +16,8 @@ use crate::common::output::{print_data, print_message};
 const FINDINGS_PRINTED_MAX: usize = 20;
 
 /// Runs a subcommand of `quorate trace`.
-pub(crate) fn trace(typed: &TraceCommand) -> Result<Code, Failure> {
-    match typed {
+pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
+    match args {
         TraceCommand::Merge { dirs, out, html } => write_merged(dirs, out, html.as_deref()),
         TraceCommand::Shiviz { dirs, out } => {
             let trace = load(dirs)?;

@@ -29,9 +29,9 @@ const NODES_DEFAULT: u32 = 3;
 const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a cluster, or kills or restarts a machine of a running one.
-pub(crate) fn up(typed: Up) -> Result<Code, Failure> {
-    match typed.control {
-        None => return run(&typed.start),
+pub(crate) fn up(args: Up) -> Result<Code, Failure> {
+    match args.control {
+        None => return run(&args.start),
         Some(Control::Restart(LocalNode { node, data })) => {
             block_on(restart(&data.unwrap_or_else(data_dir), node))?;
         }
@@ -42,20 +42,20 @@ pub(crate) fn up(typed: Up) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-fn run(typed: &Start) -> Result<Code, Failure> {
-    logging::parse_filter(&typed.log)?;
-    let lock = Lock::take(&typed.data)?;
-    if typed.alphanumeric && !typed.temporary {
-        daemon::warn_existing_cluster(&typed.data.join("node-1/server"));
+fn run(args: &Start) -> Result<Code, Failure> {
+    logging::parse_filter(&args.log)?;
+    let lock = Lock::take(&args.data)?;
+    if args.alphanumeric && !args.temporary {
+        daemon::warn_existing_cluster(&args.data.join("node-1/server"));
     }
-    let (mut cluster, nodes) = plan(typed)?;
+    let (mut cluster, nodes) = plan(args)?;
     let (dir, scratch) = (cluster.dir.clone(), cluster.runtime.scratch.clone());
     let tracing = Tracing { trace: cluster.runtime.trace.clone(), trace_name: None };
     let _trace = logging::trace_only("up", &tracing);
     let outcome = block_on(async {
         let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
         let started = tokio::select! {
-            started = start(&mut cluster, nodes, typed) => started,
+            started = start(&mut cluster, nodes, args) => started,
             signal = signals.next() => {
                 let why = format!("{} before the cluster served", signals::name(signal));
                 Err(Failure::unavailable(why))
@@ -74,11 +74,11 @@ fn run(typed: &Start) -> Result<Code, Failure> {
             }
         };
         lock.close_on_exec();
-        print_addresses(&cluster, typed, &client.status(cluster::ASK_TIMEOUT).await);
-        if typed.detach {
+        print_addresses(&cluster, args, &client.status(cluster::ASK_TIMEOUT).await);
+        if args.detach {
             return Ok(Code::Done);
         }
-        let (request, consistency, up) = (typed.request, typed.consistency, Some(dir.clone()));
+        let (request, consistency, up) = (args.request, args.consistency, Some(dir.clone()));
         let session = Session { client, request, consistency, up };
         let code = serve(&mut cluster, &session, &mut signals).await;
         control::stop(&dir).await?;
@@ -92,15 +92,15 @@ fn run(typed: &Start) -> Result<Code, Failure> {
 }
 
 /// Decides what to run, from the arguments and from the directories that exist. Also returns the number of nodes.
-fn plan(typed: &Start) -> Result<(Cluster, u32), Failure> {
-    let cannot = |error| Failure::usage(format!("cannot use {}: {error}", typed.data.display()));
-    let dir = std::path::absolute(&typed.data).map_err(cannot)?;
-    let trace = typed.trace.as_ref().map(std::path::absolute).transpose().map_err(cannot)?;
-    let nodes = match typed.temporary {
-        true => typed.nodes.unwrap_or(NODES_DEFAULT),
-        false => choose_nodes(typed.nodes, existing_nodes(&dir), ask_at_terminal)?,
+fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
+    let cannot = |error| Failure::usage(format!("cannot use {}: {error}", args.data.display()));
+    let dir = std::path::absolute(&args.data).map_err(cannot)?;
+    let trace = args.trace.as_ref().map(std::path::absolute).transpose().map_err(cannot)?;
+    let nodes = match args.temporary {
+        true => args.nodes.unwrap_or(NODES_DEFAULT),
+        false => choose_nodes(args.nodes, existing_nodes(&dir), ask_at_terminal)?,
     };
-    let scratch = match typed.temporary {
+    let scratch = match args.temporary {
         true => {
             let scratch = tempfile::Builder::new().prefix(cluster::SCRATCH_PREFIX).tempdir();
             let scratch = scratch.map_err(|error| {
@@ -115,12 +115,12 @@ fn plan(typed: &Start) -> Result<(Cluster, u32), Failure> {
         format: FORMAT,
         supervisor: Some(Process::current()),
         scratch,
-        log: typed.log.clone(),
+        log: args.log.clone(),
         trace,
         servers: Vec::new(),
         nodes: Vec::new(),
     };
-    Ok((Cluster::new(dir, runtime, typed.detach), nodes))
+    Ok((Cluster::new(dir, runtime, args.detach), nodes))
 }
 
 /// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
@@ -153,13 +153,13 @@ fn ask_at_terminal(question: &str) -> Result<bool, Failure> {
 }
 
 /// Starts all processes, and waits until the cluster serves.
-async fn start(cluster: &mut Cluster, nodes: u32, typed: &Start) -> Result<Client, Failure> {
+async fn start(cluster: &mut Cluster, nodes: u32, args: &Start) -> Result<Client, Failure> {
     let _lock = control::lock(&cluster.dir).await?;
     let port_lock = ports::lock().await;
-    let client = cluster.start(nodes, typed.alphanumeric).await?;
+    let client = cluster.start(nodes, args.alphanumeric).await?;
     drop(port_lock);
     cluster.wait_serving(&client).await?;
-    if typed.detach {
+    if args.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
     }
@@ -167,7 +167,7 @@ async fn start(cluster: &mut Cluster, nodes: u32, typed: &Start) -> Result<Clien
 }
 
 /// Prints the machines, and how to connect from other terminals.
-fn print_addresses(cluster: &Cluster, typed: &Start, status: &ClusterStatus) {
+fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
     let runtime = &cluster.runtime;
     for node in &runtime.nodes {
         let name = node.id.map_or_else(|| "node".to_owned(), |id| format!("node {}", id.0));
@@ -192,8 +192,8 @@ fn print_addresses(cluster: &Cluster, typed: &Start, status: &ClusterStatus) {
         ),
         false => format!("for etcd's clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
     });
-    if typed.detach {
-        let flag = data_flag(&typed.data);
+    if args.detach {
+        let flag = data_flag(&args.data);
         print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
     } else if shell::is_interactive() {
         print_message("type 'help' for the commands, 'quit' to stop everything");

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::rpc::store::{ReadReply, Refused, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
@@ -19,21 +19,21 @@ const AGE_MS_MAX: u64 = 1_000;
 /// Asks one node after the other, each for at most `timeout`, until one answers or the deadline has passed.
 pub(crate) async fn ask_any(
     finder: &Finder,
-    request: StoreRequest,
+    request: KvRequest,
     deadline: Instant,
     timeout: Duration,
-) -> Result<StoreResponse, Error> {
+) -> Result<KvResponse, Error> {
     let mut backoff = Backoff::new();
     let mut why = None;
     loop {
-        let mut freshest: Option<StoreResponse> = None;
+        let mut freshest: Option<KvResponse> = None;
         let mut has_answer = false;
         for (node, address, preference) in finder.preferences.order(finder.nodes()) {
             let is_late = why.is_some() && Instant::now() >= deadline;
             if is_late || (has_answer && preference.is_silent()) {
                 break;
             }
-            let link = finder.links.store(&address);
+            let link = finder.links.node(&address);
             let left = deadline.saturating_duration_since(Instant::now()).min(timeout);
             let answer = tokio::select! {
                 biased;
@@ -75,9 +75,9 @@ pub(crate) async fn ask_any(
 }
 
 /// How old the state behind an answer may be. Only weak reads have an age.
-fn age_ms(response: &StoreResponse) -> u64 {
+fn age_ms(response: &KvResponse) -> u64 {
     match response {
-        StoreResponse::Read(ReadReply::Found { heard_ms_ago, .. }) => heard_ms_ago.unwrap_or(0),
+        KvResponse::Read(ReadReply::Served { heard_ms_ago, .. }) => heard_ms_ago.unwrap_or(0),
         _ => 0,
     }
 }

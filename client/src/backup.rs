@@ -92,7 +92,7 @@ impl Backup {
     /// The revision of the backup, once its first lines are here.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        self.listing.first().map(|first| first.outcome.revision).unwrap_or_default()
+        self.listing.first().map(|first| first.result.revision).unwrap_or_default()
     }
 
     /// How many keys it has so far.

@@ -5,7 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::leader::RegistryLink;
 use quorate_transport::{
     CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
@@ -19,7 +19,7 @@ const LINKS_MAX: usize = 256;
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A link to a node.
-pub(crate) type StoreLink = Link<StoreRequest, StoreResponse>;
+pub(crate) type KvLink = Link<KvRequest, KvResponse>;
 
 /// Whether a node was called as a server, or a server as a node.
 pub(crate) fn is_other_role(error: &CallError) -> bool {
@@ -41,7 +41,7 @@ pub(crate) fn explain(error: &CallError) -> String {
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     cluster: KnownCluster,
-    links: Mutex<BTreeMap<String, (StoreLink, RegistryLink)>>,
+    links: Mutex<BTreeMap<String, (KvLink, RegistryLink)>>,
 }
 
 impl Links {
@@ -55,7 +55,7 @@ impl Links {
     }
 
     /// The node at `address`.
-    pub(crate) fn store(&self, address: &str) -> StoreLink {
+    pub(crate) fn node(&self, address: &str) -> KvLink {
         self.links(address).0
     }
 
@@ -64,7 +64,7 @@ impl Links {
         self.links(address).1
     }
 
-    fn links(&self, address: &str) -> (StoreLink, RegistryLink) {
+    fn links(&self, address: &str) -> (KvLink, RegistryLink) {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = links.get(address) {
             return known.clone();
@@ -72,8 +72,8 @@ impl Links {
         if links.len() >= LINKS_MAX {
             links.clear();
         }
-        let store = Link::new(address, Service::Store, self.cluster.clone());
-        let new = (store, Link::new(address, Service::Registry, self.cluster.clone()));
+        let node = Link::new(address, Service::Kv, self.cluster.clone());
+        let new = (node, Link::new(address, Service::Registry, self.cluster.clone()));
         links.insert(address.to_owned(), new.clone());
         new
     }
@@ -87,7 +87,7 @@ impl Links {
         // The handshake names the cluster. No request follows, so the message types do not matter.
         let hello = Hello::new(service, ClusterId::default());
         let connection =
-            connect::<StoreRequest, StoreResponse>(address, hello, &self.cluster, PROBE_TIMEOUT);
+            connect::<KvRequest, KvResponse>(address, hello, &self.cluster, PROBE_TIMEOUT);
         // If this fails, so will the next call, and that reports it.
         if let Ok(connection) = connection.await {
             self.cluster.set_id(connection.peer().cluster);

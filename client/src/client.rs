@@ -6,12 +6,10 @@ use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, NodeId};
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::rpc::store::{
-    Change, ChangeReply, Refused, StoreClient, StoreRequest, StoreResponse,
-};
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::{Change, ChangeReply, KvClient, KvRequest, KvResponse, Refused};
 use quorate_transport::Credentials;
 use quorate_transport::stub::until;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -148,9 +146,9 @@ impl Client {
         value: impl Into<Value>,
         options: ChangeOptions,
     ) -> Result<Changed, Error> {
-        let Committed { version, outcome, by } =
+        let Committed { entry_id, result, by } =
             self.txn_with(Txn::put(key, value), options).await?;
-        Ok(Changed { version, revision: outcome.revision, found: true, by })
+        Ok(Changed { entry_id, revision: result.revision, found: true, by })
     }
 
     /// Deletes a key. If there was none, [`Changed::found`] is `false`.
@@ -164,9 +162,9 @@ impl Client {
         key: impl Into<Key>,
         options: ChangeOptions,
     ) -> Result<Changed, Error> {
-        let Committed { version, outcome, by } = self.txn_with(Txn::delete(key), options).await?;
-        let found = outcome.deleted() > 0;
-        Ok(Changed { version, revision: outcome.revision, found, by })
+        let Committed { entry_id, result, by } = self.txn_with(Txn::delete(key), options).await?;
+        let found = result.deleted() > 0;
+        Ok(Changed { entry_id, revision: result.revision, found, by })
     }
 
     /// Runs a transaction: see [`Txn`]. The answer says whether its conditions held.
@@ -177,12 +175,12 @@ impl Client {
     /// Runs a transaction, with options.
     pub async fn txn_with(&self, txn: Txn, options: ChangeOptions) -> Result<Committed, Error> {
         check_limits(&txn)?;
-        let outcome = |answer: Answer| match answer {
-            Answer::Txn(outcome) => Some(outcome),
+        let result = |answer: Answer| match answer {
+            Answer::Txn(result) => Some(result),
             _ => None,
         };
-        let (version, outcome, by) = self.change(Command::Txn(txn), options, outcome).await?;
-        Ok(Committed { version, outcome, by })
+        let (entry_id, result, by) = self.change(Command::Txn(txn), options, result).await?;
+        Ok(Committed { entry_id, result, by })
     }
 
     /// A fresh token, for [`ChangeOptions::token`]. Calls the coordinator if this client has had no
@@ -203,12 +201,12 @@ impl Client {
 
 // Changes.
 impl Client {
-    /// Sends a command. Returns the version of its entry, its answer, and the node that replied.
+    /// Sends a command. Returns the id of its entry, its answer, and the node that replied.
     pub async fn command(
         &self,
         command: Command,
         options: ChangeOptions,
-    ) -> Result<(Version, Answer, NodeId), Error> {
+    ) -> Result<(EntryId, Answer, NodeId), Error> {
         self.change(command, options, Some).await
     }
 
@@ -218,7 +216,7 @@ impl Client {
         command: Command,
         options: ChangeOptions,
         extract: fn(Answer) -> Option<T>,
-    ) -> Result<(Version, T, NodeId), Error> {
+    ) -> Result<(EntryId, T, NodeId), Error> {
         let deadline = Instant::now() + options.timeout;
         let _slot = self.acquire_slot(deadline).await?;
         let mut token = match options.token {
@@ -233,24 +231,22 @@ impl Client {
             let call = CoordinatorCall {
                 finder: self.finder(),
                 deadline,
-                request: StoreRequest::Change {
-                    change: Change { token, command: command.clone() },
-                },
+                request: KvRequest::Change { change: Change { token, command: command.clone() } },
             };
             let mut unanswered = options.sent_before;
             // In a box: the callers' futures contain this one, and are copied when they begin.
             let error = match Box::pin(call.run(&mut unanswered)).await {
-                Ok((by, StoreResponse::Change(ChangeReply::Applied { version, answer }))) => {
-                    self.note_committed(version.index);
+                Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
+                    self.note_committed(entry_id.index);
                     if let Answer::Failed(failure) = answer {
                         return Err(Error::Failed(failure));
                     }
                     if let Some(result) = extract(answer) {
-                        return Ok((version, result, by));
+                        return Ok((entry_id, result, by));
                     }
                     Error::Unknown { token, why: MISFIT.to_owned() }
                 }
-                Ok((_, StoreResponse::Change(ChangeReply::Expired { now }))) => {
+                Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
                     if unanswered || options.token.is_some() {
                         return Err(Error::Expired { token });
                     }
@@ -291,7 +287,7 @@ impl Client {
     }
 
     /// The coordinator, for requests that change nothing.
-    pub(crate) fn coordinator(&self) -> StoreClient<Route<'_>> {
+    pub(crate) fn coordinator(&self) -> KvClient<Route<'_>> {
         Route::Coordinator(self.finder()).client()
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::select_all;
 use quorate_protocol::ids::{Epoch, NodeId};
-use quorate_protocol::rpc::store::{ChangeReply, Refused, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused};
 use quorate_transport::CallError;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,7 +38,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(5);
 pub(crate) struct CoordinatorCall<'a> {
     pub(crate) finder: &'a Finder,
     pub(crate) deadline: Instant,
-    pub(crate) request: StoreRequest,
+    pub(crate) request: KvRequest,
 }
 
 impl CoordinatorCall<'_> {
@@ -46,10 +46,7 @@ impl CoordinatorCall<'_> {
     ///
     /// `unanswered` becomes true once an attempt was sent and got no definite answer. An error is about the last
     /// attempt only: `Refused` if another one would be refused, too, otherwise `Unavailable`.
-    pub(crate) async fn run(
-        &self,
-        unanswered: &mut bool,
-    ) -> Result<(NodeId, StoreResponse), Error> {
+    pub(crate) async fn run(&self, unanswered: &mut bool) -> Result<(NodeId, KvResponse), Error> {
         let mut backoff = Backoff::new();
         let mut newest = Epoch::default();
         let mut is_first_hint = true;
@@ -76,7 +73,7 @@ impl CoordinatorCall<'_> {
                     self.finder.doubt(generation);
                     self.pause(&mut backoff, generation).await;
                 }
-                Some(Ok(StoreResponse::Change(ChangeReply::Unknown))) => {
+                Some(Ok(KvResponse::Change(ChangeReply::Unknown))) => {
                     *unanswered = true;
                     why = Some(format!("{} does not know the outcome", target.node));
                     self.pause(&mut backoff, generation).await;
@@ -131,8 +128,8 @@ impl CoordinatorCall<'_> {
         &self,
         target: &Target,
         unanswered: &mut bool,
-    ) -> Option<Result<StoreResponse, CallError>> {
-        let link = self.finder.links.store(&target.address);
+    ) -> Option<Result<KvResponse, CallError>> {
+        let link = self.finder.links.node(&target.address);
         let mut dead_connections = link.dead_connections();
         let ask = || {
             let left = self.deadline.saturating_duration_since(Instant::now());

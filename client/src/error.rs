@@ -1,10 +1,10 @@
 //! Errors, sorted by what the caller must do.
 
-use quorate_protocol::command::Failure;
+use quorate_protocol::command::CommandError;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::rpc::registry::RegistryError;
-use quorate_protocol::rpc::store::Refused;
 use quorate_transport::stub::{RpcError, unwrap_error};
 
 use crate::address::BadAddress;
@@ -28,7 +28,7 @@ pub enum Error {
     Refused(Refused),
     /// The data does not allow the request: a lease is missing, for example.
     #[error(transparent)]
-    Failed(Failure),
+    Failed(CommandError),
     /// The history no longer has the changes that the watch needs next.
     #[error(
         "the history begins with revision {oldest}; read the range again, and watch from there"
@@ -120,7 +120,7 @@ pub enum ConnectError {
     },
     /// The cluster requires a login, or does not know this one.
     #[error("{0}")]
-    LoginRefused(&'static str),
+    LoginRejected(&'static str),
     /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.
     #[error("only addresses of nodes were given")]
     OnlyNodes,

@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::rpc::kv::{KvClient, KvRequest};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryClient};
-use quorate_protocol::rpc::store::{StoreClient, StoreRequest};
 use quorate_transport::stub::{until, unwrap_error};
 use quorate_transport::{CallError, Credentials, Service};
 use tokio::sync::{Notify, watch};
@@ -148,10 +148,10 @@ impl Finder {
         if self.probing.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (link, probing) = (self.links.store(address), Arc::clone(&self.probing));
+        let (link, probing) = (self.links.node(address), Arc::clone(&self.probing));
         tokio::spawn(async move {
             // Any answer will do, and the link handles a missing one.
-            let _ = link.call(StoreRequest::Coordinator {}, PROBE_TIMEOUT).await;
+            let _ = link.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
             probing.store(false, Ordering::Relaxed);
         });
     }
@@ -312,10 +312,10 @@ impl Poller {
                 return (false, answer);
             }
         }
-        let node = StoreClient::from(links.store(address));
+        let node = KvClient::from(links.node(address));
         let answer = node.coordinator(until(deadline)).await.map_err(unwrap_error);
         if answer.is_ok() {
-            links.learn_cluster(address, Service::Store).await;
+            links.learn_cluster(address, Service::Kv).await;
         }
         (!answer.as_ref().is_err_and(is_other_role), answer)
     }
@@ -344,8 +344,8 @@ impl Poller {
 pub(crate) fn explain_all(silent: &BTreeMap<String, CallError>) -> ConnectError {
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (address, error) in silent {
-        if let &CallError::Rejected(quorate_transport::ConnectError::LoginRefused(why)) = error {
-            return ConnectError::LoginRefused(why);
+        if let &CallError::Rejected(quorate_transport::ConnectError::LoginRejected(why)) = error {
+            return ConnectError::LoginRejected(why);
         }
         let why = explain(error).replace(address.as_str(), "<address>");
         sharing.entry(why).or_default().push(address);

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_protocol::command::{Answer, Command, Failure};
+use quorate_protocol::command::{Answer, Command, CommandError};
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::rpc::store::{KeepAliveReply, LeaseInfo, LeasesReply};
+use quorate_protocol::rpc::kv::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_protocol::time::Millis;
 use quorate_transport::stub::until;
 use tokio::sync::watch;
@@ -40,7 +40,7 @@ impl Client {
             let granted = |answer: Answer| (answer == Answer::Done).then_some(());
             match self.change(grant, ChangeOptions::default(), granted).await {
                 Ok(_) => break id,
-                Err(Error::Failed(Failure::LeaseExists { .. })) => {}
+                Err(Error::Failed(CommandError::LeaseExists { .. })) => {}
                 Err(error) => return Err(error),
             }
         };
@@ -86,7 +86,7 @@ impl Client {
     pub async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
         let command = Command::Revoke { lease, granted_at: None };
         match self.command(command, ChangeOptions::default()).await {
-            Ok(_) | Err(Error::Failed(Failure::NoLease { .. })) => Ok(()),
+            Ok(_) | Err(Error::Failed(CommandError::NoLease { .. })) => Ok(()),
             Err(error) => Err(error),
         }
     }

@@ -33,7 +33,7 @@
 //!     }
 //!     outcome => outcome?,
 //! };
-//! println!("written as entry {}", changed.version);
+//! println!("written as entry {}", changed.entry_id);
 //! # Ok(()) }
 //! ```
 //!
@@ -86,13 +86,13 @@ pub use operator::{ClusterStatus, NodeReport};
 pub use options::{ChangeOptions, DEFAULT_TIMEOUT, ReadOptions, TIMEOUT_MAX};
 pub use quorate_protocol::command;
 pub use quorate_protocol::entry::Token;
+pub use quorate_protocol::entry_id::EntryId;
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Key, Value};
-pub use quorate_protocol::rpc::store::{Level, Refused};
-pub use quorate_protocol::version::Version;
+pub use quorate_protocol::rpc::kv::{Level, Refused};
 pub use quorate_transport::{Credentials, Login, Tls, TlsError};
 pub use read::Listing;
-pub use results::{Changed, Committed, Found, Reading};
+pub use results::{Changed, Committed, QueryResult, Reading};
 pub use transaction::Transaction;
 pub use watch::Changes;
 

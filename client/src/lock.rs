@@ -113,7 +113,7 @@ impl Client {
         let key = Key::from(format!("{name}/{:016x}", lease.id().0));
         let put = Put { lease: Some(lease.id()), ..Put::of(key.clone(), value) };
         let turn = async {
-            let token = self.txn(Txn::of([Operation::Put(put)])).await?.outcome.revision;
+            let token = self.txn(Txn::of([Operation::Put(put)])).await?.result.revision;
             let until = wait.map(|wait| Instant::now() + wait);
             match self.wait_for_turn(name.as_bytes(), &key, token, until).await? {
                 Turn::Ours => Ok(Some(token)),
@@ -193,7 +193,7 @@ impl Client {
         let (mut got, found) = self.get(get, ReadOptions::default()).await?;
         got.items.retain(|item| is_in_queue(item, name));
         got.items.sort_by_key(|item| item.created);
-        Ok((got.items, found.outcome.revision))
+        Ok((got.items, found.result.revision))
     }
 }
 

@@ -7,11 +7,11 @@ use futures::future::join_all;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
+use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply};
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryClient, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
     SettingChange,
 };
-use quorate_protocol::rpc::store::{Level, NodeStatus, Read, ReadReply, StoreClient};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Registration;
 use quorate_transport::CallError;
@@ -21,7 +21,7 @@ use quorate_transport::stub::{
 };
 use tokio::time::Instant;
 
-use crate::calls::{StoreLink, explain, is_other_role};
+use crate::calls::{KvLink, explain, is_other_role};
 use crate::client::Client;
 use crate::error::{ConnectError, OperatorError};
 use crate::finder::{Finder, explain_all};
@@ -168,7 +168,7 @@ impl Client {
     ) -> Result<(), OperatorError> {
         let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
         let why = match self.node_at(address).read(within(timeout), read).await {
-            Ok(ReadReply::Found { .. }) => return Ok(()),
+            Ok(ReadReply::Served { .. }) => return Ok(()),
             Ok(ReadReply::Refused(why)) => why.to_string(),
             Err(error) => explain(&unwrap_error(error)),
         };
@@ -180,8 +180,8 @@ impl Client {
         status.map(|status| *status).map_err(|error| explain(&unwrap_error(error)))
     }
 
-    fn node_at(&self, address: &str) -> StoreClient<StoreLink> {
-        self.finder().links.store(address).into()
+    fn node_at(&self, address: &str) -> KvClient<KvLink> {
+        self.finder().links.node(address).into()
     }
 
     /// The settings in force.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::store::Level;
+use quorate_protocol::rpc::kv::Level;
 
 /// The default timeout of a request. Longer than any failover with default settings.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -8,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::StoreRequest;
+use quorate_protocol::rpc::kv::KvRequest;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::calls::StoreLink;
+use crate::calls::KvLink;
 use crate::random::random;
 
 /// The timeout of a probe. Much longer than a stalled disk can delay the answer.
@@ -94,14 +94,14 @@ impl Preference {
 
 impl Probe {
     /// Completes when the requests that wait on `link` can no longer expect an answer.
-    pub(crate) async fn fails(&self, link: &StoreLink) {
+    pub(crate) async fn fails(&self, link: &KvLink) {
         let failed = self.failed.notified();
         let probing = async {
             sleep(PROBE_INTERVAL).await;
             let mut known_dead = self.turn.lock().await;
             loop {
                 // A probe may be late behind long answers. The link decides whether nothing at all came back.
-                let probe = link.call(StoreRequest::Coordinator {}, PROBE_TIMEOUT).await;
+                let probe = link.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
                 let dead = link.dead_connections();
                 let is_dead = std::mem::replace(&mut *known_dead, dead) != dead;
                 if is_dead || probe.is_err_and(|error| error.is_undelivered()) {

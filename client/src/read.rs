@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{Answer, Get, Got, Item, Operation, OperationResult, Range, Txn};
+use quorate_protocol::command::{
+    Answer, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
+};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{Level, Read, ReadReply};
+use quorate_protocol::rpc::kv::{Level, Read, ReadReply};
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 use tracing::debug_span;
@@ -13,7 +15,7 @@ use crate::client::{Client, check_limits};
 use crate::error::Error;
 use crate::error::MISFIT;
 use crate::options::ReadOptions;
-use crate::results::Found;
+use crate::results::QueryResult;
 use crate::route::Route;
 
 /// How long a read waits for one node before it tries another.
@@ -24,7 +26,7 @@ const PAGE_BYTES: u32 = 1 << 20;
 
 impl Client {
     /// Runs a transaction that only reads. It reads everything at one revision.
-    pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<Found, Error> {
+    pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         check_limits(&txn)?;
         let ReadOptions { level, at_least, timeout } = options;
         let deadline = Instant::now() + timeout;
@@ -36,10 +38,10 @@ impl Client {
             Level::Nearby | Level::Weak => Route::AnyNode(self.finder(), NODE_TIMEOUT),
         };
         match route.client().read(until(deadline), Read { txn, level, at_least }).await? {
-            ReadReply::Found { answer, applied, by, heard_ms_ago } => {
+            ReadReply::Served { answer, applied, by, heard_ms_ago } => {
                 self.note_committed(applied.index);
                 match answer {
-                    Answer::Txn(outcome) => Ok(Found { outcome, applied, by, heard_ms_ago }),
+                    Answer::Txn(result) => Ok(QueryResult { result, applied, by, heard_ms_ago }),
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
                     Answer::Done => Err(Error::Unavailable { why: MISFIT.to_owned() }),
                 }
@@ -48,11 +50,15 @@ impl Client {
         }
     }
 
-    /// Runs one [`Get`]. Returns its result, and the [`Found`] without it.
-    pub(crate) async fn get(&self, get: Get, options: ReadOptions) -> Result<(Got, Found), Error> {
+    /// Runs one [`Get`]. Returns its result, and the [`QueryResult`] without it.
+    pub(crate) async fn get(
+        &self,
+        get: Get,
+        options: ReadOptions,
+    ) -> Result<(GetResult, QueryResult), Error> {
         let mut found = self.query(Txn::of([Operation::Get(get)]), options).await?;
-        match found.outcome.results.pop() {
-            Some(OperationResult::Got(got)) => Ok((got, found)),
+        match found.result.results.pop() {
+            Some(OperationResult::Get(got)) => Ok((got, found)),
             _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
         }
     }
@@ -79,7 +85,7 @@ pub struct Listing {
     /// The request for the next page; `None` after the last one.
     get: Option<Get>,
     options: ReadOptions,
-    first: Option<Found>,
+    first: Option<QueryResult>,
     count: Option<u64>,
     more: bool,
 }
@@ -88,14 +94,14 @@ impl Listing {
     /// The next page; `None` after the last one. A page may be empty.
     ///
     /// # Errors
-    /// See [`Error`]. `Failed` with `Failure::Compacted` if listing took so long that the history no
+    /// See [`Error`]. `Failed` with `CommandError::Compacted` if listing took so long that the history no
     /// longer has its revision.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let Some(get) = self.get.clone() else { return Ok(None) };
         let asked = Get { bytes_max: Some(get.bytes_max.unwrap_or(PAGE_BYTES)), ..get.clone() };
-        let (Got { items, more, count, next }, found) =
+        let (GetResult { items, more, count, next }, found) =
             self.client.get(asked, self.options).await?;
-        let at = get.at.unwrap_or(found.outcome.revision);
+        let at = get.at.unwrap_or(found.result.revision);
         self.first.get_or_insert(found);
         self.count = count.map(|count| count + self.count.unwrap_or(0));
         self.more |= more;
@@ -127,7 +133,7 @@ impl Listing {
 
     /// The first answer, without its keys: for its revision, and the node that gave it.
     #[must_use]
-    pub fn first(&self) -> Option<&Found> {
+    pub fn first(&self) -> Option<&QueryResult> {
         self.first.as_ref()
     }
 

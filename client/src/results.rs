@@ -1,17 +1,17 @@
 //! The results of successful requests.
 
-use quorate_protocol::command::Outcome;
+use quorate_protocol::command::TxnResult;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::record::Value;
-use quorate_protocol::version::Version;
 
 /// The result of a transaction that only reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct QueryResult {
     /// What was read.
-    pub outcome: Outcome,
+    pub result: TxnResult,
     /// The last entry that the answering node had applied.
-    pub applied: Version,
+    pub applied: EntryId,
     /// The node that answered.
     pub by: NodeId,
     /// For a weak read: the milliseconds since the answering node heard from its coordinator, or, if it
@@ -30,21 +30,21 @@ pub struct Reading {
     /// what happens after it.
     pub as_of: Revision,
     /// The last entry that the answering node had applied.
-    pub applied: Version,
+    pub applied: EntryId,
     /// The node that answered.
     pub by: NodeId,
-    /// As in [`Found`].
+    /// As in [`QueryResult`].
     pub heard_ms_ago: Option<u64>,
 }
 
 impl Reading {
-    pub(crate) fn of(found: Found) -> Self {
-        let Found { outcome, applied, by, heard_ms_ago } = found;
-        let item = outcome.item();
+    pub(crate) fn of(found: QueryResult) -> Self {
+        let QueryResult { result, applied, by, heard_ms_ago } = found;
+        let item = result.item();
         Self {
             value: item.map(|item| item.value.clone()),
             revision: item.map(|item| item.modified).unwrap_or_default(),
-            as_of: outcome.revision,
+            as_of: result.revision,
             applied,
             by,
             heard_ms_ago,
@@ -56,7 +56,7 @@ impl Reading {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Changed {
     /// The entry of the request.
-    pub version: Version,
+    pub entry_id: EntryId,
     /// The revision of the store after it.
     pub revision: Revision,
     /// `false` if a delete found no such key.
@@ -69,9 +69,9 @@ pub struct Changed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The entry of the transaction.
-    pub version: Version,
+    pub entry_id: EntryId,
     /// Whether its conditions held, and the result of each operation.
-    pub outcome: Outcome,
+    pub result: TxnResult,
     /// The node that answered.
     pub by: NodeId,
 }

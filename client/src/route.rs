@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_protocol::rpc::store::{StoreClient, StoreRequest, StoreResponse};
+use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse};
 use quorate_transport::stub::{Context, RpcError, Stub, wrap_error};
 
 use crate::any_node::ask_any;
@@ -18,14 +18,14 @@ pub(crate) enum Route<'a> {
 }
 
 impl Route<'_> {
-    pub(crate) fn client(self) -> StoreClient<Self> {
+    pub(crate) fn client(self) -> KvClient<Self> {
         self.into()
     }
 }
 
 impl Stub for Route<'_> {
-    type Req = StoreRequest;
-    type Resp = StoreResponse;
+    type Req = KvRequest;
+    type Resp = KvResponse;
 
     async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
         let deadline = context.deadline.into();

@@ -72,9 +72,9 @@ impl Client {
         let mut backoff = Backoff::new();
         loop {
             let transaction = Transaction { client: self.clone(), recorded: Arc::default() };
-            let outcome = run(transaction.clone()).await?;
+            let result = run(transaction.clone()).await?;
             if transaction.commit().await? {
-                return Ok(outcome);
+                return Ok(result);
             }
             if Instant::now() >= deadline {
                 let why = "others changed what the transaction had read, each time".to_owned();
@@ -123,7 +123,7 @@ impl Transaction {
         let at = self.recorded().as_of;
         let get = Get { at, ..Get::of(range) };
         let (got, found) = self.client.get(get, ReadOptions::default()).await?;
-        let as_of = at.unwrap_or(found.outcome.revision);
+        let as_of = at.unwrap_or(found.result.revision);
         self.recorded().as_of.get_or_insert(as_of);
         Ok((got.items, as_of))
     }
@@ -168,12 +168,12 @@ impl Transaction {
             then: writes.collect(),
             otherwise: Vec::new(),
         };
-        let held = match (txn.is_read(), txn.compares.len()) {
+        let succeeded = match (txn.is_read(), txn.compares.len()) {
             // A single read is consistent by itself.
             (true, 0 | 1) => true,
-            (true, _) => self.client.query(txn, ReadOptions::default()).await?.outcome.held,
-            (false, _) => self.client.txn(txn).await?.outcome.held,
+            (true, _) => self.client.query(txn, ReadOptions::default()).await?.result.succeeded,
+            (false, _) => self.client.txn(txn).await?.result.succeeded,
         };
-        Ok(held)
+        Ok(succeeded)
     }
 }

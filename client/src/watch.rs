@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::Outcome;
+use quorate_protocol::command::TxnResult;
 use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{Watch, WatchReply};
+use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 
@@ -34,7 +34,7 @@ impl Client {
     pub async fn history<E: From<Error>>(
         &self,
         key: &str,
-        now: &Outcome,
+        now: &TxnResult,
         mut each: impl FnMut(Vec<KeyChange>) -> Result<(), E>,
     ) -> Result<Option<Revision>, E> {
         let range = || Range::Key(key.into());
@@ -90,7 +90,7 @@ impl Client {
             if let Some(result) = test(got.items.first()) {
                 return Ok(result);
             }
-            self.wait_for_change(key, found.outcome.revision).await?;
+            self.wait_for_change(key, found.result.revision).await?;
         }
     }
 

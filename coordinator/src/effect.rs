@@ -1,10 +1,10 @@
 //! The outputs of a coordinator.
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::rpc::kv::{KvResponse, Refused};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Prepare, Pull};
-use quorate_protocol::rpc::store::{Refused, StoreResponse};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::View;
 
 use super::event::{CallId, Sequence};
@@ -23,7 +23,7 @@ pub enum Effect {
         sequence: Sequence,
         append: Append,
         /// The last entry of its batch. Without entries, the one that it follows.
-        last: Version,
+        last: EntryId,
     },
     /// The same for a receiver that lags: the shell reads the batch from our own log, about
     /// `FEED_BYTES_MAX` of what follows `append.prev`. Answered by `Appended`.
@@ -39,14 +39,14 @@ pub enum Effect {
     /// Ask the server. A resignation is repeated until the server has received it. Answered by `ServerAnswered`.
     AskServer(RegistryRequest),
     /// Answer a client.
-    Reply { call: CallId, reply: StoreResponse },
+    Reply { call: CallId, reply: KvResponse },
     /// Answer a node that answers reads itself.
     Confirm { call: CallId, reply: Result<Confirmed, Refused> },
     /// Discard our own state, which is damaged or differs from the majority's. It must not be used
     /// until a copy has replaced it.
     DiscardState,
     /// This coordinator serves from now on.
-    Serving { epoch: Epoch, barrier: Version },
+    Serving { epoch: Epoch, barrier: EntryId },
     /// This node no longer coordinates.
     SteppedDown { epoch: Epoch },
 }

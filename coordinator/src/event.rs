@@ -1,15 +1,15 @@
 //! The inputs of a coordinator, and what it reads of its own replica.
 
 use quorate_protocol::command::{Answer, Txn};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Fingerprint, LeaseId, NodeId};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
+use quorate_protocol::rpc::kv::{Change, ChangeReply};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Appended, NodeReport, Prepared, Pulled};
-use quorate_protocol::rpc::store::{Change, ChangeReply};
-use quorate_protocol::shape::Shape;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::{Promise, Version};
 use quorate_store::Store;
 
 /// Identifies a call to this node until it is answered. The shell chooses it, below `1 << 63`. This node's calls to
@@ -35,7 +35,7 @@ pub enum Event {
     /// A request whose answer a majority must confirm.
     Query { call: CallId, query: Query, deadline: Moment },
     /// A node's answer to `prepare`.
-    Prepared { from: NodeId, epoch: Epoch, answer: Option<Result<Prepared, Declined>> },
+    Prepared { from: NodeId, epoch: Epoch, answer: Option<Result<Prepared, ReplicaRefused>> },
     /// A node's answer to an append.
     Appended { from: NodeId, sequence: Sequence, epoch: Epoch, answer: Option<Appended> },
     /// The winner's answer to `pull`.
@@ -46,9 +46,9 @@ pub enum Event {
     CopiesFromUs { node: NodeId },
     /// Our own state has applied more.
     Applied {
-        through: Version,
+        through: EntryId,
         /// The result of each request among the entries, in order.
-        replies: Vec<(Version, ChangeReply)>,
+        replies: Vec<(EntryId, ChangeReply)>,
     },
     /// The server's answer to this request.
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
@@ -82,9 +82,9 @@ pub struct OwnReplica<'a> {
     /// Its state, unless that is missing.
     pub store: Option<&'a Store>,
     /// Up to where the state is complete.
-    pub applied: Version,
+    pub applied: EntryId,
     /// Its log.
-    pub log: &'a Shape,
+    pub log: &'a EpochIndex,
     /// The newest promise, durable or about to be. Once it is to another coordinator, our own
     /// replica no longer counts for us.
     pub promised: Promise,

@@ -35,18 +35,18 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
+use quorate_protocol::rpc::kv::{ChangeReply, Refused};
 use quorate_protocol::rpc::registry::{
-    Live, LiveAnswer, RegistryError, RegistryRequest, RegistryResponse, Resignation,
+    Live, LiveReply, RegistryError, RegistryRequest, RegistryResponse, Resignation,
 };
 use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
-use quorate_protocol::rpc::store::{ChangeReply, Refused};
 use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, View};
 
 use effect::Effect;
@@ -86,11 +86,11 @@ pub struct Core {
     /// The members of the active view, which is the previous one until ours is activated.
     active: Members,
     /// The first entry of our epoch.
-    barrier: Version,
+    barrier: EntryId,
     /// Everything up to here is committed (INV-5). Never falls.
-    committed: Version,
+    committed: EntryId,
     /// What our own state had applied when we took over. Until activation, we call only this committed.
-    applied_before: Version,
+    applied_before: EntryId,
     /// When the last batch left.
     ordered_at: Moment,
     orderer: Orderer,
@@ -121,9 +121,9 @@ impl Core {
             view: View::default(),
             prepared: BTreeMap::new(),
             active: Members::default(),
-            barrier: Version::ZERO,
-            committed: Version::ZERO,
-            applied_before: Version::ZERO,
+            barrier: EntryId::ZERO,
+            committed: EntryId::ZERO,
+            applied_before: EntryId::ZERO,
             ordered_at: Moment::default(),
             orderer: Orderer::default(),
             streams: Streams::new(me),
@@ -185,9 +185,9 @@ impl Core {
     /// The template for appends. The caller fills in `prev`, `batch` and `round`.
     fn header(&self) -> Append {
         Append {
-            history: self.view.history,
+            incarnation: self.view.incarnation,
             promise: self.view.promise(),
-            prev: Version::ZERO,
+            prev: EntryId::ZERO,
             batch: Bytes::new(),
             committed: if self.is_activated() || mutant::is_on(Mutant::CommitByCount) {
                 self.committed
@@ -209,8 +209,8 @@ impl Core {
     fn applied(
         &mut self,
         step: &mut Step<'_>,
-        through: Version,
-        replies: Vec<(Version, ChangeReply)>,
+        through: EntryId,
+        replies: Vec<(EntryId, ChangeReply)>,
     ) {
         if matches!(self.phase, Phase::Finishing) {
             // After a restart there may be a long log to apply. Another node would need as long.
@@ -287,8 +287,8 @@ impl Core {
         if from == self.me && epoch == self.view.epoch {
             self.retry_pull(step);
         }
-        if let Some(Appended::Declined(declined)) = answer {
-            self.declined(step, *declined);
+        if let Some(Appended::Refused(refused)) = answer {
+            self.refused(step, *refused);
         }
     }
 
@@ -316,9 +316,9 @@ impl Core {
         fenced
     }
 
-    /// A node declined. If it has promised a higher epoch, we are deposed.
-    fn declined(&mut self, step: &mut Step<'_>, declined: Declined) {
-        let Declined::Fenced { promised } = declined else { return };
+    /// A node refused. If it has promised a higher epoch, we are deposed.
+    fn refused(&mut self, step: &mut Step<'_>, refused: ReplicaRefused) {
+        let ReplicaRefused::Fenced { promised } = refused else { return };
         let ours = self.view.promise();
         if promised.coordinator == self.me && promised.epoch > ours.epoch {
             // The higher epoch is our own proposal, whose answer is late or was lost: ask for it again.
@@ -372,7 +372,7 @@ impl Core {
                 return self.resign_damaged(step);
             }
             if self.may_order(step) {
-                let tail = Version { epoch: self.view.epoch, ..self.streams.tail };
+                let tail = EntryId { epoch: self.view.epoch, ..self.streams.tail };
                 invariant!(self.streams.tail == tail, "INV-1: an epoch continues from its barrier");
                 let full = step.replica.is_full();
                 let batch = self.orderer.order(step, tail, &self.patterns, full);
@@ -447,14 +447,14 @@ impl Core {
         step.effects.push(Effect::AskServer(RegistryRequest::ReportLive { live }));
     }
 
-    fn live(&mut self, step: &mut Step<'_>, answer: Result<LiveAnswer, RegistryError>) {
+    fn live(&mut self, step: &mut Step<'_>, answer: Result<LiveReply, RegistryError>) {
         self.server_failures = 0;
         match answer {
             Err(RegistryError::Stale { newest, .. }) if newest != self.view.promise() => {
                 self.step_down(Some(newest), step.effects);
             }
             Err(_) => {}
-            Ok(LiveAnswer { settings, nodes, newest }) => {
+            Ok(LiveReply { settings, nodes, newest }) => {
                 self.learn_settings(settings);
                 self.learn_nodes(nodes);
                 for node in self.membership.nodes.keys() {
@@ -579,7 +579,7 @@ impl Core {
 
     /// Everything up to here is committed, as far as this coordinator knows.
     #[must_use]
-    pub fn committed(&self) -> Version {
+    pub fn committed(&self) -> EntryId {
         self.committed
     }
 }

@@ -5,12 +5,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::copies::Copies;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, RegistryRequest};
 use quorate_protocol::rpc::replica::NodeReport;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{Directory, MEMBERS_MAX, Members, View};
 
 use super::effect::Effect;
@@ -151,7 +151,7 @@ impl Core {
     fn next_members(&self, silent: &Members, now: Moment) -> Members {
         let (members, nodes) = (&self.view.members, &self.membership.nodes);
         let copies = Copies::new(nodes, &self.settings);
-        let sound = members.filter(|node| !silent.contains(node) && !self.is_marked(node));
+        let sound = members.filter(|node| !silent.contains(node) && !self.has_lost_data(node));
         let staying = sound.filter(|node| node == self.me || !nodes.is_removed(node));
         // The wait after an eviction spares the cluster a node that comes and goes. That is not worth running without a
         // spare machine.
@@ -164,7 +164,7 @@ impl Core {
             .filter(|node| self.is_ready(*node, now) && (has_waited(*node) || !has_spare))
             .collect();
         let view_of = |kept: &Members| {
-            copies.fill(&with_room_for(kept, &ready), members, |node| self.is_marked(node))
+            copies.fill(&with_room_for(kept, &ready), members, |node| self.has_lost_data(node))
         };
         // The sound members must be able to take over. Otherwise the change cannot succeed, and trying it would only
         // interrupt them.
@@ -180,11 +180,11 @@ impl Core {
     }
 
     /// Whether a node lost data, by its own word or the server's.
-    fn is_marked(&self, node: NodeId) -> bool {
-        let declined = self.streams.peers.get(&node).and_then(|stream| stream.declined);
+    fn has_lost_data(&self, node: NodeId) -> bool {
+        let refused = self.streams.peers.get(&node).and_then(|stream| stream.refused);
         let known = self.membership.nodes.get(&node);
-        let is_on_record = node != self.me && known.is_some_and(|known| known.marked);
-        declined == Some(Declined::Marked) || is_on_record
+        let is_on_record = node != self.me && known.is_some_and(|known| known.lost_data);
+        refused == Some(ReplicaRefused::LostData) || is_on_record
     }
 
     /// Whether a node has acknowledged an append lately, and since it was last evicted.
@@ -220,9 +220,9 @@ impl Core {
         self.is_alive(node, now)
             && leaving_until.is_none_or(|until| now >= until)
             && !self.membership.nodes.is_removed(node)
-            && stream.declined.is_none()
+            && stream.refused.is_none()
             && stream.flows()
-            && stream.acked > Version::ZERO
+            && stream.acked > EntryId::ZERO
             && stream.acked.index.0.saturating_add(BATCH_ENTRIES_MAX as u64)
                 >= self.streams.tail.index.0
     }

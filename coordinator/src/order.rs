@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use quorate_protocol::command::{Barrier, Command, Footprint, Range, Txn};
 use quorate_protocol::entry::Entry;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::rpc::store::{Change, ChangeReply, Refused, StoreResponse};
+use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 
 use super::Step;
 use super::effect::Effect;
@@ -43,7 +43,7 @@ struct Waiting {
 /// An entry from its ordering until our own state has applied it.
 #[derive(Clone, Debug)]
 struct Ordered {
-    version: Version,
+    entry_id: EntryId,
     /// The waiting caller.
     call: Option<CallId>,
     /// The lease that it grants or ends.
@@ -85,17 +85,17 @@ impl Orderer {
     }
 
     /// Whether at least as many requests wait as are ordered and not committed. True if none are.
-    pub(super) fn has_as_many_as_in_flight(&self, committed: Version) -> bool {
-        let done = self.ordered.partition_point(|ordered| ordered.version <= committed);
+    pub(super) fn has_as_many_as_in_flight(&self, committed: EntryId) -> bool {
+        let done = self.ordered.partition_point(|ordered| ordered.entry_id <= committed);
         self.waiting.len() + self.own.len() >= self.ordered.len() - done
     }
 
     /// Orders the barrier that opens an epoch.
-    pub(super) fn barrier(&mut self, version: Version, barrier: Barrier) -> Batch {
+    pub(super) fn barrier(&mut self, entry_id: EntryId, barrier: Barrier) -> Batch {
         let mut bytes = BytesMut::new();
         let command = Command::Barrier(Box::new(barrier));
-        self.add(&mut bytes, &Entry { version, token: None, command }, None);
-        Batch { bytes: bytes.freeze(), last: version }
+        self.add(&mut bytes, &Entry { id: entry_id, token: None, command }, None);
+        Batch { bytes: bytes.freeze(), last: entry_id }
     }
 
     /// Orders what waits, behind `tail`, as much as one batch holds. Refuses invalid requests, and
@@ -103,7 +103,7 @@ impl Orderer {
     pub(super) fn order(
         &mut self,
         step: &mut Step<'_>,
-        tail: Version,
+        tail: EntryId,
         patterns: &Patterns,
         full: Option<(u64, u64)>,
     ) -> Batch {
@@ -111,18 +111,18 @@ impl Orderer {
         let frames_bytes = self.waiting.len().saturating_mul(FRAME_BYTES_ABOUT);
         let bytes_about = self.waiting_bytes.saturating_add(frames_bytes);
         let mut batch = BytesMut::with_capacity(bytes_about.min(BATCH_BYTES_MAX));
-        let mut version = tail;
-        let is_full = |batch: &BytesMut, last: Version| {
+        let mut entry_id = tail;
+        let is_full = |batch: &BytesMut, last: EntryId| {
             let entries = last.index.0 - tail.index.0;
             entries >= BATCH_ENTRIES_MAX as u64 || batch.len() >= BATCH_BYTES_MAX
         };
-        while !is_full(&batch, version)
+        while !is_full(&batch, entry_id)
             && let Some(command) = self.own.pop_front()
         {
-            version.index = version.index.next();
-            self.add(&mut batch, &Entry { version, token: None, command }, None);
+            entry_id.index = entry_id.index.next();
+            self.add(&mut batch, &Entry { id: entry_id, token: None, command }, None);
         }
-        while !is_full(&batch, version)
+        while !is_full(&batch, entry_id)
             && let Some(waiting) = self.waiting.pop_front()
         {
             self.waiting_bytes -= waiting.bytes;
@@ -136,10 +136,10 @@ impl Orderer {
                 step.effects.push(refuse(call, refused));
                 continue;
             }
-            version.index = version.index.next();
-            self.add(&mut batch, &Entry { version, token: Some(token), command }, Some(call));
+            entry_id.index = entry_id.index.next();
+            self.add(&mut batch, &Entry { id: entry_id, token: Some(token), command }, Some(call));
         }
-        Batch { bytes: batch.freeze(), last: version }
+        Batch { bytes: batch.freeze(), last: entry_id }
     }
 
     fn add(&mut self, batch: &mut BytesMut, entry: &Entry, call: Option<CallId>) {
@@ -147,7 +147,7 @@ impl Orderer {
             Command::Grant { lease, .. } | Command::Revoke { lease, .. } => Some(lease),
             _ => None,
         };
-        self.ordered.push_back(Ordered { version: entry.version, call, lease });
+        self.ordered.push_back(Ordered { entry_id: entry.id, call, lease });
         entry.encode(batch);
     }
 
@@ -155,20 +155,20 @@ impl Orderer {
     /// it. Returns the leases that may have begun or ended.
     pub(super) fn applied(
         &mut self,
-        through: Version,
-        replies: Vec<(Version, ChangeReply)>,
+        through: EntryId,
+        replies: Vec<(EntryId, ChangeReply)>,
         effects: &mut Vec<Effect>,
     ) -> Vec<LeaseId> {
         let mut replies = replies.into_iter().peekable();
         let mut leases = Vec::new();
-        while let Some(ordered) = self.ordered.pop_front_if(|first| first.version <= through) {
+        while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
             leases.extend(ordered.lease);
             let Some(call) = ordered.call else { continue };
-            while replies.next_if(|(version, _)| *version < ordered.version).is_some() {}
-            let reply = replies.next_if(|(version, _)| *version == ordered.version);
+            while replies.next_if(|(entry_id, _)| *entry_id < ordered.entry_id).is_some() {}
+            let reply = replies.next_if(|(entry_id, _)| *entry_id == ordered.entry_id);
             // If it is missing, our state was copied from another node, without the results.
             let reply = reply.map_or(ChangeReply::Unknown, |(_, reply)| reply);
-            effects.push(Effect::Reply { call, reply: StoreResponse::Change(reply) });
+            effects.push(Effect::Reply { call, reply: KvResponse::Change(reply) });
         }
         leases
     }
@@ -176,7 +176,7 @@ impl Orderer {
     /// Answers everything that was ordered with `Unknown`: the next coordinator may still commit it.
     pub(super) fn abandon_ordered(&mut self, effects: &mut Vec<Effect>) {
         let calls = self.ordered.drain(..).filter_map(|ordered| ordered.call);
-        let unknown = || StoreResponse::Change(ChangeReply::Unknown);
+        let unknown = || KvResponse::Change(ChangeReply::Unknown);
         effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
         self.own.clear();
     }
@@ -200,13 +200,13 @@ impl Orderer {
     }
 
     /// The first entry that was ordered and is not applied yet.
-    pub(super) fn first_unapplied(&self) -> Option<Version> {
-        self.ordered.front().map(|first| first.version)
+    pub(super) fn first_unapplied(&self) -> Option<EntryId> {
+        self.ordered.front().map(|first| first.entry_id)
     }
 
     /// Whether everything that was ordered is committed.
-    pub(super) fn is_all_committed(&self, committed: Version) -> bool {
-        self.ordered.back().is_none_or(|last| last.version <= committed)
+    pub(super) fn is_all_committed(&self, committed: EntryId) -> bool {
+        self.ordered.back().is_none_or(|last| last.entry_id <= committed)
     }
 }
 
@@ -261,5 +261,5 @@ fn invalid(why: impl Into<String>) -> Refused {
 }
 
 pub(super) fn refuse(call: CallId, refused: Refused) -> Effect {
-    Effect::Reply { call, reply: StoreResponse::Change(ChangeReply::Refused(refused)) }
+    Effect::Reply { call, reply: KvResponse::Change(ChangeReply::Refused(refused)) }
 }

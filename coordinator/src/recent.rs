@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use quorate_protocol::entry::decode_frames;
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
 
 /// How many bytes of frames one batch holds, not counting its last entry.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -29,12 +29,12 @@ const _: () = assert!(UNLOGGED_BYTES_MAX + 2 * BATCH_BYTES_MAX <= RECENT_BYTES_M
 pub(super) struct Batch {
     pub(super) bytes: Bytes,
     /// The last entry. Without entries, the one that the batch follows.
-    pub(super) last: Version,
+    pub(super) last: EntryId,
 }
 
 impl Batch {
     /// No entries, after this one.
-    pub(super) fn empty(last: Version) -> Self {
+    pub(super) fn empty(last: EntryId) -> Self {
         Self { bytes: Bytes::new(), last }
     }
 }
@@ -43,12 +43,12 @@ impl Batch {
 /// coordinator stops ordering in time: see [`Recent::is_too_far_behind`].
 #[derive(Clone, Debug, Default)]
 pub(super) struct Recent {
-    batches: VecDeque<(Version, Batch)>,
+    batches: VecDeque<(EntryId, Batch)>,
     bytes: usize,
 }
 
 impl Recent {
-    pub(super) fn push(&mut self, prev: Version, batch: Batch) {
+    pub(super) fn push(&mut self, prev: EntryId, batch: Batch) {
         self.bytes += batch.bytes.len();
         self.batches.push_back((prev, batch));
         while self.batches.len() > RECENT_BATCHES_MAX
@@ -60,7 +60,7 @@ impl Recent {
     }
 
     /// Whether a log that ends with `held` lacks so much that nothing more may be ordered.
-    pub(super) fn is_too_far_behind(&self, held: Version) -> bool {
+    pub(super) fn is_too_far_behind(&self, held: EntryId) -> bool {
         let lacking = self.batches.len() - self.first_after(held);
         let newest = self.batches.iter().rev().take(lacking);
         lacking >= UNLOGGED_BATCHES_MAX
@@ -68,18 +68,18 @@ impl Recent {
     }
 
     /// The entries behind `sent`, up to the end of their batch.
-    pub(super) fn after(&self, sent: Version) -> Option<Batch> {
+    pub(super) fn after(&self, sent: EntryId) -> Option<Batch> {
         let (prev, batch) = self.batches.get(self.first_after(sent))?;
         if *prev == sent {
             return Some(batch.clone());
         }
         let mut frames = decode_frames(&batch.bytes).flatten();
-        let held = frames.find(|frame| frame.entry.version == sent)?;
+        let held = frames.find(|frame| frame.entry.id == sent)?;
         Some(Batch { bytes: batch.bytes.slice(held.end..), last: batch.last })
     }
 
     /// The index of the first batch with entries behind `held`.
-    fn first_after(&self, held: Version) -> usize {
+    fn first_after(&self, held: EntryId) -> usize {
         self.batches.partition_point(|(_, batch)| batch.last.index <= held.index)
     }
 }

@@ -10,13 +10,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundAnswer};
-use quorate_protocol::rpc::store::{KeepAliveReply, ReadReply, Refused, StoreResponse};
+use quorate_protocol::rpc::kv::{KeepAliveReply, KvResponse, ReadReply, Refused};
+use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
 
@@ -49,7 +49,7 @@ struct Waiting {
 struct Round {
     number: u64,
     /// The entry that it is about, and our own fingerprint there.
-    at: Version,
+    at: EntryId,
     ours: Fingerprint,
     waiting: Vec<Waiting>,
     answers: BTreeMap<NodeId, Holds>,
@@ -102,9 +102,9 @@ impl Rounds {
         step: &mut Step<'_>,
         from: NodeId,
         header: &Append,
-        answer: RoundAnswer,
+        answer: RoundReply,
     ) {
-        let RoundAnswer { epoch, number, holds } = answer;
+        let RoundReply { epoch, number, holds } = answer;
         if epoch != header.promise.epoch {
             return;
         }
@@ -232,8 +232,8 @@ impl Round {
                 }
                 Query::Read(txn) => match step.replica.read(txn) {
                     Some(answer) => {
-                        let found = ReadReply::Found { answer, applied, by, heard_ms_ago: None };
-                        Effect::Reply { call, reply: StoreResponse::Read(found) }
+                        let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None };
+                        Effect::Reply { call, reply: KvResponse::Read(found) }
                     }
                     None => {
                         soundness = Err(OwnStateDamaged);
@@ -245,7 +245,7 @@ impl Round {
                         Some(ttl) => KeepAliveReply::Alive { ttl },
                         None => KeepAliveReply::Gone,
                     };
-                    Effect::Reply { call, reply: StoreResponse::KeepAlive(reply) }
+                    Effect::Reply { call, reply: KvResponse::KeepAlive(reply) }
                 }
                 Query::Confirm => {
                     let confirmed = Confirmed { applied: self.at, fingerprint: self.ours };
@@ -275,8 +275,8 @@ impl Round {
 fn refuse(waiting: &Waiting, refused: Refused) -> Effect {
     let call = waiting.call;
     let reply = match waiting.query {
-        Query::Read(_) => StoreResponse::Read(ReadReply::Refused(refused)),
-        Query::KeepAlive { .. } => StoreResponse::KeepAlive(KeepAliveReply::Refused(refused)),
+        Query::Read(_) => KvResponse::Read(ReadReply::Refused(refused)),
+        Query::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
         Query::Confirm => return Effect::Confirm { call, reply: Err(refused) },
     };
     Effect::Reply { call, reply }
@@ -405,13 +405,13 @@ impl Core {
             && let Some(answer) = step.replica.read(txn)
         {
             let (applied, by) = (step.replica.applied, self.me);
-            let found = ReadReply::Found { answer, applied, by, heard_ms_ago: None };
-            step.effects.push(Effect::Reply { call, reply: StoreResponse::Read(found) });
+            let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None };
+            step.effects.push(Effect::Reply { call, reply: KvResponse::Read(found) });
         } else if mutant::is_on(Mutant::KeepLeasesDeposed)
             && let Query::KeepAlive { lease, renew } = waiting.query
             && let Some(ttl) = self.leases.time_left(step.now, lease, renew)
         {
-            let reply = StoreResponse::KeepAlive(KeepAliveReply::Alive { ttl });
+            let reply = KvResponse::KeepAlive(KeepAliveReply::Alive { ttl });
             step.effects.push(Effect::Reply { call, reply });
         } else {
             self.rounds.enqueue(waiting, step.effects);

@@ -8,11 +8,11 @@
 //!
 //! [`streams`](super::streams) decides what is sent to which node, and when.
 
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::epoch_index::EpochIndex;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::Appended;
-use quorate_protocol::shape::Shape;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 
 use super::Step;
 use super::event::Sequence;
@@ -24,10 +24,10 @@ pub const APPENDS_IN_FLIGHT_MAX: u32 = 32;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// The receiver may share our log up to `prev`; one append asks.
-    Probing { prev: Version, asked: bool },
+    Probing { prev: EntryId, asked: bool },
     /// It shares our log up to `sent`, once everything in flight has arrived. While it is fed by
     /// the append `feeding`, nothing else is sent.
-    Flowing { sent: Version, feeding: Option<Sequence> },
+    Flowing { sent: EntryId, feeding: Option<Sequence> },
     /// It lacks entries that our log no longer has.
     Copying { ordered: Option<Moment> },
 }
@@ -37,7 +37,7 @@ pub(super) enum Mode {
 pub(super) struct Stream {
     pub(super) mode: Mode,
     /// The last entry it durably acknowledged to this coordinator.
-    pub(super) acked: Version,
+    pub(super) acked: EntryId,
     pub(super) in_flight: u32,
     /// Appends before this one belong to an earlier stream. Our log may have changed since, so
     /// their acknowledgements no longer prove anything.
@@ -50,28 +50,28 @@ pub(super) struct Stream {
     pub(super) last_ack: Option<Moment>,
     /// When it last said that it has no room. `None` once it has room again.
     pub(super) full_at: Option<Moment>,
-    /// Why it last declined; `None` once it takes part again.
-    pub(super) declined: Option<Declined>,
+    /// Why it last refused; `None` once it takes part again.
+    pub(super) refused: Option<ReplicaRefused>,
     /// The `committed` of the last append, read rounds aside, and when that was sent.
-    pub(super) committed_sent: Version,
+    pub(super) committed_sent: EntryId,
     pub(super) sent_at: Moment,
 }
 
 impl Stream {
     /// A stream that begins with the append `opened_at`. `prev` is a guess at how much of our log
     /// the receiver has.
-    pub(super) fn new(prev: Version, opened_at: Sequence) -> Self {
+    pub(super) fn new(prev: EntryId, opened_at: Sequence) -> Self {
         Self {
             mode: Mode::Probing { prev, asked: false },
-            acked: Version::ZERO,
+            acked: EntryId::ZERO,
             in_flight: 0,
             opened_at,
             valid_from: opened_at,
             waiting_since: None,
             last_ack: None,
             full_at: None,
-            declined: None,
-            committed_sent: Version::ZERO,
+            refused: None,
+            committed_sent: EntryId::ZERO,
             sent_at: Moment::default(),
         }
     }
@@ -102,10 +102,10 @@ impl Stream {
     pub(super) fn next(
         &mut self,
         next: Sequence,
-        tail: Version,
+        tail: EntryId,
         recent: &Recent,
-        log: &Shape,
-    ) -> Option<(Version, Option<Batch>)> {
+        log: &EpochIndex,
+    ) -> Option<(EntryId, Option<Batch>)> {
         match &mut self.mode {
             Mode::Probing { asked: true, .. }
             | Mode::Flowing { feeding: Some(_), .. }
@@ -155,7 +155,7 @@ impl Stream {
         step: &Step<'_>,
         sequence: Sequence,
         next: Sequence,
-        tail: Version,
+        tail: EntryId,
         answer: Option<&Appended>,
     ) -> bool {
         if let Some(&Appended::Held { last, room, .. }) = answer {
@@ -165,7 +165,7 @@ impl Stream {
             return false;
         }
         match answer {
-            Some(Appended::Declined(declined)) => self.declined(*declined, next, tail),
+            Some(Appended::Refused(refused)) => self.refused(*refused, next, tail),
             // This also applies while it copies: any current answer shows how far it is.
             Some(Appended::Gap { hint }) => self.gap(*hint, step.replica.log),
             _ => self.lost(tail),
@@ -179,13 +179,13 @@ impl Stream {
         now: Moment,
         sequence: Sequence,
         next: Sequence,
-        last: Version,
+        last: EntryId,
         room: bool,
     ) -> bool {
         if sequence < self.opened_at {
             return false;
         }
-        self.declined = None;
+        self.refused = None;
         self.last_ack = Some(now);
         if !room && !self.restart_unless_superseded(sequence, next) {
             // Its log is full. It is asked at a tick whether it has room again. It answers every
@@ -231,8 +231,8 @@ impl Stream {
     }
 
     /// The receiver lacks the entry that the append follows.
-    fn gap(&mut self, hint: Version, log: &Shape) {
-        self.declined = None;
+    fn gap(&mut self, hint: EntryId, log: &EpochIndex) {
+        self.refused = None;
         if hint.index < log.base().index {
             return self.copy();
         }
@@ -247,15 +247,15 @@ impl Stream {
         self.mode = Mode::Probing { prev, asked };
     }
 
-    fn declined(&mut self, declined: Declined, next: Sequence, tail: Version) {
-        self.declined = Some(declined);
-        if declined == Declined::Marked {
+    fn refused(&mut self, refused: ReplicaRefused, next: Sequence, tail: EntryId) {
+        self.refused = Some(refused);
+        if refused == ReplicaRefused::LostData {
             // It may have lost what it acknowledged. So neither that nor any late answer counts in
             // a quorum.
-            self.acked = Version::ZERO;
+            self.acked = EntryId::ZERO;
             self.opened_at = next;
         }
-        if matches!(declined, Declined::OtherHistory { .. }) {
+        if matches!(refused, ReplicaRefused::OtherIncarnation { .. }) {
             self.copy();
         } else {
             // Not asked again before the next tick.
@@ -264,12 +264,12 @@ impl Stream {
     }
 
     /// The append may have arrived all the same.
-    fn lost(&mut self, tail: Version) {
+    fn lost(&mut self, tail: EntryId) {
         // Ask again at the next tick. `waiting_since` stays, because nothing was acknowledged.
         let prev = match self.mode {
             Mode::Copying { .. } => return,
             Mode::Probing { prev, .. } => prev,
-            Mode::Flowing { .. } if self.acked > Version::ZERO => self.acked,
+            Mode::Flowing { .. } if self.acked > EntryId::ZERO => self.acked,
             Mode::Flowing { .. } => tail,
         };
         self.mode = Mode::Probing { prev, asked: true };

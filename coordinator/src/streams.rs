@@ -5,11 +5,11 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::replica::{Append, Appended, CopyOrder};
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::Version;
 use quorate_protocol::view::Members;
 
 use super::Step;
@@ -23,10 +23,10 @@ pub const FEED_BYTES_MAX: usize = 2 << 20;
 /// How long to wait before a copy order is repeated. A node that is copying ignores it.
 pub const COPY_ORDER_INTERVAL: Millis = Millis(2_000);
 
-/// The order to copy our state; the shell fills in our address. `header` gives the current history and promise.
+/// The order to copy our state; the shell fills in our address. `header` gives the current incarnation and promise.
 pub(super) fn copy_order(header: &Append) -> CopyOrder {
     CopyOrder {
-        history: header.history,
+        incarnation: header.incarnation,
         promise: header.promise,
         source: header.promise.coordinator,
         address: String::new(),
@@ -41,7 +41,7 @@ pub(super) struct Streams {
     pub(super) peers: BTreeMap<NodeId, Stream>,
     pub(super) recent: Recent,
     /// The last ordered entry. Every stream goes on until its receiver has it.
-    pub(super) tail: Version,
+    pub(super) tail: EntryId,
     next_sequence: Sequence,
 }
 
@@ -51,13 +51,13 @@ impl Streams {
             me,
             peers: BTreeMap::new(),
             recent: Recent::default(),
-            tail: Version::ZERO,
+            tail: EntryId::ZERO,
             next_sequence: Sequence(1),
         }
     }
 
-    /// A new epoch begins behind `tail`. Streams go on, and receivers that declined before are asked again.
-    pub(super) fn begin_epoch(&mut self, tail: Version) {
+    /// A new epoch begins behind `tail`. Streams go on, and receivers that refused before are asked again.
+    pub(super) fn begin_epoch(&mut self, tail: EntryId) {
         if self.tail != tail {
             // A pull has changed our log, so the batches in memory are no longer the end of it.
             self.reset();
@@ -65,7 +65,7 @@ impl Streams {
         self.tail = tail;
         for stream in self.peers.values_mut() {
             // What is in flight stays valid.
-            stream.declined = None;
+            stream.refused = None;
             stream.waiting_since = None;
             stream.ask_again();
         }
@@ -75,11 +75,11 @@ impl Streams {
     pub(super) fn reset(&mut self) {
         self.recent = Recent::default();
         self.peers.clear();
-        self.tail = Version::ZERO;
+        self.tail = EntryId::ZERO;
     }
 
     /// Opens a stream to a node that has none. `guess` is how much of our log it may have.
-    pub(super) fn open(&mut self, node: NodeId, guess: Version) {
+    pub(super) fn open(&mut self, node: NodeId, guess: EntryId) {
         let next = self.next_sequence;
         self.peers.entry(node).or_insert_with(|| Stream::new(guess, next));
     }
@@ -123,7 +123,7 @@ impl Streams {
         step: &mut Step<'_>,
         to: NodeId,
         header: &Append,
-        prev: Version,
+        prev: EntryId,
         batch: Option<Batch>,
     ) {
         // A takeover appends what it pulls to our own log before that has a stream.
@@ -156,8 +156,8 @@ impl Streams {
     }
 
     /// The last entry that our own log has acknowledged.
-    pub(super) fn own_acked(&self) -> Version {
-        self.peers.get(&self.me).map_or(Version::ZERO, |stream| stream.acked)
+    pub(super) fn own_acked(&self) -> EntryId {
+        self.peers.get(&self.me).map_or(EntryId::ZERO, |stream| stream.acked)
     }
 
     /// Time has passed: asks again if an answer was lost, tells idle receivers what is
@@ -195,7 +195,7 @@ impl Streams {
     }
 
     /// Sends an append without entries, which says only what is committed.
-    fn send_notice(&mut self, step: &mut Step<'_>, node: NodeId, prev: Version, header: &Append) {
+    fn send_notice(&mut self, step: &mut Step<'_>, node: NodeId, prev: EntryId, header: &Append) {
         self.send(step, node, header, prev, Some(Batch::empty(prev)));
     }
 
@@ -212,7 +212,7 @@ impl Streams {
 
     /// Opens the stream to our own replica. It needs no probe, because its log is the one that we
     /// replicate.
-    pub(super) fn open_own(&mut self, last: Version) {
+    pub(super) fn open_own(&mut self, last: EntryId) {
         let next = self.next_sequence;
         let stream = self.peers.entry(self.me).or_insert_with(|| Stream::new(last, next));
         if matches!(stream.mode, Mode::Probing { .. }) {
@@ -220,7 +220,7 @@ impl Streams {
         }
     }
 
-    /// Sends a read round to one member. Its `prev` is the round's committed version, which the
+    /// Sends a read round to one member. Its `prev` is the round's committed entry, which the
     /// member must hold exactly.
     pub(super) fn send_round(
         &mut self,
@@ -238,15 +238,15 @@ impl Streams {
     }
 
     /// The last entry that a write quorum of `members` has acknowledged.
-    pub(super) fn held_by_quorum(&self, members: &Members) -> Version {
-        let mut acked: Vec<Version> = members
+    pub(super) fn held_by_quorum(&self, members: &Members) -> EntryId {
+        let mut acked: Vec<EntryId> = members
             .iter()
-            .map(|node| self.peers.get(&node).map_or(Version::ZERO, |stream| stream.acked))
+            .map(|node| self.peers.get(&node).map_or(EntryId::ZERO, |stream| stream.acked))
             .collect();
         if mutant::is_on(Mutant::CountLearner) {
             acked = self.peers.values().map(|stream| stream.acked).collect();
         }
         acked.sort_unstable_by(|a, b| b.cmp(a));
-        acked.get(members.write_quorum() - 1).copied().unwrap_or(Version::ZERO)
+        acked.get(members.write_quorum() - 1).copied().unwrap_or(EntryId::ZERO)
     }
 }

@@ -13,15 +13,15 @@
 
 use quorate_protocol::command::{Barrier, RULES};
 use quorate_protocol::entry::decode_batch;
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest};
 use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Prepared, Pull, Pulled};
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
 
@@ -51,11 +51,11 @@ pub(super) enum Phase {
         /// Whose log is the best.
         source: NodeId,
         /// Where that log ends.
-        target: Version,
+        target: EntryId,
         /// The entry after which it pulls: the last one that both logs may have.
-        after: Version,
+        after: EntryId,
         /// The last of the pulled entries that its own log is writing, if there are any.
-        saving: Option<Version>,
+        saving: Option<EntryId>,
         /// A state copy runs.
         copying: bool,
         /// The last copy failed, and nothing has arrived since: no progress is reported.
@@ -103,7 +103,7 @@ impl Core {
     /// Asks every member of the active and the proposed view that has not promised yet.
     fn prepare_all(&mut self, step: &mut Step<'_>) {
         self.retry_at = Some(step.now + RETRY_INTERVAL);
-        let prepare = Prepare { history: self.view.history, promise: self.view.promise() };
+        let prepare = Prepare { incarnation: self.view.incarnation, promise: self.view.promise() };
         for to in self.active.union(&self.view.members).iter() {
             if !self.prepared.contains_key(&to) {
                 step.effects.push(Effect::Prepare { to, prepare });
@@ -117,11 +117,11 @@ impl Core {
         &mut self,
         step: &mut Step<'_>,
         from: NodeId,
-        answer: Result<Prepared, Declined>,
+        answer: Result<Prepared, ReplicaRefused>,
     ) {
         let answer = match answer {
             Ok(answer) => answer,
-            Err(declined) => return self.declined(step, declined),
+            Err(refused) => return self.refused(step, refused),
         };
         if !matches!(self.phase, Phase::Preparing) {
             return;
@@ -151,12 +151,12 @@ impl Core {
         }
     }
 
-    fn pull(&mut self, step: &mut Step<'_>, from: Version) {
+    fn pull(&mut self, step: &mut Step<'_>, from: EntryId) {
         let Phase::Pulling { source, after, .. } = &mut self.phase else { return };
         self.retry_at = Some(step.now + PULL_RETRY_INTERVAL);
         *after = from;
         let pull = Pull {
-            history: self.view.history,
+            incarnation: self.view.incarnation,
             promise: self.view.promise(),
             after: from,
             bytes_max: PULL_BYTES_MAX,
@@ -172,7 +172,7 @@ impl Core {
         match answer {
             // Tried again at a tick; if the source is gone, the server replaces us.
             None => self.retry_at = Some(step.now + RETRY_INTERVAL),
-            Some(Pulled::Declined(declined)) => self.declined(step, declined),
+            Some(Pulled::Refused(refused)) => self.refused(step, refused),
             Some(Pulled::Gap { hint }) => self.pull(step, step.replica.log.hint(hint)),
             Some(Pulled::TooOld { .. }) => {
                 *copying = true;
@@ -185,7 +185,7 @@ impl Core {
                 let prev = *after;
                 // Ignore a damaged batch, and the late answer to an earlier pull: it is pulled again.
                 let Ok(frames) = decode_batch(prev, &bytes) else { return };
-                let Some(last) = frames.last().map(|frame| frame.entry.version) else { return };
+                let Some(last) = frames.last().map(|frame| frame.entry.id) else { return };
                 *saving = Some(last);
                 self.retry_at = None;
                 // Until activation `committed` stays at what this node itself had applied.
@@ -269,7 +269,7 @@ impl Core {
             self.streams.open(node, guess);
         }
         self.streams.open_own(last);
-        self.barrier = Version { epoch: self.view.epoch, index: last.index.next() };
+        self.barrier = EntryId { epoch: self.view.epoch, index: last.index.next() };
         self.applied_before = step.replica.applied;
         let (view, before) = (self.view.clone(), self.active.clone());
         let batch = self.orderer.barrier(self.barrier, Barrier { view, before, rules: RULES });
@@ -376,7 +376,7 @@ impl Core {
 
     /// Whether a caller may wait for the result of this entry. Nobody waits for those of earlier coordinators.
     #[must_use]
-    pub fn needs_reply(&self, entry: Version) -> bool {
+    pub fn needs_reply(&self, entry: EntryId) -> bool {
         self.orderer.first_unapplied().is_some_and(|first| first <= entry)
     }
 }

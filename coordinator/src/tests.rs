@@ -8,14 +8,14 @@
 //! own NODE [log=1.1,1.2] [base=1.0] [applied=1.2]     the coordinator's node id, log and state
 //! appoint EPOCH MEMBER… [active=n1,n2] [nodes=n1,n2]  its own replica promises at once
 //! serve EPOCH MEMBER… [nodes=]    a whole takeover or change of members, with everyone answering
-//! prepared NODE POSITION | fenced=e2/n2 | marked | history=h0 | notready | lost
+//! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
 //!                                 `full`: the log has no room for more
-//! gap NODE HINT, declined NODE fenced=e2/n2|marked|notready|history=h0, lost NODE
+//! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready|incarnation=inc0, lost NODE
 //! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
 //!                                 fingerprint of our own state
 //! pulled NODE [FIRST LAST] [gap=1.2] [old=1.2] [lost=]
-//! copied [VERSION]                our own state copy ended; without a version it failed
+//! copied [VERSION]                our own state copy ended; without an entry id it failed
 //! copies NODE                     a node fetches another page of our state
 //! applied [VERSION]               our own state applies what is committed; after `serve` it does so by itself
 //! lags                            from now on, it no longer does so by itself
@@ -42,23 +42,23 @@ mod world;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden_scripts::{Args, Outcome, directory, members, parse, promise, run_all};
+use quorate_golden_scripts::{Args, ScriptResult, directory, members, parse, promise, run_all};
 use quorate_protocol::command::{Command as Ordered, Operation, Put, Txn};
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{
-    ClientId, Epoch, Fingerprint, History, Index, LeaseId, NodeId, RequestNumber,
+    ClientId, Epoch, Fingerprint, Incarnation, Index, LeaseId, NodeId, RequestNumber,
 };
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
+use quorate_protocol::rpc::kv;
 use quorate_protocol::rpc::registry::{
-    Live, LiveAnswer, Proposal, RegistryError, RegistryRequest, RegistryResponse,
+    Live, LiveReply, Proposal, RegistryError, RegistryRequest, RegistryResponse,
 };
-use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundAnswer};
-use quorate_protocol::rpc::store;
+use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundReply};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{Directory, Members, View};
 
 use super::Core;
@@ -96,7 +96,7 @@ impl Runner {
     /// Handles one event. Returns the effects as text.
     fn step(&mut self, event: Event) -> String {
         let mut effects = Vec::new();
-        let log = self.world.shape();
+        let log = self.world.epochs();
         self.core.step(self.now, event, &self.world.replica(&log), &mut effects);
         let mut output = String::new();
         for effect in effects {
@@ -109,7 +109,12 @@ impl Runner {
     }
 
     fn view(&self, epoch: Epoch, members: &Members) -> View {
-        View { history: History(0), epoch, coordinator: self.world.me, members: members.clone() }
+        View {
+            incarnation: Incarnation(0),
+            epoch,
+            coordinator: self.world.me,
+            members: members.clone(),
+        }
     }
 
     fn directory(&self, nodes: &Members) -> Directory {
@@ -137,7 +142,7 @@ impl Runner {
     }
 
     /// A takeover in which everyone answers at once and holds what we hold.
-    fn serve(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn serve(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let epoch = args.take()?;
         let nodes = args.key_as("nodes", members)?;
         let members: Members = args.rest()?;
@@ -163,10 +168,14 @@ impl Runner {
         Ok(output)
     }
 
-    fn prepared(&mut self, from: NodeId, answer: Option<Result<Version, Declined>>) -> String {
+    fn prepared(
+        &mut self,
+        from: NodeId,
+        answer: Option<Result<EntryId, ReplicaRefused>>,
+    ) -> String {
         let epoch = self.core.view().epoch;
         let full =
-            |position| Prepared { position, log_base: Version::ZERO, applied: Version::ZERO };
+            |position| Prepared { position, log_base: EntryId::ZERO, applied: EntryId::ZERO };
         self.step(Event::Prepared { from, epoch, answer: answer.map(|it| it.map(full)) })
     }
 
@@ -174,10 +183,10 @@ impl Runner {
     fn held(
         &mut self,
         from: NodeId,
-        last: Option<Version>,
+        last: Option<EntryId>,
         all: bool,
         room: bool,
-    ) -> Outcome<String> {
+    ) -> ScriptResult<String> {
         let mut output = String::new();
         while let Some(sent) = self.world.oldest(from) {
             let last = last.unwrap_or(sent.last);
@@ -195,7 +204,7 @@ impl Runner {
     }
 
     /// Answers the oldest unanswered round of a node.
-    fn answers(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn answers(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let from: NodeId = args.take()?;
         let (epoch, number) = (args.key("epoch")?, args.key("number")?);
         let sent = self.world.oldest_round(from).ok_or("no round is unanswered")?;
@@ -208,12 +217,12 @@ impl Runner {
         };
         let epoch = epoch.unwrap_or(sent.epoch);
         let number = number.or(sent.round).ok_or("it is a round")?;
-        let round = Some(RoundAnswer { epoch, number, holds });
+        let round = Some(RoundReply { epoch, number, holds });
         let held = Appended::Held { last: sent.last, round, room: true };
         Ok(self.appended(from, sent, Some(held)))
     }
 
-    fn pulled(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn pulled(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let from = args.take()?;
         let epoch = self.core.view().epoch;
         let answer = if args.flag("lost") {
@@ -228,12 +237,12 @@ impl Runner {
         Ok(self.step(Event::Pulled { from, epoch, answer }))
     }
 
-    fn applied(&mut self, through: Option<Version>) -> String {
+    fn applied(&mut self, through: Option<EntryId>) -> String {
         let (through, replies) = self.world.apply(through);
         self.step(Event::Applied { through, replies })
     }
 
-    fn change(&mut self, command: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn change(&mut self, command: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         self.requests += 1;
         let (client, request) = match args.text("token") {
             Some(token) => token.split_once('.').ok_or("a token is CLIENT.REQUEST")?,
@@ -258,18 +267,18 @@ impl Runner {
             "grant" => Ordered::Grant { lease: args.take()?, ttl: Millis(args.take()?) },
             _ => Ordered::Txn(Txn::delete(args.word().ok_or("no key")?)),
         };
-        let change = store::Change { token, command };
+        let change = kv::Change { token, command };
         Ok(self.step(Event::Change { call, change, deadline }))
     }
 
-    fn request(&self, args: &mut Args<'_>) -> Outcome<(CallId, Moment)> {
+    fn request(&self, args: &mut Args<'_>) -> ScriptResult<(CallId, Moment)> {
         let patience = args.key("for")?.unwrap_or(60_000);
         let call = args.word().ok_or("no call")?;
         Ok((CallId(parse(call.trim_start_matches('t'))?), self.now + Millis(patience)))
     }
 
     /// Answers the coordinator's last question of this kind to the server.
-    fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn server_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         use {RegistryRequest as Asked, RegistryResponse as Answer};
         let view = self.core.view().clone();
         let (epoch, coordinator, claim) = (view.epoch, view.coordinator, view.promise());
@@ -295,10 +304,10 @@ impl Runner {
                 let nodes = args.key_as("nodes", members)?;
                 let mut nodes = self.directory(&nodes.unwrap_or(view.members));
                 let removed = args.key_as("removed", members)?.unwrap_or_default();
-                let marked = args.key_as("marked", members)?.unwrap_or_default();
+                let lost_data = args.key_as("marked", members)?.unwrap_or_default();
                 for (node, known) in nodes.iter_mut() {
                     known.removed = removed.contains(*node);
-                    known.marked = marked.contains(*node);
+                    known.lost_data = lost_data.contains(*node);
                 }
                 let instead = args.key_as("instead", members)?.unwrap_or_default();
                 if let Some(first) = instead.iter().next() {
@@ -307,7 +316,7 @@ impl Runner {
                         nodes.entry(node).and_modify(|known| known.address.clone_from(&address));
                     }
                 }
-                let answer = LiveAnswer { settings: self.settings.clone(), nodes, newest };
+                let answer = LiveReply { settings: self.settings.clone(), nodes, newest };
                 let live = Live { claim, positions: Vec::new() };
                 (Asked::ReportLive { live }, Answer::ReportLive(Ok(answer)))
             }
@@ -325,7 +334,7 @@ impl Runner {
         output
     }
 
-    fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
             "own" => {
@@ -398,11 +407,11 @@ impl Runner {
     }
 
     /// The answers of nodes to what the coordinator asked.
-    fn node_answers(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn node_answers(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         Ok(match name {
             "prepared" => {
                 let from = args.take()?;
-                let answer = if let Some(answer) = declined(args)? {
+                let answer = if let Some(answer) = refused(args)? {
                     Some(Err(answer))
                 } else {
                     let position = args.word().ok_or("no position")?;
@@ -416,11 +425,11 @@ impl Runner {
                 let last = args.word().map(parse).transpose()?;
                 self.held(from, last, all, room)?
             }
-            "gap" | "declined" | "lost" => {
+            "gap" | "refused" | "lost" => {
                 let from = args.take()?;
                 let answer = match name {
                     "gap" => Some(Appended::Gap { hint: args.take()? }),
-                    "declined" => Some(Appended::Declined(declined(args)?.ok_or("declined how?")?)),
+                    "refused" => Some(Appended::Refused(refused(args)?.ok_or("refused how?")?)),
                     _ => None,
                 };
                 let sent = self.world.oldest(from).ok_or("nothing is unanswered")?;
@@ -429,7 +438,7 @@ impl Runner {
             "answers" => self.answers(args)?,
             "pulled" => self.pulled(args)?,
             "copied" => {
-                // To a version; or, without one, the copy was given up.
+                // To an entry id; or, without one, the copy was given up.
                 let to = args.word().map(parse).transpose()?;
                 if let Some(to) = to {
                     self.world.copied(to);
@@ -444,7 +453,7 @@ impl Runner {
 impl goldenscript::Runner for Runner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, context: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Command, context: &Context) -> ScriptResult<String> {
         let mut args = Args::of(command);
         let mut output = self.dispatch(&command.name, &mut args)?;
         args.finish()?;
@@ -458,15 +467,15 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-fn declined(args: &mut Args<'_>) -> Outcome<Option<Declined>> {
+fn refused(args: &mut Args<'_>) -> ScriptResult<Option<ReplicaRefused>> {
     Ok(if let Some(promised) = args.text("fenced") {
-        Some(Declined::Fenced { promised: promise(promised)? })
-    } else if let Some(mine) = args.text("history") {
-        Some(Declined::OtherHistory { mine: parse(mine)? })
+        Some(ReplicaRefused::Fenced { promised: promise(promised)? })
+    } else if let Some(mine) = args.text("incarnation") {
+        Some(ReplicaRefused::OtherIncarnation { mine: parse(mine)? })
     } else if args.flag("marked") {
-        Some(Declined::Marked)
+        Some(ReplicaRefused::LostData)
     } else if args.flag("notready") {
-        Some(Declined::NotReady)
+        Some(ReplicaRefused::NotReady)
     } else {
         None
     })

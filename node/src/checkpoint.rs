@@ -5,7 +5,7 @@
 //! DIR/checkpoint.next       one that is being written; never read
 //! DIR/checkpoint.damaged-N  one that cannot be used, set aside for the operator; safe to delete
 //!
-//! magic 8 bytes "quorckp1" | store u128 LE | crc32c of both u32 LE | the parts of a snapshot
+//! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
 //!
 //! The crate `store` describes the parts. Each has a checksum, and the last one marks the end. A new checkpoint
@@ -17,7 +17,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_store::{BadSnapshot, Loading, Part, Store};
 
 use crate::core::recover::reconcile;
@@ -40,7 +40,7 @@ const FREE_BYTES: u64 = 4 << 20;
 const READ_BYTES: usize = 1 << 20;
 
 /// Loads the state of the newest checkpoint; `None` if there is none.
-pub fn load(dir: &Path, store: StoreId) -> Result<Option<Store>, OpenError> {
+pub fn load(dir: &Path, store: DiskId) -> Result<Option<Store>, OpenError> {
     let path = dir.join(NAME);
     let name = path.display().to_string();
     let failed = |source| io_error(&name, source);
@@ -78,18 +78,18 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 /// Makes a log agree with the state of the newest checkpoint, and returns what the node starts with.
 pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result<Recovered> {
-    let (applied, history) = (state.applied(), state.history());
-    let ops = reconcile(log.meta(), log.shape(), history, applied);
+    let (applied, incarnation) = (state.applied(), state.incarnation());
+    let ops = reconcile(log.meta(), log.epochs(), incarnation, applied);
     let needs_copy = ops.is_none();
     if let Some(ops) = ops.filter(|ops| !ops.is_empty()) {
         tracing::info!(?ops, "the log was adjusted to the checkpoint");
         log.write(&ops)?;
     }
-    let log = LogState { meta: *log.meta(), shape: log.shape().clone() };
+    let log = LogState { meta: *log.meta(), epochs: log.epochs().clone() };
     Ok(Recovered { log, applied, needs_copy })
 }
 
-fn header(store: StoreId) -> [u8; HEADER_BYTES] {
+fn header(store: DiskId) -> [u8; HEADER_BYTES] {
     let mut head = [0; HEADER_BYTES];
     head[..8].copy_from_slice(MAGIC);
     head[8..24].copy_from_slice(&store.0.to_le_bytes());
@@ -98,9 +98,9 @@ fn header(store: StoreId) -> [u8; HEADER_BYTES] {
     head
 }
 
-/// The store that a header names; `None` if the header is damaged.
-fn owner(head: &[u8; HEADER_BYTES]) -> Option<StoreId> {
-    let store = StoreId(u128::from_le_bytes(*head[8..].first_chunk()?));
+/// The disk that a header names; `None` if the header is damaged.
+fn owner(head: &[u8; HEADER_BYTES]) -> Option<DiskId> {
+    let store = DiskId(u128::from_le_bytes(*head[8..].first_chunk()?));
     (*head == header(store)).then_some(store)
 }
 
@@ -113,7 +113,7 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn begin(dir: &Path, store: StoreId) -> io::Result<Self> {
+    pub(crate) fn begin(dir: &Path, store: DiskId) -> io::Result<Self> {
         let mut file = File::create(dir.join(format!("{NAME}.next")))?;
         file.write_all(&header(store))?;
         Ok(Self { dir: dir.to_owned(), file, unsynced: 0, copied: None })
@@ -173,17 +173,17 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use quorate_protocol::command::{Command, Txn};
-    use quorate_protocol::version::Version;
+    use quorate_protocol::entry_id::EntryId;
 
     use super::*;
 
-    const MINE: StoreId = StoreId(7);
+    const MINE: DiskId = DiskId(7);
 
     fn filled(keys: u64) -> Store {
         let mut store = Store::new();
         for index in 1..=keys {
             let put = Txn::put(format!("k{index}"), vec![7; 100]);
-            store.apply(Version::new(1, index), None, Command::Txn(put)).unwrap();
+            store.apply(EntryId::new(1, index), None, Command::Txn(put)).unwrap();
         }
         store
     }

@@ -27,7 +27,7 @@ pub const NAME_BYTES_MAX: usize = 32;
 
 /// The peer of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Peer {
+pub enum Principal {
     /// A client without a certificate or a password.
     #[default]
     Unknown,
@@ -37,7 +37,7 @@ pub enum Peer {
     User(String),
 }
 
-impl fmt::Display for Peer {
+impl fmt::Display for Principal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unknown => f.write_str("a client without a user"),
@@ -110,25 +110,25 @@ impl Access {
 
     /// Whether the peer is a known user or a process of the cluster. Always true while access control is off.
     #[must_use]
-    pub fn knows_peer(&self, peer: &Peer) -> bool {
-        let is_user = matches!(peer, Peer::User(name) if self.users.contains_key(name));
+    pub fn knows(&self, peer: &Principal) -> bool {
+        let is_user = matches!(peer, Principal::User(name) if self.users.contains_key(name));
         is_user || self.is_administrator(peer)
     }
 
     /// Whether the peer may change settings and access rules, and administer the registry.
     #[must_use]
-    pub fn is_administrator(&self, peer: &Peer) -> bool {
-        let is_root = matches!(peer, Peer::User(name) if name == ROOT);
-        !self.is_on() || *peer == Peer::Machine || is_root && self.users.contains_key(ROOT)
+    pub fn is_administrator(&self, peer: &Principal) -> bool {
+        let is_root = matches!(peer, Principal::User(name) if name == ROOT);
+        !self.is_on() || *peer == Principal::Machine || is_root && self.users.contains_key(ROOT)
     }
 
     /// Whether the peer may read, or write, all of these keys. A single grant must cover them.
     #[must_use]
-    pub fn allows(&self, peer: &Peer, keys: &Range, writes: bool) -> bool {
+    pub fn allows(&self, peer: &Principal, keys: &Range, writes: bool) -> bool {
         if self.is_administrator(peer) {
             return true;
         }
-        let Peer::User(name) = peer else { return false };
+        let Principal::User(name) = peer else { return false };
         let roles = self.users.get(name).into_iter().flat_map(|user| &user.roles);
         let mut grants = roles.filter_map(|role| self.roles.get(role)).flatten();
         grants.any(|grant| {
@@ -139,7 +139,7 @@ impl Access {
     /// The first range in a command that the peer may not access, and whether that access is a write. A
     /// revoked lease deletes its keys, which the caller must check.
     #[must_use]
-    pub fn denies(&self, peer: &Peer, command: &Command) -> Option<(Range, bool)> {
+    pub fn denies(&self, peer: &Principal, command: &Command) -> Option<(Range, bool)> {
         match command {
             Command::Txn(txn) => self.denies_txn(peer, txn),
             Command::Grant { .. } | Command::Revoke { .. } => None,
@@ -151,7 +151,7 @@ impl Access {
 
     /// The same as [`denies`](Self::denies), for a transaction.
     #[must_use]
-    pub fn denies_txn(&self, peer: &Peer, txn: &Txn) -> Option<(Range, bool)> {
+    pub fn denies_txn(&self, peer: &Principal, txn: &Txn) -> Option<(Range, bool)> {
         let denied = |keys: &Range, writes| {
             (!self.allows(peer, keys, writes)).then(|| (keys.clone(), writes))
         };
@@ -299,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_user_may_do_what_a_role_grants_and_nothing_else() {
-        let (access, alice) = (access(), Peer::User("alice".to_owned()));
+        let (access, alice) = (access(), Principal::User("alice".to_owned()));
         let allows = |keys: &Range, writes| access.allows(&alice, keys, writes);
         assert!(allows(&prefix("app/"), true) && allows(&prefix("app/x"), false));
         assert!(allows(&prefix("shared/"), false) && !allows(&prefix("shared/"), true));
@@ -312,7 +312,7 @@ mod tests {
 
     #[test]
     fn every_part_of_a_transaction_is_checked() {
-        let (access, alice) = (access(), Peer::User("alice".to_owned()));
+        let (access, alice) = (access(), Principal::User("alice".to_owned()));
         let denied = |operation: Operation| {
             let nested = Txn::of([Operation::Txn(Box::new(Txn::of([operation])))]);
             access.denies_txn(&alice, &nested).map(|(_, writes)| writes)
@@ -327,12 +327,12 @@ mod tests {
 
     #[test]
     fn without_users_everything_is_allowed() {
-        assert!(Access::default().allows(&Peer::Unknown, &Range::all(), true));
+        assert!(Access::default().allows(&Principal::Unknown, &Range::all(), true));
         let access = access();
-        let stranger = Peer::User("bob".to_owned());
-        assert!(!access.allows(&Peer::Unknown, &prefix("app/"), false));
+        let stranger = Principal::User("bob".to_owned());
+        assert!(!access.allows(&Principal::Unknown, &prefix("app/"), false));
         assert!(!access.allows(&stranger, &prefix("app/"), false));
-        let root = Peer::User(ROOT.to_owned());
+        let root = Principal::User(ROOT.to_owned());
         assert!(access.is_administrator(&root) && !access.is_administrator(&stranger));
     }
 

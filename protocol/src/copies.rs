@@ -54,7 +54,7 @@ impl<'a> Copies<'a> {
         self,
         live: &Members,
         old: &Members,
-        is_marked: impl Fn(NodeId) -> bool,
+        has_lost_data: impl Fn(NodeId) -> bool,
     ) -> Option<Members> {
         if live.len() < self.needed(live) {
             return None;
@@ -63,7 +63,7 @@ impl<'a> Copies<'a> {
             known.counted && !known.removed && !live.contains(**node)
         };
         let mut spare: Vec<_> = self.nodes.iter().filter(is_spare).map(|(node, _)| *node).collect();
-        spare.sort_by_key(|node| (is_marked(*node), !old.contains(*node)));
+        spare.sort_by_key(|node| (has_lost_data(*node), !old.contains(*node)));
         let mut members = live.clone();
         for node in spare {
             if self.allows(&members) {

@@ -13,9 +13,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
 use crate::command::{Command, Operation};
+use crate::entry_id::EntryId;
 use crate::exact;
 use crate::ids::{ClientId, Index, RequestNumber};
-use crate::version::Version;
 
 /// The length and checksum before an entry's body.
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -65,7 +65,7 @@ pub struct TokenId {
 /// An ordered request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    pub version: Version,
+    pub id: EntryId,
     /// The client request behind it; `None` for the coordinator's own commands.
     pub token: Option<Token>,
     /// What every node executes when it applies the entry.
@@ -75,8 +75,8 @@ pub struct Entry {
 impl Entry {
     /// A barrier without a view, for tests.
     #[must_use]
-    pub fn barrier(version: Version) -> Self {
-        Self { version, token: None, command: Command::Barrier(Box::default()) }
+    pub fn barrier(id: EntryId) -> Self {
+        Self { id, token: None, command: Command::Barrier(Box::default()) }
     }
 
     /// Appends this entry's frame to a batch.
@@ -167,7 +167,7 @@ pub fn count_frames(batch: &[u8]) -> usize {
 ///
 /// # Errors
 /// The first problem found. No entry of an invalid batch may be used.
-pub fn decode_batch(prev: Version, batch: &Bytes) -> Result<Vec<Frame>, BadBatch> {
+pub fn decode_batch(prev: EntryId, batch: &Bytes) -> Result<Vec<Frame>, BadBatch> {
     let mut before = prev;
     let count = count_frames(batch);
     let mut memory = count.saturating_mul(size_of::<Frame>());
@@ -182,7 +182,7 @@ pub fn decode_batch(prev: Version, batch: &Bytes) -> Result<Vec<Frame>, BadBatch
             let why = format!("the entries take more than {BATCH_MEMORY_MAX} bytes of memory");
             return Err(BadBatch { at: frame.start, why });
         }
-        let found = frame.entry.version;
+        let found = frame.entry.id;
         if !found.index.follows(before.index) || found.epoch < before.epoch {
             let why = format!("entry {found} cannot follow {before}");
             return Err(BadBatch { at: frame.start, why });
@@ -202,7 +202,7 @@ mod tests {
 
     fn entry(epoch: u64, index: u64, value: &[u8]) -> Entry {
         Entry {
-            version: Version::new(epoch, index),
+            id: EntryId::new(epoch, index),
             token: Some(Token {
                 client: ClientId(7),
                 request: RequestNumber(index),
@@ -230,14 +230,14 @@ mod tests {
         bytes[..4].copy_from_slice(&length.to_le_bytes());
         bytes[4..].copy_from_slice(&crc32c::crc32c(&body).to_le_bytes());
         bytes.extend(body);
-        let error = decode_batch(Version::new(1, 4), &Bytes::from(bytes)).unwrap_err();
+        let error = decode_batch(EntryId::new(1, 4), &Bytes::from(bytes)).unwrap_err();
         assert!(error.why.contains("damaged"), "{error}");
     }
 
     #[test]
     fn a_batch_survives_a_round_trip() {
-        let entries = [Entry::barrier(Version::new(2, 5)), entry(2, 6, b"x"), entry(2, 7, b"")];
-        let frames = decode_batch(Version::new(1, 4), &batch(&entries)).unwrap();
+        let entries = [Entry::barrier(EntryId::new(2, 5)), entry(2, 6, b"x"), entry(2, 7, b"")];
+        let frames = decode_batch(EntryId::new(1, 4), &batch(&entries)).unwrap();
         assert_eq!(frames.iter().map(|f| f.entry.clone()).collect::<Vec<_>>(), entries);
         assert!(frames.windows(2).all(|pair| pair[0].end == pair[1].start));
     }
@@ -245,9 +245,9 @@ mod tests {
     #[test]
     fn nothing_follows_the_highest_index() {
         let batch = batch(&[entry(2, 1, b""), entry(2, 2, b"")]);
-        let prev = Version::new(1, u64::MAX);
+        let prev = EntryId::new(1, u64::MAX);
         let error = decode_batch(prev, &batch).unwrap_err();
-        assert_eq!(error.why, format!("entry {} cannot follow {prev}", Version::new(2, 1)));
+        assert_eq!(error.why, format!("entry {} cannot follow {prev}", EntryId::new(2, 1)));
     }
 
     #[test]
@@ -255,7 +255,7 @@ mod tests {
         let skip = batch(&[entry(2, 5, b""), entry(2, 7, b"")]);
         let fall = batch(&[entry(2, 5, b""), entry(1, 6, b"")]);
         for bad in [skip, fall] {
-            let error = decode_batch(Version::new(1, 4), &bad).unwrap_err();
+            let error = decode_batch(EntryId::new(1, 4), &bad).unwrap_err();
             assert!(error.why.contains("cannot follow"), "{error}");
         }
     }
@@ -274,7 +274,7 @@ mod tests {
             let at = at.index(whole.len());
             let mut bytes = whole.to_vec();
             if cut { bytes.truncate(at) } else { bytes[at] ^= flip }
-            if let Ok(frames) = decode_batch(Version::ZERO, &Bytes::from(bytes)) {
+            if let Ok(frames) = decode_batch(EntryId::ZERO, &Bytes::from(bytes)) {
                 // A cut between two frames leaves a valid, shorter batch.
                 prop_assert!(cut && frames.len() < entries.len());
             }
@@ -282,7 +282,7 @@ mod tests {
 
         #[test]
         fn garbage_never_panics(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode_batch(Version::ZERO, &Bytes::from(bytes));
+            let _ = decode_batch(EntryId::ZERO, &Bytes::from(bytes));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Ids and counters: nodes, stores, clusters, epochs, indexes.
+//! Ids and counters: nodes, disks, clusters, epochs, indexes.
 //!
 //! Each is a newtype, so that an epoch is never passed where an index is meant.
 
@@ -67,10 +67,10 @@ number!(
     "i"
 );
 number!(
-    /// The number of the cluster's history. It rises when an operator gives up data on purpose. Nodes with data of
-    /// another history must copy the new state.
-    History(u64),
-    "h"
+    /// The number of the cluster's incarnation. It rises when an operator gives up data on purpose. Nodes with data of
+    /// another incarnation must copy the new state.
+    Incarnation(u64),
+    "inc"
 );
 number!(
     /// A client's sequence number for its requests.
@@ -125,7 +125,7 @@ macro_rules! name128 {
 name128!(
     /// The random name of a data directory. An emptied directory gets a new one, so its node never returns under its
     /// old node id.
-    StoreId
+    DiskId
 );
 name128!(
     /// The random name of a cluster, created with its registry. Processes of other clusters are refused.

@@ -5,8 +5,8 @@
 //!
 //! The modules, in reading order:
 //!
-//! * [`ids`], [`version`], [`quorum`], [`view`]: nodes, log positions, majorities and configurations.
-//! * [`shape`]: which versions a log holds.
+//! * [`ids`], [`entry_id`], [`quorum`], [`view`]: nodes, log positions, majorities and configurations.
+//! * [`epoch_index`]: which entries a log holds.
 //! * [`record`]: keys and values.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
 //! * [`exact`], [`list`]: strict decoding: no trailing bytes, and bounded lists.
@@ -20,11 +20,11 @@
 //! * [`rpc`]: the messages, by service.
 
 pub mod ids;
-pub mod version;
+pub mod entry_id;
 pub mod quorum;
 pub mod view;
 pub mod copies;
-pub mod shape;
+pub mod epoch_index;
 pub mod record;
 pub mod command;
 pub mod entry;

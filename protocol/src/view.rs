@@ -6,11 +6,11 @@ use std::ops::{Bound, Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::ids::{Epoch, History, NodeId, StoreId};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{DiskId, Epoch, Incarnation, NodeId};
 use crate::list;
 use crate::mutant::{self, Mutant};
 use crate::quorum;
-use crate::version::{Promise, Version};
 
 /// The most registered nodes, and the most nodes in a list from a peer. Real clusters have far fewer.
 pub const NODES_MAX: usize = 256;
@@ -109,7 +109,7 @@ impl fmt::Display for Members {
 /// A configuration of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The number of the proposal that created it.
     pub epoch: Epoch,
     pub coordinator: NodeId,
@@ -128,7 +128,7 @@ impl View {
 impl fmt::Display for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{} {}", self.epoch, self.coordinator, self.members)?;
-        if self.history.0 > 0 { write!(f, " {}", self.history) } else { Ok(()) }
+        if self.incarnation.0 > 0 { write!(f, " {}", self.incarnation) } else { Ok(()) }
     }
 }
 
@@ -139,12 +139,12 @@ pub struct Registration {
     pub address: String,
     /// The address for clients outside the cluster's network, if they need another one.
     pub public_address: Option<String>,
-    /// The store the node id is bound to; zero while the node [is expected](Self::is_expected).
-    pub store: StoreId,
+    /// The disk the node id is bound to; zero while the node [is expected](Self::is_expected).
+    pub disk_id: DiskId,
     /// The lowest position that the node may return with. If its log ends earlier, it lost acknowledged data.
-    pub floor: Version,
+    pub floor: EntryId,
     /// The node lost data that it had acknowledged. It counts in no quorum.
-    pub marked: bool,
+    pub lost_data: bool,
     /// The node counts towards the [size](crate::copies) of the cluster: it has been a member, or its machine founded the
     /// cluster, or it took the place of such a node.
     pub counted: bool,
@@ -168,7 +168,7 @@ impl Registration {
     /// Whether the node has not registered yet. The first one at its address gets this id.
     #[must_use]
     pub fn is_expected(&self) -> bool {
-        self.store == StoreId::default()
+        self.disk_id == DiskId::default()
     }
 
     /// The address for clients outside the cluster's network.
@@ -211,7 +211,7 @@ impl Directory {
             let is_replaced = self.is_replaced(node);
             if let Some(known) = self.get_mut(&node) {
                 known.counted |= !is_replaced;
-                known.marked &= !cleared.contains(node);
+                known.lost_data &= !cleared.contains(node);
             }
         }
     }

@@ -5,11 +5,11 @@
 //! nothing more is committed. Only the second round shows how far each log goes: a node that was
 //! asked early in the first one may have taken more entries from a coordinator that was asked late.
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::AdminCommand;
-use quorate_protocol::rpc::store::{NodeStatus, Role};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::Registration;
 
 /// Whether a node has restarted since its registry was lost, and follows no other.
@@ -20,8 +20,8 @@ pub fn has_restarted(status: &NodeStatus) -> bool {
 
 /// How much of its log a new registry may count on.
 #[must_use]
-pub fn holds(status: &NodeStatus) -> Version {
-    if status.marked || status.needs_copy { Version::ZERO } else { status.position }
+pub fn holds(status: &NodeStatus) -> EntryId {
+    if status.lost_data || status.needs_copy { EntryId::ZERO } else { status.position }
 }
 
 /// Builds the command that rebuilds the registry from the answers of the second round, each with the
@@ -30,19 +30,19 @@ pub fn holds(status: &NodeStatus) -> Version {
 pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> AdminCommand {
     let answers = || second_round.iter().filter(|(_, status)| status.cluster == Some(cluster));
     let most = answers().map(|(_, it)| holds(it)).max().unwrap_or_default();
-    let history = answers().map(|(_, it)| it.history).max().unwrap_or_default();
+    let incarnation = answers().map(|(_, it)| it.incarnation).max().unwrap_or_default();
     let epoch = answers().map(|(_, it)| it.promised.epoch).max().unwrap_or_default();
     let register = |(address, status): &(String, NodeStatus)| {
         let too_few = mutant::is_on(Mutant::RebuildFromTooFew) && holds(status) == most;
-        let counts = status.history == history && !too_few;
-        let floor = if counts { holds(status) } else { Version::ZERO };
-        let (address, store, marked) = (address.clone(), status.store, status.marked);
+        let counts = status.incarnation == incarnation && !too_few;
+        let floor = if counts { holds(status) } else { EntryId::ZERO };
+        let (address, disk_id, lost_data) = (address.clone(), status.disk_id, status.lost_data);
         // The node gives its public address when it registers.
         Some((
             status.node?,
-            Registration { address, store, floor, marked, ..Registration::default() },
+            Registration { address, disk_id, floor, lost_data, ..Registration::default() },
         ))
     };
     let nodes = answers().filter_map(register).collect();
-    AdminCommand::Rebuild { cluster, history, epoch, nodes }
+    AdminCommand::Rebuild { cluster, incarnation, epoch, nodes }
 }

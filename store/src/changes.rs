@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::ChangeSeq;
 use crate::record::Record;
-use crate::{Store, effort};
+use crate::{Store, cost};
 
 /// About how much memory a change takes, without its key and the old value.
 const CHANGE_BYTES: usize = 128;
@@ -157,12 +157,12 @@ impl Changes {
         live: Option<&'a Arc<Record>>,
         spend: impl Fn(u64),
     ) -> Option<&'a Arc<Record>> {
-        spend(effort::LINK);
+        spend(cost::LINK);
         let (mut record, mut seq) = (live, self.last_of(key, live));
         while let Some(change) = self.get(seq)
             && change.revision > revision
         {
-            spend(effort::LINK);
+            spend(cost::LINK);
             (record, seq) = (change.before.as_ref(), change.earlier);
         }
         record
@@ -262,7 +262,7 @@ impl Store {
                 }
                 return Ok((found, at));
             }
-            self.spend(effort::NEXT_CHANGE);
+            self.spend(cost::NEXT_CHANGE);
             at.changes += 1;
             if range.contains(&change.key) {
                 let item = |record: &Option<Arc<Record>>| {
@@ -288,7 +288,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::command::{Command, Txn};
-    use quorate_protocol::version::Version;
+    use quorate_protocol::entry_id::EntryId;
 
     use super::*;
 
@@ -299,7 +299,7 @@ mod tests {
             for (txn, index) in
                 [Txn::put("b", "1"), Txn::put("b", "2"), Txn::delete("b")].into_iter().zip(1..)
             {
-                store.apply(Version::new(1, index), None, Command::Txn(txn));
+                store.apply(EntryId::new(1, index), None, Command::Txn(txn));
             }
             store.changes.kept[damaged].key = "c".into();
             let snapshot = store.snapshot().unwrap();

@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::vec;
 
 use quorate_protocol::command::{
-    Answer, Delete, Failure, Item, Operation, OperationResult, Outcome, Put, Range, Txn,
+    Answer, CommandError, Delete, Item, Operation, OperationResult, Put, Range, Txn, TxnResult,
 };
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
-use quorate_protocol::version::Version;
 
 use crate::read::Budget;
 use crate::record::ChangeSeq;
 use crate::record::Record;
-use crate::{Store, effort};
+use crate::{Store, cost};
 
 /// A transaction under way.
 #[derive(Debug)]
 pub(crate) struct Execution {
-    pub(crate) version: Version,
+    pub(crate) entry_id: EntryId,
     pub(crate) token: Option<Token>,
     level: Level,
     /// The transactions that this one is nested in.
@@ -38,13 +38,13 @@ pub(crate) struct Execution {
     /// The first change it makes.
     first: ChangeSeq,
     /// Why it failed. Its changes are being undone.
-    failure: Option<Failure>,
+    failure: Option<CommandError>,
 }
 
 /// One transaction, without those nested in it.
 #[derive(Debug, Default)]
 struct Level {
-    held: bool,
+    succeeded: bool,
     operations: vec::IntoIter<Operation>,
     results: Vec<OperationResult>,
 }
@@ -60,11 +60,11 @@ struct Deleting {
 }
 
 impl Execution {
-    pub(crate) fn of_txn(store: &Store, version: Version, token: Option<Token>, txn: Txn) -> Self {
-        let mut execution = Self::new(store, version, token);
+    pub(crate) fn of_txn(store: &Store, entry_id: EntryId, token: Option<Token>, txn: Txn) -> Self {
+        let mut execution = Self::new(store, entry_id, token);
         let mut nested = Vec::new();
         match evaluate(store, &txn, &mut nested, &mut execution.budget) {
-            Ok(held) => execution.level = Level::of(txn, held),
+            Ok(succeeded) => execution.level = Level::of(txn, succeeded),
             Err(failure) => execution.failure = Some(failure),
         }
         execution.nested = nested.into_iter();
@@ -73,21 +73,21 @@ impl Execution {
 
     pub(crate) fn of_revoke(
         store: &Store,
-        version: Version,
+        entry_id: EntryId,
         token: Option<Token>,
         lease: LeaseId,
     ) -> Self {
         Self {
-            level: Level { held: true, ..Level::default() },
+            level: Level { succeeded: true, ..Level::default() },
             deleting: Some(Deleting::default()),
             ending: Some(lease),
-            ..Self::new(store, version, token)
+            ..Self::new(store, entry_id, token)
         }
     }
 
-    fn new(store: &Store, version: Version, token: Option<Token>) -> Self {
+    fn new(store: &Store, entry_id: EntryId, token: Option<Token>) -> Self {
         Self {
-            version,
+            entry_id,
             token,
             level: Level::default(),
             outer: Vec::new(),
@@ -102,9 +102,9 @@ impl Execution {
 
     /// Runs one slice. Returns `None` if there are more.
     pub(crate) fn advance(&mut self, store: &mut Store) -> Option<Answer> {
-        let end = store.effort() + effort::SLICE;
-        while store.effort() < end {
-            store.spend(effort::STEP);
+        let end = store.cost() + cost::SLICE;
+        while store.cost() < end {
+            store.spend(cost::STEP);
             if self.failure.is_some() {
                 if !store.undo_last(self.first) {
                     return self.failure.take().map(Answer::Failed);
@@ -119,7 +119,7 @@ impl Execution {
                         Some(outer) => {
                             let level = mem::replace(&mut self.level, outer);
                             Ok(Some(OperationResult::Txn {
-                                held: level.held,
+                                succeeded: level.succeeded,
                                 results: level.results,
                             }))
                         }
@@ -144,11 +144,11 @@ impl Execution {
         &mut self,
         store: &mut Store,
         operation: Operation,
-    ) -> Result<Option<OperationResult>, Failure> {
+    ) -> Result<Option<OperationResult>, CommandError> {
         match operation {
             Operation::Get(get) => {
                 let now = store.revision.next();
-                store.get(&get, now, &mut self.budget).map(|got| Some(OperationResult::Got(got)))
+                store.get(&get, now, &mut self.budget).map(|got| Some(OperationResult::Get(got)))
             }
             Operation::Put(put) => self.put(store, put).map(Some),
             Operation::Delete(Delete { range, previous: with_previous }) => {
@@ -157,27 +157,27 @@ impl Execution {
                 Ok(None)
             }
             Operation::Txn(txn) => {
-                let held = self.nested.next().unwrap_or_default();
-                let outer = mem::replace(&mut self.level, Level::of(*txn, held));
+                let succeeded = self.nested.next().unwrap_or_default();
+                let outer = mem::replace(&mut self.level, Level::of(*txn, succeeded));
                 self.outer.push(outer);
                 Ok(None)
             }
         }
     }
 
-    fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, Failure> {
+    fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, CommandError> {
         let Put { key, value, lease, previous: with_previous } = put;
         let Store { records, changes, leases, revision, .. } = store;
         let (mut previous, mut written) = (None, None);
         let before = records.update(&key, |before| {
             if changes.is_changed_since(self.first, &key, before) {
-                return Err(Failure::ChangedTwice { key: key.clone() });
+                return Err(CommandError::ChangedTwice { key: key.clone() });
             }
-            let existing = || before.ok_or_else(|| Failure::NoKey { key: key.clone() });
+            let existing = || before.ok_or_else(|| CommandError::NoKey { key: key.clone() });
             let value = value.map_or_else(|| Ok(existing()?.value.clone()), Ok)?;
             let lease = lease.map_or_else(|| Ok(existing()?.lease), Ok)?;
             if lease != LeaseId::NONE && !leases.contains_key(&lease) {
-                return Err(Failure::NoLease { lease });
+                return Err(CommandError::NoLease { lease });
             }
             if let Some(before) = before.filter(|_| with_previous) {
                 self.budget.take_item(previous.insert(Box::new(before.item(&key, false))))?;
@@ -198,16 +198,16 @@ impl Execution {
         if store.changes.next_seq() > self.first {
             store.revision = store.revision.next();
         }
-        let Level { held, results, .. } = mem::take(&mut self.level);
-        Answer::Txn(Outcome { revision: store.revision, held, results })
+        let Level { succeeded, results, .. } = mem::take(&mut self.level);
+        Answer::Txn(TxnResult { revision: store.revision, succeeded, results })
     }
 }
 
 impl Level {
-    fn of(txn: Txn, held: bool) -> Self {
-        let operations = if held { txn.then } else { txn.otherwise };
+    fn of(txn: Txn, succeeded: bool) -> Self {
+        let operations = if succeeded { txn.then } else { txn.otherwise };
         let results = Vec::with_capacity(operations.len());
-        Self { held, operations: operations.into_iter(), results }
+        Self { succeeded, operations: operations.into_iter(), results }
     }
 }
 
@@ -217,16 +217,16 @@ fn evaluate(
     txn: &Txn,
     nested: &mut Vec<bool>,
     budget: &mut Budget,
-) -> Result<bool, Failure> {
-    let held = store.all_hold(&txn.compares, budget)?;
-    for operation in if held { &txn.then } else { &txn.otherwise } {
+) -> Result<bool, CommandError> {
+    let succeeded = store.all_hold(&txn.compares, budget)?;
+    for operation in if succeeded { &txn.then } else { &txn.otherwise } {
         if let Operation::Txn(txn) = operation {
             let at = nested.len();
             nested.push(false);
             nested[at] = evaluate(store, txn, nested, budget)?;
         }
     }
-    Ok(held)
+    Ok(succeeded)
 }
 
 impl Deleting {
@@ -237,18 +237,18 @@ impl Deleting {
         ending: Option<LeaseId>,
         first: ChangeSeq,
         budget: &mut Budget,
-    ) -> Result<Option<OperationResult>, Failure> {
+    ) -> Result<Option<OperationResult>, CommandError> {
         let key: Option<Key> = match &self.range {
             Some(range) => store.records.range(range).next().map(|(key, _)| key.clone()),
             None => ending.and_then(|it| store.leases.get(&it)?.keys.first().cloned()),
         };
         let Some(key) = key else {
             let previous = mem::take(&mut self.previous);
-            return Ok(Some(OperationResult::Deleted { count: self.count, previous }));
+            return Ok(Some(OperationResult::Delete { count: self.count, previous }));
         };
         let record = store.records.get(&key);
         if store.changes.is_changed_since(first, &key, record) {
-            return Err(Failure::ChangedTwice { key });
+            return Err(CommandError::ChangedTwice { key });
         }
         if let Some(record) = record.filter(|_| self.with_previous) {
             let item = record.item(&key, false);

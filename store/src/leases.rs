@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::command::{Answer, Failure};
+use quorate_protocol::command::{Answer, CommandError};
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
@@ -22,7 +22,7 @@ pub(crate) struct Lease {
 impl Store {
     pub(crate) fn grant(&mut self, lease: LeaseId, ttl: Millis, granted_at: Index) -> Answer {
         if lease == LeaseId::NONE || self.leases.contains_key(&lease) {
-            return Answer::Failed(Failure::LeaseExists { lease });
+            return Answer::Failed(CommandError::LeaseExists { lease });
         }
         self.leases.insert(lease, Lease { granted_at, ttl, keys: BTreeSet::new() });
         Answer::Done

@@ -49,7 +49,7 @@
 //!
 //! # Modules
 //!
-//! * `effort`: what each kind of work costs.
+//! * `cost`: what each kind of work costs.
 //! * `record`, `records`: what a key holds; all keys, with their fingerprint.
 //! * `changes`: the history.
 //! * `sessions`, `leases`: as above.
@@ -59,7 +59,7 @@
 //!
 //! What is deliberately absent: time, disks, the network, and access control.
 
-mod effort;
+mod cost;
 mod record;
 mod records;
 mod changes;
@@ -74,16 +74,16 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::command::{Answer, Barrier, Command, Failure};
+use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::Token;
-use quorate_protocol::ids::{Fingerprint, History, Index, LeaseId, Revision};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Fingerprint, Incarnation, Index, LeaseId, Revision};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::Version;
 
 pub use load::{BadSnapshot, Loading};
-pub use sessions::{Answered, ApplyResult};
+pub use sessions::{ApplyResult, StoredAnswer};
 pub use snapshot::{Part, SnapshotId};
 
 use changes::{Change, Changes};
@@ -102,16 +102,16 @@ pub const FINGERPRINTS_MAX: usize = 1 << 16;
 /// How many compacted changes each entry frees. Freeing all at once would stall the node.
 const DROPPED_AT_ONCE: usize = 64;
 
-/// How far the revision jumps when a new cluster history begins. Otherwise its revisions could be
+/// How far the revision jumps when a new incarnation begins. Otherwise its revisions could be
 /// mistaken for those of the data that was given up.
-const HISTORY_REVISION_GAP: u64 = 1_000_000_000;
+const INCARNATION_REVISION_GAP: u64 = 1_000_000_000;
 
 /// The state machine of one node.
 #[derive(Debug)]
 pub struct Store {
     /// The last entry that was applied.
-    applied: Version,
-    history: History,
+    applied: EntryId,
+    incarnation: Incarnation,
     revision: Revision,
     records: Records,
     changes: Changes,
@@ -126,7 +126,7 @@ pub struct Store {
     /// A record did not match its hash when it was used.
     damaged: Cell<bool>,
     /// The cost of all work so far.
-    effort: Cell<u64>,
+    cost: Cell<u64>,
     turn: Turn,
 }
 
@@ -134,9 +134,9 @@ pub struct Store {
 #[derive(Debug, Default)]
 struct Turn {
     /// The cost of all work before it.
-    effort_before: u64,
+    cost_before: u64,
     /// What applying entries has cost in it. That never makes the store refuse a read.
-    apply_effort: u64,
+    apply_cost: u64,
 }
 
 impl Store {
@@ -150,8 +150,8 @@ impl Store {
     #[must_use]
     pub fn with_sessions_max(sessions_max: usize) -> Self {
         Self {
-            applied: Version::ZERO,
-            history: History::default(),
+            applied: EntryId::ZERO,
+            incarnation: Incarnation::default(),
             revision: Revision(1),
             records: Records::default(),
             changes: Changes::load(VecDeque::new(), ChangeSeq(0), Revision(1)),
@@ -162,7 +162,7 @@ impl Store {
             snapshots: BTreeMap::new(),
             next_snapshot: SnapshotId(1),
             damaged: Cell::new(false),
-            effort: Cell::new(0),
+            cost: Cell::new(0),
             turn: Turn::default(),
         }
     }
@@ -174,58 +174,58 @@ impl Store {
     /// When the entry does not follow the last one, or the last one is not finished.
     pub fn apply(
         &mut self,
-        version: Version,
+        entry_id: EntryId,
         token: Option<Token>,
         command: Command,
     ) -> Option<ApplyResult> {
-        assert!(version.index.follows(self.applied.index), "entries are applied in order");
+        assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
         assert!(self.execution.is_none(), "the entry before is finished first");
-        if let Some(result) = token.and_then(|token| self.sessions.admit(token, version.index)) {
-            self.finish_entry(version);
+        if let Some(result) = token.and_then(|token| self.sessions.admit(token, entry_id.index)) {
+            self.finish_entry(entry_id);
             return Some(result);
         }
-        let begun = self.effort();
+        let begun = self.cost();
         let answer = match command {
             Command::Txn(txn) => {
-                return self.run(begun, Execution::of_txn(self, version, token, txn));
+                return self.run(begun, Execution::of_txn(self, entry_id, token, txn));
             }
             Command::Revoke { lease, granted_at } => match self.leases.get(&lease) {
                 Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                    return self.run(begun, Execution::of_revoke(self, version, token, lease));
+                    return self.run(begun, Execution::of_revoke(self, entry_id, token, lease));
                 }
-                _ => Answer::Failed(Failure::NoLease { lease }),
+                _ => Answer::Failed(CommandError::NoLease { lease }),
             },
-            Command::Grant { lease, ttl } => self.grant(lease, ttl, version.index),
+            Command::Grant { lease, ttl } => self.grant(lease, ttl, entry_id.index),
             Command::Compact { revision } => {
                 self.changes.compact(revision.min(self.revision));
                 Answer::Done
             }
             Command::Barrier(barrier) => self.open_epoch(&barrier),
         };
-        Some(self.record_answer(version, token, answer))
+        Some(self.record_answer(entry_id, token, answer))
     }
 
-    /// Runs a slice that began at the effort `begun`.
+    /// Runs a slice that began at the cost `begun`.
     fn run(&mut self, begun: u64, mut execution: Execution) -> Option<ApplyResult> {
         let answer = execution.advance(self);
-        self.turn.apply_effort += self.effort() - begun;
+        self.turn.apply_cost += self.cost() - begun;
         let Some(answer) = answer else {
             self.execution = Some(Box::new(execution));
             return None;
         };
-        Some(self.record_answer(execution.version, execution.token, answer))
+        Some(self.record_answer(execution.entry_id, execution.token, answer))
     }
 
     /// Runs the next slice of the entry under way. Returns `None` if there are more.
     pub fn apply_more(&mut self) -> Option<ApplyResult> {
         let execution = self.execution.take()?;
-        self.run(self.effort(), *execution)
+        self.run(self.cost(), *execution)
     }
 
     fn open_epoch(&mut self, barrier: &Barrier) -> Answer {
-        if barrier.view.history > self.history {
-            self.history = barrier.view.history;
-            self.revision = Revision(self.revision.0.saturating_add(HISTORY_REVISION_GAP));
+        if barrier.view.incarnation > self.incarnation {
+            self.incarnation = barrier.view.incarnation;
+            self.revision = Revision(self.revision.0.saturating_add(INCARNATION_REVISION_GAP));
             self.changes.compact(self.revision);
         }
         Answer::Done
@@ -233,20 +233,20 @@ impl Store {
 
     fn record_answer(
         &mut self,
-        version: Version,
+        entry_id: EntryId,
         token: Option<Token>,
         answer: Answer,
     ) -> ApplyResult {
-        let answered = Arc::new(Answered { version, answer });
+        let answered = Arc::new(StoredAnswer { entry_id, answer });
         if let Some(token) = token {
             self.sessions.keep(token, &answered);
         }
-        self.finish_entry(version);
+        self.finish_entry(entry_id);
         ApplyResult::Answer(answered)
     }
 
-    fn finish_entry(&mut self, version: Version) {
-        self.applied = version;
+    fn finish_entry(&mut self, entry_id: EntryId) {
+        self.applied = entry_id;
         self.fingerprints.push_back(self.records.fingerprint());
         if self.fingerprints.len() > FINGERPRINTS_MAX {
             self.fingerprints.pop_front();
@@ -289,33 +289,33 @@ impl Store {
 
     /// Marks the store as damaged if the record does not match its hash: memory can flip bits.
     fn check(&self, key: &Key, record: &Record) {
-        self.spend(effort::RECORD + (key.len() + record.value.len()) as u64);
+        self.spend(cost::RECORD + (key.len() + record.value.len()) as u64);
         if !record.matches_hash(key) {
             self.damaged.set(true);
         }
     }
 
-    fn spend(&self, effort: u64) {
-        self.effort.update(|spent| spent + effort);
+    fn spend(&self, cost: u64) {
+        self.cost.update(|spent| spent + cost);
     }
 
     /// All work so far, counted in bytes that take as long to hash.
     #[must_use]
-    pub fn effort(&self) -> u64 {
-        self.effort.get()
+    pub fn cost(&self) -> u64 {
+        self.cost.get()
     }
 
     /// Whether reads have cost so much in this turn that further ones should be refused.
     #[must_use]
     pub fn is_busy(&self) -> bool {
-        let turn_effort = self.effort() - self.turn.effort_before;
-        let read_effort = turn_effort - self.turn.apply_effort;
-        read_effort > effort::BUSY
+        let turn_cost = self.cost() - self.turn.cost_before;
+        let read_cost = turn_cost - self.turn.apply_cost;
+        read_cost > cost::BUSY
     }
 
     /// Call it when the node has done its other work. Reads then get their full share again.
     pub fn begin_turn(&mut self) {
-        self.turn = Turn { effort_before: self.effort(), apply_effort: 0 };
+        self.turn = Turn { cost_before: self.cost(), apply_cost: 0 };
     }
 
     /// Whether a record did not match its hash. Then no answer of this store can be trusted.
@@ -335,7 +335,7 @@ impl Store {
 
     /// The last entry that was applied.
     #[must_use]
-    pub fn applied(&self) -> Version {
+    pub fn applied(&self) -> EntryId {
         self.applied
     }
 
@@ -345,10 +345,10 @@ impl Store {
         self.revision
     }
 
-    /// The cluster history that the last barrier named.
+    /// The incarnation that the last barrier named.
     #[must_use]
-    pub fn history(&self) -> History {
-        self.history
+    pub fn incarnation(&self) -> Incarnation {
+        self.incarnation
     }
 
     /// The fingerprint after this entry, if it is one of the last [`FINGERPRINTS_MAX`].

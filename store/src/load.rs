@@ -165,7 +165,7 @@ impl Loading {
         }
         Ok(Store {
             applied: head.applied,
-            history: head.history,
+            incarnation: head.incarnation,
             revision: head.revision,
             records,
             changes: Changes::load(self.changes, head.first_change, head.oldest),

@@ -5,38 +5,38 @@ use std::iter;
 use std::sync::Arc;
 
 use quorate_protocol::command::{
-    ANSWER_BYTES_MAX, Answer, Compare, Failure, Get, Got, Item, Operation, OperationResult,
-    Outcome, Range, Relation, SCANNED_BYTES_MAX, Target, Txn,
+    ANSWER_BYTES_MAX, Answer, CommandError, Compare, Get, GetResult, Item, Operation,
+    OperationResult, Range, Relation, SCANNED_BYTES_MAX, Target, Txn, TxnResult,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::Key;
 
 use crate::record::Record;
-use crate::{Store, effort};
+use crate::{Store, cost};
 
 /// What one transaction may still use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     bytes: usize,
-    effort: u64,
+    cost: u64,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { bytes: ANSWER_BYTES_MAX, effort: SCANNED_BYTES_MAX }
+        Self { bytes: ANSWER_BYTES_MAX, cost: SCANNED_BYTES_MAX }
     }
 }
 
 impl Budget {
-    /// The store's effort at which a condition or read that begins now has used up the budget. Each counts from its
+    /// The store's cost at which a condition or read that begins now has used up the budget. Each counts from its
     /// own beginning, because what happens between two of them differs from node to node.
     fn end(&self, store: &Store) -> u64 {
-        store.effort() + self.effort
+        store.cost() + self.cost
     }
 
     /// Pays for an item of the answer.
-    pub(crate) fn take_item(&mut self, item: &Item) -> Result<(), Failure> {
-        self.bytes = self.bytes.checked_sub(item.bytes()).ok_or(Failure::TooLarge)?;
+    pub(crate) fn take_item(&mut self, item: &Item) -> Result<(), CommandError> {
+        self.bytes = self.bytes.checked_sub(item.bytes()).ok_or(CommandError::TooLarge)?;
         Ok(())
     }
 }
@@ -45,17 +45,16 @@ fn run(
     store: &Store,
     txn: &Txn,
     budget: &mut Budget,
-) -> Result<(bool, Vec<OperationResult>), Failure> {
-    let held = store.all_hold(&txn.compares, budget)?;
-    let operations = if held { &txn.then } else { &txn.otherwise };
+) -> Result<(bool, Vec<OperationResult>), CommandError> {
+    let succeeded = store.all_hold(&txn.compares, budget)?;
+    let operations = if succeeded { &txn.then } else { &txn.otherwise };
     let results = operations.iter().map(|operation| match operation {
-        Operation::Get(get) => store.get(get, store.revision, budget).map(OperationResult::Got),
-        Operation::Txn(nested) => {
-            run(store, nested, budget).map(|(held, results)| OperationResult::Txn { held, results })
-        }
+        Operation::Get(get) => store.get(get, store.revision, budget).map(OperationResult::Get),
+        Operation::Txn(nested) => run(store, nested, budget)
+            .map(|(succeeded, results)| OperationResult::Txn { succeeded, results }),
         Operation::Put(_) | Operation::Delete(_) => panic!("a read changes nothing"),
     });
-    Ok((held, results.collect::<Result<_, _>>()?))
+    Ok((succeeded, results.collect::<Result<_, _>>()?))
 }
 
 impl Store {
@@ -66,7 +65,9 @@ impl Store {
     #[must_use]
     pub fn read(&self, txn: &Txn) -> Answer {
         match run(self, txn, &mut Budget::default()) {
-            Ok((held, results)) => Answer::Txn(Outcome { revision: self.revision, held, results }),
+            Ok((succeeded, results)) => {
+                Answer::Txn(TxnResult { revision: self.revision, succeeded, results })
+            }
             Err(failure) => Answer::Failed(failure),
         }
     }
@@ -76,7 +77,7 @@ impl Store {
         &self,
         compares: &[Compare],
         budget: &mut Budget,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, CommandError> {
         for compare in compares {
             if !self.holds(compare, budget)? {
                 return Ok(false);
@@ -85,7 +86,7 @@ impl Store {
         Ok(true)
     }
 
-    fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, Failure> {
+    fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, CommandError> {
         let (mut holds, end) = (satisfies(None, compare), budget.end(self));
         for (key, record) in self.select(&compare.range, self.revision, false) {
             if let Some(record) = record {
@@ -95,11 +96,11 @@ impl Store {
                     break;
                 }
             }
-            if self.effort() > end {
+            if self.cost() > end {
                 break;
             }
         }
-        budget.effort = end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?;
+        budget.cost = end.checked_sub(self.cost()).ok_or(CommandError::TooLarge)?;
         Ok(holds)
     }
 
@@ -109,42 +110,47 @@ impl Store {
         get: &Get,
         now: Revision,
         budget: &mut Budget,
-    ) -> Result<Got, Failure> {
+    ) -> Result<GetResult, CommandError> {
         let at = get.at.unwrap_or(now);
         // `now` may be the revision that a transaction is still writing. A client cannot name that.
         if get.at.is_some_and(|at| at > self.revision) {
-            return Err(Failure::Future { newest: self.revision });
+            return Err(CommandError::Future { newest: self.revision });
         }
         if at < self.changes.oldest() {
-            return Err(Failure::Compacted { oldest: self.changes.oldest() });
+            return Err(CommandError::Compacted { oldest: self.changes.oldest() });
         }
-        if budget.effort == 0 {
-            return Err(Failure::TooLarge);
+        if budget.cost == 0 {
+            return Err(CommandError::TooLarge);
         }
         let end = budget.end(self);
         let got = self.scan(get, at, budget)?;
-        budget.effort = match get.bytes_max {
+        budget.cost = match get.bytes_max {
             // A page ends early instead of failing. So even a key with a very long history can be listed.
-            Some(_) => end.saturating_sub(self.effort()),
-            None => end.checked_sub(self.effort()).ok_or(Failure::TooLarge)?,
+            Some(_) => end.saturating_sub(self.cost()),
+            None => end.checked_sub(self.cost()).ok_or(CommandError::TooLarge)?,
         };
         Ok(got)
     }
 
     /// Collects the keys of a range, until the limit, the page or the budget is used up.
-    fn scan(&self, get: &Get, at: Revision, budget: &mut Budget) -> Result<Got, Failure> {
+    fn scan(
+        &self,
+        get: &Get,
+        at: Revision,
+        budget: &mut Budget,
+    ) -> Result<GetResult, CommandError> {
         let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
         let is_page = get.bytes_max.is_some();
         let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
-        let effort_max = if is_page { budget.effort.min(effort::SLICE) } else { budget.effort };
-        let end = self.effort() + effort_max;
-        let mut got = Got { count: get.count.then_some(0), ..Got::default() };
+        let cost_max = if is_page { budget.cost.min(cost::SLICE) } else { budget.cost };
+        let end = self.cost() + cost_max;
+        let mut got = GetResult { count: get.count.then_some(0), ..GetResult::default() };
         let mut is_first = true;
         for (key, record) in self.select(&get.range, at, get.reverse) {
             let is_beyond_limit = got.items.len() >= limit;
             // Keys beyond the limit are only counted, so they need no room.
             let is_page_full = bytes_left == 0 && !is_beyond_limit;
-            let must_stop = is_page_full || self.effort() > end;
+            let must_stop = is_page_full || self.cost() > end;
             // The first key is always looked at, so that every page makes progress.
             if must_stop && !is_first {
                 got.next = Some(key.clone());
@@ -164,7 +170,7 @@ impl Store {
                 bytes_left = bytes_left.saturating_sub(item.bytes());
                 got.items.push(item);
             }
-            self.spend(effort::NEXT_KEY);
+            self.spend(cost::NEXT_KEY);
             got.count = got.count.map(|count| count + 1);
         }
         Ok(got)
@@ -178,7 +184,7 @@ impl Store {
         at: Revision,
         reverse: bool,
     ) -> Box<dyn Iterator<Item = (&'a Key, Option<&'a Arc<Record>>)> + 'a> {
-        self.spend(effort::RECORD);
+        self.spend(cost::RECORD);
         let then = move |(key, live)| (key, self.changes.at(at, key, live, |it| self.spend(it)));
         if let Range::Key(key) = range {
             let live = (key, self.records.get(key));

@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use quorate_protocol::command::{ANSWER_BYTES_MAX, Answer, Item, OperationResult};
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{ChangeReply, Refused};
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::{ChangeReply, Refused};
 use serde::{Deserialize, Serialize};
 
 /// The most sessions. Beyond that the least recently used one is forgotten.
@@ -42,9 +42,9 @@ const ANSWER_BYTES: usize = 200;
 
 /// An answer, and the entry that it belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answered {
+pub struct StoredAnswer {
     /// The entry. A retry gets that of the first attempt.
-    pub version: Version,
+    pub entry_id: EntryId,
     /// Its answer.
     pub answer: Answer,
 }
@@ -53,7 +53,7 @@ pub struct Answered {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ApplyResult {
     /// It was executed, now or earlier.
-    Answer(Arc<Answered>),
+    Answer(Arc<StoredAnswer>),
     /// It was not executed now. It may have been before: its client's session was forgotten.
     Expired {
         /// The index of the entry applied now. A request born at this index or later is not expired.
@@ -71,8 +71,8 @@ impl ApplyResult {
     pub fn reply(&self) -> ChangeReply {
         match self {
             Self::Answer(answered) => {
-                let Answered { version, answer } = Answered::clone(answered);
-                ChangeReply::Applied { version, answer }
+                let StoredAnswer { entry_id, answer } = StoredAnswer::clone(answered);
+                ChangeReply::Applied { entry_id, answer }
             }
             Self::Expired { now } => ChangeReply::Expired { now: *now },
             // The client does not wait for this reply.
@@ -90,7 +90,7 @@ pub struct Session {
     /// The last entry with a request of this client.
     last: Index,
     /// Sorted by request. Nearly all are added at the back, and all leave at the front.
-    answers: VecDeque<(RequestNumber, Arc<Answered>)>,
+    answers: VecDeque<(RequestNumber, Arc<StoredAnswer>)>,
     /// About how much memory the answers take.
     #[serde(skip)]
     bytes: usize,
@@ -208,7 +208,7 @@ impl Sessions {
     }
 
     /// Keeps the answer to a request that was executed.
-    pub(crate) fn keep(&mut self, token: Token, answered: &Arc<Answered>) {
+    pub(crate) fn keep(&mut self, token: Token, answered: &Arc<StoredAnswer>) {
         if let Some(session) = self.clients.get_mut(&token.client) {
             let bytes = answer_bytes(&answered.answer);
             let session = Arc::make_mut(session);
@@ -241,8 +241,8 @@ fn answer_bytes(answer: &Answer) -> usize {
     fn results_bytes(results: &[OperationResult]) -> usize {
         let items = |items: &[Item]| items.iter().map(|item| ANSWER_BYTES + item.bytes()).sum();
         let bytes = |done: &OperationResult| match done {
-            OperationResult::Got(got) => items(&got.items) + got.next.as_ref().map_or(0, Key::len),
-            OperationResult::Deleted { previous, .. } => items(previous),
+            OperationResult::Get(got) => items(&got.items) + got.next.as_ref().map_or(0, Key::len),
+            OperationResult::Delete { previous, .. } => items(previous),
             OperationResult::Put { previous } => {
                 items(previous.as_deref().map_or(&[], std::slice::from_ref))
             }
@@ -252,7 +252,7 @@ fn answer_bytes(answer: &Answer) -> usize {
     }
     ANSWER_BYTES
         + match answer {
-            Answer::Txn(outcome) => results_bytes(&outcome.results),
+            Answer::Txn(result) => results_bytes(&result.results),
             Answer::Failed(failure) => failure.key().map_or(0, Key::len),
             Answer::Done => 0,
         }

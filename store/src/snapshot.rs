@@ -14,11 +14,11 @@ use std::sync::Arc;
 
 use quorate_protocol::command::Range;
 use quorate_protocol::entry::FRAME_HEADER_BYTES;
-use quorate_protocol::ids::{ClientId, Fingerprint, History, Index, LeaseId, Revision};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClientId, Fingerprint, Incarnation, Index, LeaseId, Revision};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::Version;
 use serde::{Deserialize, Serialize};
 
 use crate::Store;
@@ -55,8 +55,8 @@ pub enum Part {
 /// The parts of a state that are single values, not lists.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    pub(crate) applied: Version,
-    pub(crate) history: History,
+    pub(crate) applied: EntryId,
+    pub(crate) incarnation: Incarnation,
     pub(crate) revision: Revision,
     pub(crate) oldest: Revision,
     pub(crate) first_change: ChangeSeq,
@@ -148,7 +148,7 @@ impl Store {
         self.next_snapshot = SnapshotId(id.0 + 1);
         let head = Head {
             applied: self.applied,
-            history: self.history,
+            incarnation: self.incarnation,
             revision: self.revision,
             oldest: self.changes.oldest(),
             first_change: self.changes.first_seq(),

@@ -9,7 +9,7 @@
 //! if KEY created|modified|changes|lease|value is|not|below|above WHAT     a condition of the next transaction
 //! then put …, else delete …               an operation of the next transaction; `then txn … end` nests
 //! commit                                  applies that transaction
-//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, barrier [history=]
+//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, barrier [incarnation=]
 //! as CLIENT REQUEST [done=] [born=]       the token of the next entry
 //! read …                                  as `get`, without an entry
 //! changes AFTER [KEYS] [part=] [bytes=]   what a watcher gets

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
-use quorate_protocol::rpc::store::{Change, ChangeReply, StoreRequest, StoreResponse};
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse};
 use quorate_traces::{Identity, Options, Recorder};
 use quorate_transport::{KnownCluster, Link, Listener, Service, serve_channel, trace_context};
 use tracing_subscriber::Layer;
@@ -42,21 +42,21 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let address = listener.local_address()?.to_string();
     tokio::spawn(async move {
         let Ok(accepted) = listener.accept().await else { return };
-        let connection = accepted.into_connection::<StoreRequest, StoreResponse>();
+        let connection = accepted.into_connection::<KvRequest, KvResponse>();
         let _ = serve_channel(connection, |_, responder| {
-            let (version, answer) = (Version::new(1, 1), Answer::Done);
-            responder.send(StoreResponse::Change(ChangeReply::Applied { version, answer }));
+            let (entry_id, answer) = (EntryId::new(1, 1), Answer::Done);
+            responder.send(KvResponse::Change(ChangeReply::Applied { entry_id, answer }));
         })
         .await;
     });
-    let link = Link::<StoreRequest, StoreResponse>::new(address, Service::Store, cluster);
+    let link = Link::<KvRequest, KvResponse>::new(address, Service::Kv, cluster);
     for number in 0..calls.min(CALLS_MAX) {
         let (client, request) = (ClientId(7), RequestNumber(number));
         let token = Token { client, request, done: request, born: Index(1) };
         let put = Txn::put("key/of-usual-length", vec![7; 256]);
         let change = Change { token, command: Command::Txn(put) };
         record_write(&change);
-        link.call(StoreRequest::Change { change }, Duration::from_secs(10)).await?;
+        link.call(KvRequest::Change { change }, Duration::from_secs(10)).await?;
     }
     Ok(())
 }

@@ -22,8 +22,8 @@ use crate::port::{AcceptError, Port, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::service::Service;
 use crate::tls::Socket;
-use quorate_protocol::access::Peer;
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::DiskId;
 
 /// The delay before the answer to a wrong password.
 const WRONG_PASSWORD_MS: u64 = 300;
@@ -44,7 +44,7 @@ struct Acceptor {
 }
 
 impl Listener {
-    /// Listens at `address` (`HOST:PORT`, port 0 for any free one) for these services. For a process without a store.
+    /// Listens at `address` (`HOST:PORT`, port 0 for any free one) for these services. For a process without a disk.
     ///
     /// # Errors
     /// When the system cannot listen there.
@@ -54,19 +54,19 @@ impl Listener {
         cluster: KnownCluster,
     ) -> io::Result<Self> {
         let port = TcpListener::bind(address).await?;
-        Ok(Self::from_tcp(port, served, cluster, StoreId::default()))
+        Ok(Self::from_tcp(port, served, cluster, DiskId::default()))
     }
 
-    /// Uses a port that is listening already. For a process with this store.
+    /// Uses a port that is listening already. For a process with this disk.
     #[must_use]
     pub fn from_tcp(
         port: TcpListener,
         served: &'static [Service],
         cluster: KnownCluster,
-        store: StoreId,
+        disk_id: DiskId,
     ) -> Self {
         let acceptor = Arc::new(Acceptor {
-            policy: HelloPolicy { cluster, store, served },
+            policy: HelloPolicy { cluster, disk_id, served },
             clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
             peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
         });
@@ -107,7 +107,7 @@ impl Acceptor {
         let (mut stream, peer) = secure(stream, address, tls).await?;
         let answering = self.answer_hello(&mut stream, address, peer);
         let (hello, slot, peer) = in_time(address, answering).await??;
-        let rate_limit = (peer != Peer::Machine).then(|| RateLimit::new(cluster.clone()));
+        let rate_limit = (peer != Principal::Machine).then(|| RateLimit::new(cluster.clone()));
         Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
     }
 
@@ -116,8 +116,8 @@ impl Acceptor {
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         dialer: SocketAddr,
-        peer: Peer,
-    ) -> Result<(Hello, Slot, Peer), AcceptError> {
+        peer: Principal,
+    ) -> Result<(Hello, Slot, Principal), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
             HelloError::Garbage => AcceptError::new(dialer, "what it sent is not Quorate's"),
@@ -126,7 +126,7 @@ impl Acceptor {
         })?;
         let cluster = &self.policy.cluster;
         let judged = self.policy.check(&theirs).and_then(|()| {
-            if cluster.wants_machine(theirs.service) && peer != Peer::Machine {
+            if cluster.wants_machine(theirs.service) && peer != Principal::Machine {
                 return Err(Status::NotMachine);
             }
             if cluster.access().is_none() && theirs.flags & Hello::LOGS_IN != 0 {
@@ -159,12 +159,12 @@ impl Acceptor {
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         dialer: SocketAddr,
         service: Service,
-    ) -> Result<(Slot, Peer), AcceptError> {
+    ) -> Result<(Slot, Principal), AcceptError> {
         let (user, key) = hello::read_login(stream).await?;
         let access = self.policy.cluster.access();
         let is_right = access.is_some_and(|access| key.is_of(&user, &access));
         let (status, outcome) = match is_right.then(|| self.take_slot(service)) {
-            Some(Some(slot)) => (Status::Welcome, Ok((slot, Peer::User(user)))),
+            Some(Some(slot)) => (Status::Welcome, Ok((slot, Principal::User(user)))),
             Some(None) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
                 // The name is escaped, or it could forge a line of the log.
@@ -193,10 +193,10 @@ fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
         Status::LoginRequired => return audit("it has neither a certificate nor a password"),
         Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
         // Most likely another node had this address before.
-        Status::OtherStore => &format!(
-            "it looks for the node with store {}, which is not this one; if that node moved, the \
+        Status::OtherDisk => &format!(
+            "it looks for the node with disk {}, which is not this one; if that node moved, the \
              server learns its address when it registers",
-            theirs.store
+            theirs.disk_id
         ),
         Status::OtherCluster => "it belongs to another cluster",
         Status::NotRegistered => "this process has not registered yet and serves no peer",
@@ -216,7 +216,7 @@ pub struct Accepted {
     address: SocketAddr,
     stream: Socket,
     slot: Slot,
-    peer: Peer,
+    peer: Principal,
     rate_limit: Option<RateLimit>,
 }
 
@@ -235,7 +235,7 @@ impl Accepted {
 
     /// The dialer's identity.
     #[must_use]
-    pub fn peer(&self) -> &Peer {
+    pub fn peer(&self) -> &Principal {
         &self.peer
     }
 
@@ -276,19 +276,19 @@ mod tests {
     fn local() -> Acceptor {
         let cluster = KnownCluster::new(ClusterId(1));
         Acceptor {
-            policy: HelloPolicy { cluster, store: StoreId(3), served: Service::OF_NODE },
+            policy: HelloPolicy { cluster, disk_id: DiskId(3), served: Service::OF_NODE },
             clients: ConnectionLimit::new(1, true),
             peers: ConnectionLimit::new(1, false),
         }
     }
 
-    type Outcome = Result<(Hello, Slot, Peer), AcceptError>;
+    type Outcome = Result<(Hello, Slot, Principal), AcceptError>;
 
     /// Sends `bytes` as a dialer. Returns the outcome, and the answer's version, status and cluster.
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
         let (mut dialer, mut acceptor) = duplex(1024);
         dialer.write_all(bytes).await.unwrap();
-        let answering = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown);
+        let answering = local.answer_hello(&mut acceptor, DIALER, Principal::Unknown);
         let outcome = in_time(DIALER, answering).await.flatten();
         drop(acceptor);
         let mut answer = Vec::new();
@@ -310,19 +310,19 @@ mod tests {
     }
 
     fn peer(service: Service) -> Hello {
-        from(service, 1).with_store(StoreId(3))
+        from(service, 1).with_disk(DiskId(3))
     }
 
     #[tokio::test(start_paused = true)]
     async fn each_hello_gets_the_right_status() {
         let local = local();
-        let mut other = from(Service::Store, 0);
+        let mut other = from(Service::Kv, 0);
         other.version = 1;
-        let mut unknown = from(Service::Store, 0).encode(Status::Welcome);
+        let mut unknown = from(Service::Kv, 0).encode(Status::Welcome);
         unknown[10] = 99;
         let cases = [
             (other.encode(Status::Welcome), "it speaks version 1", 1),
-            (from(Service::Store, 2).encode(Status::Welcome), "another cluster", 2),
+            (from(Service::Kv, 2).encode(Status::Welcome), "another cluster", 2),
             (from(Service::Registry, 1).encode(Status::Welcome), "does not have", 3),
             (unknown, "does not have", 3),
         ];
@@ -333,7 +333,7 @@ mod tests {
         }
         let (ours, before) = (PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE);
         for (cluster, version) in [(0, ours), (1, ours), (1, before)] {
-            let hello = Hello { version, ..from(Service::Store, cluster) };
+            let hello = Hello { version, ..from(Service::Kv, cluster) };
             let (outcome, answer) = dial(&local, &hello.encode(Status::Welcome)).await;
             assert_eq!(outcome.unwrap().0, hello);
             assert_eq!(answer, Some((version, 0, 1)));
@@ -341,15 +341,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_peer_is_served_only_if_it_names_this_store_and_this_cluster() {
+    async fn a_peer_is_served_only_if_it_names_this_disk_and_this_cluster() {
         let local = local();
         let peers = Service::ALL.into_iter().filter(|service| service.is_for_peers());
         for service in peers {
             assert!(dial(&local, &peer(service).encode(Status::Welcome)).await.0.is_ok());
             let cases = [
-                (from(service, 1), "it looks for the node with store"),
-                (from(service, 1).with_store(StoreId(4)), "it looks for the node with store"),
-                (from(service, 0).with_store(StoreId(3)), "which cluster it belongs to"),
+                (from(service, 1), "it looks for the node with disk"),
+                (from(service, 1).with_disk(DiskId(4)), "it looks for the node with disk"),
+                (from(service, 0).with_disk(DiskId(3)), "which cluster it belongs to"),
             ];
             for (hello, expected) in cases {
                 assert_refused(dial(&local, &hello.encode(Status::Welcome)).await.0, expected);
@@ -363,9 +363,9 @@ mod tests {
         local.policy.cluster = KnownCluster::default();
         let hello = peer(Service::Appoint).encode(Status::Welcome);
         assert_refused(dial(&local, &hello).await.0, "has not registered yet");
-        // A dialer that looks for another store still learns which one is here.
-        let other = peer(Service::Appoint).with_store(StoreId(4)).encode(Status::Welcome);
-        assert_refused(dial(&local, &other).await.0, "it looks for the node with store");
+        // A dialer that looks for another disk still learns which one is here.
+        let other = peer(Service::Appoint).with_disk(DiskId(4)).encode(Status::Welcome);
+        assert_refused(dial(&local, &other).await.0, "it looks for the node with disk");
         local.policy.cluster.set_id(ClusterId(1));
         assert!(dial(&local, &hello).await.0.is_ok());
     }
@@ -373,7 +373,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn clients_cannot_lock_the_cluster_out() {
         let local = local();
-        let client = from(Service::Store, 1).encode(Status::Welcome);
+        let client = from(Service::Kv, 1).encode(Status::Welcome);
         let (_, idle, _) = dial(&local, &client).await.0.unwrap();
         // An idle connection makes room. One with an unanswered call does not.
         let (_, held, _) = dial(&local, &client).await.0.unwrap();
@@ -395,12 +395,12 @@ mod tests {
             assert_refused(outcome, "not Quorate's");
             assert_eq!(answer, None);
         }
-        let part = &from(Service::Store, 1).encode(Status::Welcome)[..HELLO_BYTES - 1];
+        let part = &from(Service::Kv, 1).encode(Status::Welcome)[..HELLO_BYTES - 1];
         assert_refused(dial(&local, part).await.0, "no hello within");
         assert_refused(dial(&local, b"").await.0, "no hello within");
         let (dialer, mut acceptor) = duplex(1024);
         drop(dialer);
-        let outcome = local.answer_hello(&mut acceptor, DIALER, Peer::Unknown).await;
+        let outcome = local.answer_hello(&mut acceptor, DIALER, Principal::Unknown).await;
         assert_refused(outcome, "it hung up");
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::password::PasswordKey;
 use crate::service::Service;
 use crate::tls::Tls;
-use quorate_protocol::access::{Access, Peer};
+use quorate_protocol::access::{Access, Principal};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::settings::Settings;
 
@@ -135,21 +135,21 @@ impl KnownCluster {
     }
 
     /// Whether the peer must log in first.
-    pub(crate) fn must_log_in(&self, peer: &Peer) -> bool {
-        self.0.credentials.tls.is_some() && *peer == Peer::Unknown
+    pub(crate) fn must_log_in(&self, peer: &Principal) -> bool {
+        self.0.credentials.tls.is_some() && *peer == Principal::Unknown
     }
 
     /// Identifies a dialer that does not log in. Without TLS the network is trusted, and so is the dialer's claim to
     /// be a machine.
-    pub(crate) fn identify(&self, claims_machine: bool, who: Peer) -> Peer {
-        if claims_machine && self.0.credentials.tls.is_none() { Peer::Machine } else { who }
+    pub(crate) fn identify(&self, claims_machine: bool, who: Principal) -> Principal {
+        if claims_machine && self.0.credentials.tls.is_none() { Principal::Machine } else { who }
     }
 
     /// Whether the peer may make calls that are reserved for processes of the cluster. Without TLS the network
     /// is trusted, and every peer may.
     #[must_use]
-    pub fn is_machine(&self, peer: &Peer) -> bool {
-        *peer == Peer::Machine || self.0.credentials.tls.is_none()
+    pub fn is_machine(&self, peer: &Principal) -> bool {
+        *peer == Principal::Machine || self.0.credentials.tls.is_none()
     }
 }
 

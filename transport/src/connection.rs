@@ -21,7 +21,7 @@ use crate::hello::Hello;
 use crate::rate_limit::RateLimit;
 use crate::tls::Socket;
 use crate::trace_context::ConnectionTrace;
-use crate::wire::{Answer, Call, Wire};
+use crate::wire::{Call, Reply, Wire};
 use quorate_protocol::since::with_protocol_version;
 
 /// With this much unsent output, no more messages are accepted until the peer has read some. So a slow reader costs at
@@ -50,10 +50,10 @@ const KEEPALIVE_INTERVAL_S: u64 = 5;
 const KEEPALIVE_PROBES: u32 = 4;
 
 /// The dialer's end of a connection.
-pub type ClientConnection<Req, Resp, S = Socket> = Connection<Answer<Resp>, Call<Req>, S>;
+pub type ClientConnection<Req, Resp, S = Socket> = Connection<Reply<Resp>, Call<Req>, S>;
 
 /// The acceptor's end of a connection.
-pub type ServerConnection<Req, Resp, S = Socket> = Connection<Call<Req>, Answer<Resp>, S>;
+pub type ServerConnection<Req, Resp, S = Socket> = Connection<Call<Req>, Reply<Resp>, S>;
 
 /// A connection after its hello. Messages are encoded into one buffer, and a flush writes them all together. An
 /// error ends the connection.
@@ -348,7 +348,7 @@ mod tests {
     type Server<S = DuplexStream> = ServerConnection<Bytes, Bytes, S>;
 
     fn connection<S>(stream: S) -> Server<S> {
-        Server::new(stream, Hello::new(Service::Store, ClusterId(1)), None)
+        Server::new(stream, Hello::new(Service::Kv, ClusterId(1)), None)
     }
 
     fn request(message: Bytes) -> BytesMut {
@@ -358,8 +358,8 @@ mod tests {
         frame
     }
 
-    fn answer(body: Bytes) -> Answer<Bytes> {
-        Answer::Done { id: 1, body }
+    fn answer(body: Bytes) -> Reply<Bytes> {
+        Reply::Done { id: 1, body }
     }
 
     #[tokio::test]
@@ -416,10 +416,10 @@ mod tests {
     #[tokio::test]
     async fn a_large_frame_is_read_only_when_the_process_may_hold_it() {
         let limit = ConnectionLimit::new(9, true);
-        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Store).unwrap());
+        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Kv).unwrap());
         greedy.begin_call(SERVICE_BYTES_MAX);
         let (mut peer, stream) = duplex(1 << 20);
-        let hello = Hello::new(Service::Store, ClusterId(1));
+        let hello = Hello::new(Service::Kv, ClusterId(1));
         let mut connection = Server::new(stream, hello, Some(modest));
         let frame = request(Bytes::from(vec![7; SHARE_BYTES + 1]));
         peer.write_all(&frame).await.unwrap();
@@ -537,7 +537,7 @@ mod tests {
         connection.flush().await.unwrap();
         assert_eq!(connection.stream.0, 1);
         let mut arrived = 0;
-        while let Ok(Ok(_)) = frame::decode::<Answer<Bytes>>(&mut connection.stream.1, None) {
+        while let Ok(Ok(_)) = frame::decode::<Reply<Bytes>>(&mut connection.stream.1, None) {
             arrived += 1;
         }
         assert_eq!(arrived, 1000);

@@ -235,7 +235,7 @@ mod tests {
     #[test]
     fn the_connection_idle_longest_is_evicted_and_never_a_busy_one() {
         let limit = ConnectionLimit::new(3, true);
-        let take = || limit.take(Service::Store);
+        let take = || limit.take(Service::Kv);
         let (busy, idle, woken) = (take().unwrap(), take().unwrap(), take().unwrap());
         busy.begin_call(1);
         woken.begin_call(1);
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn large_clients_wait_and_small_ones_go_on() {
         let limit = ConnectionLimit::new(9, true);
-        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Store).unwrap());
+        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Kv).unwrap());
         let other = limit.take(Service::Registry).unwrap();
         let cx = context();
         greedy.begin_call(SERVICE_BYTES_MAX);

@@ -15,7 +15,7 @@ use crate::connection::{ClientConnection, prepare};
 use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
 use crate::service::Service;
 use crate::tls::{self, Socket};
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::since::supports;
 
 /// Why a connection failed.
@@ -35,7 +35,7 @@ pub enum ConnectError {
     #[error(
         "nobody listens at {address}; start the process there, or check the address and the port"
     )]
-    Refused {
+    NoListener {
         /// The address.
         address: String,
     },
@@ -55,7 +55,7 @@ pub enum ConnectError {
     Rejected(String),
     /// A process refused, because it requires a login, or because user or password is wrong.
     #[error("{0}")]
-    LoginRefused(&'static str),
+    LoginRejected(&'static str),
     /// A process refused, because it has an unsupported version.
     #[error(
         "{address} speaks version {theirs} of the protocol, this program version {ours}; run the same release on both ends"
@@ -70,15 +70,15 @@ pub enum ConnectError {
     },
     /// A process other than the expected one answers. That does not prove the expected one dead: it may have moved.
     #[error(
-        "another process answers at {address}: its store is {found}, not {expected}; start the node that belongs there on its own data directory, or give the process there another address"
+        "another process answers at {address}: its disk is {found}, not {expected}; start the node that belongs there on its own data directory, or give the process there another address"
     )]
-    OtherStore {
+    OtherDisk {
         /// The address.
         address: String,
-        /// The expected store.
-        expected: StoreId,
-        /// The store that answered.
-        found: StoreId,
+        /// The expected disk.
+        expected: DiskId,
+        /// The disk that answered.
+        found: DiskId,
     },
     /// The other process does not have this service.
     #[error("{address} does not serve {service}; {}", serves(*service))]
@@ -104,19 +104,19 @@ impl ConnectError {
         matches!(
             self,
             Self::Rejected(_)
-                | Self::LoginRefused(_)
+                | Self::LoginRejected(_)
                 | Self::OtherVersion { .. }
-                | Self::OtherStore { .. }
+                | Self::OtherDisk { .. }
                 | Self::NotServed { .. }
         )
     }
 
-    /// If all addresses of a name fail, the error with the highest rank is returned. `Refused` ranks below all other
+    /// If all addresses of a name fail, the error with the highest rank is returned. `NoListener` ranks below all other
     /// failed dials: it may count as proof that a process is dead, so all addresses must refuse.
     fn rank(&self) -> u8 {
         match self {
             Self::BadAddress { .. } => 0,
-            Self::Refused { .. } => 1,
+            Self::NoListener { .. } => 1,
             Self::Failed(_) => 2,
             _ => 3,
         }
@@ -157,7 +157,7 @@ impl ConnectError {
             return Self::not_secure(address, &why);
         }
         match error.kind() {
-            io::ErrorKind::ConnectionRefused => Self::Refused { address: address.to_owned() },
+            io::ErrorKind::ConnectionRefused => Self::NoListener { address: address.to_owned() },
             _ => Self::Failed(format!(
                 "cannot connect to {address}: {error}; check the address and the network"
             )),
@@ -169,7 +169,7 @@ impl ConnectError {
 ///
 /// # Errors
 /// Why not, and what to do about it. If several addresses fail, a rejection has priority.
-/// [`Refused`](ConnectError::Refused) means that all of them refused.
+/// [`NoListener`](ConnectError::NoListener) means that all of them refused.
 pub async fn connect<Req: Message, Resp: Message>(
     address: &str,
     hello: Hello,
@@ -249,7 +249,7 @@ async fn try_target<Req: Message, Resp: Message>(
         match Status::from_byte(status) {
             Some(Status::Welcome) => {}
             Some(Status::Busy) => return Err(ConnectError::busy(address)),
-            _ => return Err(ConnectError::LoginRefused("wrong user or password")),
+            _ => return Err(ConnectError::LoginRejected("wrong user or password")),
         }
     }
     let mut connection = ClientConnection::new(stream, peer, None);
@@ -292,7 +292,7 @@ pub(crate) async fn greet(
     }
     match Status::from_byte(status) {
         Some(Status::Welcome) => {}
-        Some(status) => return Err(refusal(address, status, &ours, theirs.store)),
+        Some(status) => return Err(refusal(address, status, &ours, theirs.disk_id)),
         None => return Err(ConnectError::not_quorate(address)),
     }
     sent.map_err(|error| ConnectError::io(address, &error))?;
@@ -300,13 +300,13 @@ pub(crate) async fn greet(
 }
 
 /// The error for a refusing status.
-fn refusal(address: &str, status: Status, ours: &Hello, found: StoreId) -> ConnectError {
-    let (service, expected) = (ours.service, ours.store);
+fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> ConnectError {
+    let (service, expected) = (ours.service, ours.disk_id);
     let to = address.to_owned();
     ConnectError::Rejected(match status {
         Status::Busy => return ConnectError::busy(address),
         Status::NotServed => return ConnectError::NotServed { address: to, service },
-        Status::OtherStore => return ConnectError::OtherStore { address: to, expected, found },
+        Status::OtherDisk => return ConnectError::OtherDisk { address: to, expected, found },
         Status::NotRegistered => return ConnectError::NotRegistered { address: to },
         Status::NoCluster => format!(
             "{address} serves {service} to its own cluster only, and this process does not know \
@@ -317,7 +317,7 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: StoreId) -> Conne
              with `quorate certs issue`"
         ),
         Status::LoginRequired => {
-            return ConnectError::LoginRefused(
+            return ConnectError::LoginRejected(
                 "this cluster requires a login; give --user NAME, with the password in \
                  QUORATE_PASSWORD or at the prompt, or --tls DIR with a user's certificate",
             );
@@ -338,7 +338,7 @@ mod tests {
     use quorate_protocol::ids::ClusterId;
 
     fn ours() -> Hello {
-        Hello::new(Service::Store, ClusterId(1)).with_store(StoreId(3))
+        Hello::new(Service::Kv, ClusterId(1)).with_disk(DiskId(3))
     }
 
     /// The dialer's result if an acceptor sends these bytes and then nothing.
@@ -366,7 +366,7 @@ mod tests {
             (with(|hello| hello.cluster = ClusterId(2), Status::OtherCluster), "your own cluster"),
             (with(|_| (), Status::NotServed), "give a node's address"),
             (with(|_| (), Status::Busy), "try again"),
-            (with(|hello| hello.store = StoreId(9), Status::OtherStore), "another process answers"),
+            (with(|hello| hello.disk_id = DiskId(9), Status::OtherDisk), "another process answers"),
             (with(|_| (), Status::NotRegistered), "has not joined"),
             (with(|_| (), Status::NoCluster), "let it register first"),
             (with(|_| (), Status::NotMachine), "issue a machine certificate"),
@@ -382,7 +382,7 @@ mod tests {
 
     #[test]
     fn a_rejection_ranks_above_silence_and_silence_above_a_refusal() {
-        let refused = ConnectError::Refused { address: "there:1".to_owned() };
+        let refused = ConnectError::NoListener { address: "there:1".to_owned() };
         let late = ConnectError::timed_out("there:1", 1);
         let rejected = ConnectError::not_quorate("there:1");
         assert!(late.rank() > refused.rank() && rejected.rank() > late.rank());

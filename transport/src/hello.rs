@@ -11,14 +11,14 @@
 //! 11  status    u8       from the acceptor: 0 for welcome, or the reason why not; from the dialer: 0
 //! 12  flags     u32 LE   see Hello::LOGS_IN and IS_MACHINE; unknown flags are ignored
 //! 16  cluster   u128 LE  zero if it is not known yet
-//! 32  store     u128 LE  from the dialer: the store that must answer, zero for any;
+//! 32  disk      u128 LE  from the dialer: the disk that must answer, zero for any;
 //!                        from the acceptor: its own, zero if it keeps none
 //! ```
 //!
-//! An address does not identify a node: another process, with an empty or a foreign store, may listen there
+//! An address does not identify a node: another process, with an empty or a foreign disk, may listen there
 //! by now, and its promises must not count for the member that was there before. So a dialer of a peer
-//! service ([`Service::is_for_peers`]) names its cluster and the store that must answer. An acceptor refuses
-//! if its store is another one, or if it has not registered yet.
+//! service ([`Service::is_for_peers`]) names its cluster and the disk that must answer. An acceptor refuses
+//! if its disk is another one, or if it has not registered yet.
 //!
 //! The magic is checked as it arrives, so clients of another protocol fail at once. Everything else has a
 //! deadline.
@@ -32,7 +32,7 @@ use crate::cluster::KnownCluster;
 use crate::password::PasswordKey;
 use crate::service::Service;
 use quorate_protocol::access::NAME_BYTES_MAX;
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::{PROTOCOL_VERSION, supports};
 
 /// The length of a hello.
@@ -58,9 +58,9 @@ pub struct Hello {
     pub flags: u32,
     /// The sender's cluster; zero if it does not know it yet.
     pub cluster: ClusterId,
-    /// From a dialer: the store that must answer, zero for any. From an acceptor: its own store, zero if
+    /// From a dialer: the disk that must answer, zero for any. From an acceptor: its own disk, zero if
     /// it has none.
-    pub store: StoreId,
+    pub disk_id: DiskId,
 }
 
 impl Hello {
@@ -73,13 +73,13 @@ impl Hello {
     /// A hello with the current version.
     #[must_use]
     pub fn new(service: Service, cluster: ClusterId) -> Self {
-        Self { version: PROTOCOL_VERSION, service, flags: 0, cluster, store: StoreId::default() }
+        Self { version: PROTOCOL_VERSION, service, flags: 0, cluster, disk_id: DiskId::default() }
     }
 
-    /// The same hello with a store.
+    /// The same hello with a disk.
     #[must_use]
-    pub fn with_store(self, store: StoreId) -> Self {
-        Self { store, ..self }
+    pub fn with_disk(self, disk_id: DiskId) -> Self {
+        Self { disk_id, ..self }
     }
 
     pub(crate) fn encode(&self, status: Status) -> [u8; HELLO_BYTES] {
@@ -90,7 +90,7 @@ impl Hello {
         bytes[11] = status as u8;
         bytes[12..16].copy_from_slice(&self.flags.to_le_bytes());
         bytes[16..32].copy_from_slice(&self.cluster.0.to_le_bytes());
-        bytes[32..48].copy_from_slice(&self.store.0.to_le_bytes());
+        bytes[32..48].copy_from_slice(&self.disk_id.0.to_le_bytes());
         bytes
     }
 
@@ -107,11 +107,11 @@ impl Hello {
     pub async fn receive(
         stream: &mut (impl AsyncRead + Unpin),
         cluster: ClusterId,
-        store: StoreId,
+        disk_id: DiskId,
         served: &'static [Service],
     ) -> Option<Result<Self, u8>> {
         let (theirs, _) = read_hello(stream).await.ok()?;
-        let policy = HelloPolicy { cluster: KnownCluster::new(cluster), store, served };
+        let policy = HelloPolicy { cluster: KnownCluster::new(cluster), disk_id, served };
         Some(policy.check(&theirs).map(|()| theirs).map_err(|status| status as u8))
     }
 }
@@ -125,8 +125,8 @@ pub(crate) enum Status {
     OtherCluster = 2,
     NotServed = 3,
     Busy = 4,
-    /// The acceptor has another store than the dialer named.
-    OtherStore = 5,
+    /// The acceptor has another disk than the dialer named.
+    OtherDisk = 5,
     /// The acceptor has not registered yet and serves no peers.
     NotRegistered = 6,
     /// The dialer asked for a peer service without naming its cluster.
@@ -211,13 +211,13 @@ pub(crate) async fn read_hello(
     }
     let [_, _, _, _, _, _, _, _, v0, v1, service, status, f0, f1, f2, f3, rest @ ..] = bytes;
     let (cluster, rest) = rest.split_first_chunk::<16>().expect("the hello's size is fixed");
-    let (store, _) = rest.split_first_chunk::<16>().expect("the hello's size is fixed");
+    let (disk_id, _) = rest.split_first_chunk::<16>().expect("the hello's size is fixed");
     let hello = Hello {
         version: u16::from_le_bytes([v0, v1]),
         service: Service::from_byte(service),
         flags: u32::from_le_bytes([f0, f1, f2, f3]),
         cluster: ClusterId(u128::from_le_bytes(*cluster)),
-        store: StoreId(u128::from_le_bytes(*store)),
+        disk_id: DiskId(u128::from_le_bytes(*disk_id)),
     };
     Ok((hello, status))
 }
@@ -235,8 +235,8 @@ fn is_disconnect(error: &io::Error) -> bool {
 /// The acceptor's side of a hello: what it checks a dialer's hello against.
 pub(crate) struct HelloPolicy {
     pub(crate) cluster: KnownCluster,
-    /// The acceptor's store; zero if it has none.
-    pub(crate) store: StoreId,
+    /// The acceptor's disk; zero if it has none.
+    pub(crate) disk_id: DiskId,
     pub(crate) served: &'static [Service],
 }
 
@@ -254,9 +254,9 @@ impl HelloPolicy {
             return Err(Status::NotServed);
         }
         if theirs.service.is_for_peers() {
-            // The store comes first: from this refusal the server learns that the old node is gone.
-            if theirs.store != self.store {
-                return Err(Status::OtherStore);
+            // The disk comes first: from this refusal the server learns that the old node is gone.
+            if theirs.disk_id != self.disk_id {
+                return Err(Status::OtherDisk);
             }
             if cluster == ClusterId::default() {
                 return Err(Status::NotRegistered);
@@ -275,7 +275,7 @@ impl HelloPolicy {
         theirs: &Hello,
         status: Status,
     ) -> io::Result<()> {
-        let mut hello = Hello::new(theirs.service, self.cluster.id()).with_store(self.store);
+        let mut hello = Hello::new(theirs.service, self.cluster.id()).with_disk(self.disk_id);
         if supports(theirs.version) {
             hello.version = theirs.version;
         }

@@ -38,7 +38,7 @@
 //!         // The error concerns one connection only.
 //!         let Ok(accepted) = listener.accept().await else { continue };
 //!         match accepted.service() {
-//!             Service::Store => {
+//!             Service::Kv => {
 //!                 let connection = accepted.into_connection::<EchoRequest, EchoResponse>();
 //!                 tokio::spawn(serve_channel(connection, |request, responder| {
 //!                     // A real process puts both into its core's inbox and answers later.
@@ -52,7 +52,7 @@
 //!     }
 //! });
 //!
-//! let link = Link::<EchoRequest, EchoResponse>::new(address, Service::Store, cluster);
+//! let link = Link::<EchoRequest, EchoResponse>::new(address, Service::Kv, cluster);
 //! let request = EchoRequest::Echo { text: "hello".to_owned() };
 //! let EchoResponse::Echo(text) = link.call(request, Duration::from_secs(5)).await?;
 //! assert_eq!(text, "hello");

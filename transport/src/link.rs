@@ -9,7 +9,7 @@
 //! fail with it.
 //!
 //! A refused connection may count as proof that a process is dead, and the proof must be fresh. So a call fails with
-//! [`Refused`](ConnectError::Refused) only if the refused dial began after the call. A call that joins an older dial,
+//! [`NoListener`](ConnectError::NoListener) only if the refused dial began after the call. A call that joins an older dial,
 //! or times out during a pause, proves nothing.
 //!
 //! A peer may vanish without closing the connection. If a call times out and nothing at all has arrived since it was
@@ -38,8 +38,8 @@ use crate::dial::{ConnectError, connect};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::hello::Hello;
 use crate::service::Service;
-use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
-use quorate_protocol::ids::StoreId;
+use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
+use quorate_protocol::ids::DiskId;
 
 /// The timeout of one dial, including the hello.
 pub const DIAL_TIMEOUT_MS: u64 = 3_000;
@@ -118,8 +118,8 @@ struct Shared<Req, Resp> {
     address: String,
     service: Service,
     cluster: KnownCluster,
-    /// The store that must answer; zero for any.
-    store: StoreId,
+    /// The disk that must answer; zero for any.
+    disk_id: DiskId,
     /// Notified when a connection ends.
     broken: Notify,
     state: Mutex<State<Req, Resp>>,
@@ -152,21 +152,21 @@ struct QueuedCall<Req, Resp> {
 type Caller<Resp> = oneshot::Sender<Result<Resp, CallError>>;
 
 impl<Req: Message, Resp: Message> Link<Req, Resp> {
-    /// A link to `service` at `address`, whatever store answers. It dials on the first call.
+    /// A link to `service` at `address`, whatever disk answers. It dials on the first call.
     ///
     /// # Panics
-    /// For peer services. They need [`to_store`](Self::to_store).
+    /// For peer services. They need [`to_disk`](Self::to_disk).
     #[must_use]
     pub fn new(address: impl Into<String>, service: Service, cluster: KnownCluster) -> Self {
-        assert!(!service.is_for_peers(), "a peer is named by its store");
-        Self::to_store(StoreId::default(), address, service, cluster)
+        assert!(!service.is_for_peers(), "a peer is named by its disk");
+        Self::to_disk(DiskId::default(), address, service, cluster)
     }
 
-    /// A link to `service` of the process with this store. If another process answers at `address`, all calls fail with
-    /// [`OtherStore`](ConnectError::OtherStore).
+    /// A link to `service` of the process with this disk. If another process answers at `address`, all calls fail with
+    /// [`OtherDisk`](ConnectError::OtherDisk).
     #[must_use]
-    pub fn to_store(
-        store: StoreId,
+    pub fn to_disk(
+        disk_id: DiskId,
         address: impl Into<String>,
         service: Service,
         cluster: KnownCluster,
@@ -182,7 +182,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             dead_connections: 0,
         };
         let (address, broken, state) = (address.into(), Notify::new(), Mutex::new(state));
-        Self { shared: Arc::new(Shared { address, service, cluster, store, broken, state }) }
+        Self { shared: Arc::new(Shared { address, service, cluster, disk_id, broken, state }) }
     }
 
     /// The address that it dials.
@@ -198,10 +198,10 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         self.shared.state().dead_connections
     }
 
-    /// The store that must answer; zero for any.
+    /// The disk that must answer; zero for any.
     #[must_use]
-    pub fn store(&self) -> StoreId {
-        self.shared.store
+    pub fn disk_id(&self) -> DiskId {
+        self.shared.disk_id
     }
 
     /// Sends a request and waits for its answer, for at most `timeout` (and at most [`DEADLINE_MS_MAX`]). The time
@@ -269,7 +269,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
 
     /// Dials. If that fails, so do the calls that waited for it.
     async fn dial(&self) -> Option<DialedConnection<Req, Resp>> {
-        let hello = Hello::new(self.service, self.cluster.id()).with_store(self.store);
+        let hello = Hello::new(self.service, self.cluster.id()).with_disk(self.disk_id);
         let timeout = Duration::from_millis(DIAL_TIMEOUT_MS);
         let next_id = self.state().next_id;
         let dialed = connect(&self.address, hello, &self.cluster, timeout).await;
@@ -283,7 +283,7 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
                 Some(DialedConnection { connection, address, in_flight, received: 0 })
             }
             Err(why) => {
-                let is_proof = matches!(why, ConnectError::Refused { .. });
+                let is_proof = matches!(why, ConnectError::NoListener { .. });
                 let first_kept = if is_proof { next_id } else { state.next_id };
                 let kept = state.queue.split_off(&first_kept);
                 for call in std::mem::replace(&mut state.queue, kept).into_values() {
@@ -331,7 +331,7 @@ impl<Req, Resp> WaitingCall<'_, Req, Resp> {
         }
         CallError::from(match &state.failed {
             // It proves nothing for this call, so it is included only as text.
-            Some(why @ ConnectError::Refused { .. }) => ConnectError::Failed(format!(
+            Some(why @ ConnectError::NoListener { .. }) => ConnectError::Failed(format!(
                 "{why}; {address} was not dialed again within {after_ms} ms"
             )),
             Some(why) => why.clone(),
@@ -441,8 +441,8 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
         // Answers first, because they make room for requests.
         while let Poll::Ready(answer) = Pin::new(&mut self.connection).poll_next(cx)? {
             let (id, outcome) = match answer {
-                Some(Answer::Done { id, body }) => (id, Ok(body)),
-                Some(Answer::Failed { id, detail, .. }) => {
+                Some(Reply::Done { id, body }) => (id, Ok(body)),
+                Some(Reply::Failed { id, detail, .. }) => {
                     (id, Err(CallError::lost(&self.address, detail)))
                 }
                 None => {
@@ -565,7 +565,7 @@ mod tests {
         let mut listener =
             Listener::bind("127.0.0.1:0", Service::OF_NODE, cluster.clone()).await.unwrap();
         let address = listener.local_address().unwrap().to_string();
-        let link = Link::<Bytes, Bytes>::new(address, Service::Store, cluster);
+        let link = Link::<Bytes, Bytes>::new(address, Service::Kv, cluster);
         let mut calls: Vec<_> = (0..IN_FLIGHT_MAX + 3)
             .map(|_| Box::pin(link.call(Bytes::new(), TIMEOUT_MAX)))
             .collect();
@@ -582,7 +582,7 @@ mod tests {
 
         // An answer makes room for the next request.
         drop(calls.remove(IN_FLIGHT_MAX));
-        acceptor.send(Answer::Done { id: 0, body: Bytes::new() }).await.unwrap();
+        acceptor.send(Reply::Done { id: 0, body: Bytes::new() }).await.unwrap();
         assert_eq!(calls.remove(0).await, Ok(Bytes::new()));
         let expected = IN_FLIGHT_MAX as u64 + 1;
         let request = acceptor.next().await;

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::connection::prepare;
 use crate::hello::HELLO_TIMEOUT_MS;
 use crate::tls::{self, Socket, Tls};
-use quorate_protocol::access::{AUDIT, Peer};
+use quorate_protocol::access::{AUDIT, Principal};
 
 /// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
 pub const HANDSHAKES_MAX: usize = 128;
@@ -152,7 +152,7 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
     connections_max: usize,
-    serve: impl Fn(Socket, Peer) -> S,
+    serve: impl Fn(Socket, Principal) -> S,
 ) -> Infallible {
     let permits = Arc::new(Semaphore::new(connections_max));
     let mut port = Port::new(listener, HANDSHAKE_GRACE);
@@ -180,9 +180,9 @@ pub async fn secure(
     stream: TcpStream,
     dialer: SocketAddr,
     tls: Option<&Tls>,
-) -> Result<(Socket, Peer), AcceptError> {
+) -> Result<(Socket, Principal), AcceptError> {
     prepare(&stream)?;
-    let Some(tls) = tls else { return Ok((Socket::Left(stream), Peer::Unknown)) };
+    let Some(tls) = tls else { return Ok((Socket::Left(stream), Principal::Unknown)) };
     let (error, stream) = match in_time(dialer, tls.accept(stream)).await? {
         Ok(secured) => return Ok(secured),
         Err(failed) => failed,

@@ -26,7 +26,7 @@ use crate::connection::ServerConnection;
 use crate::connection_limit::Slot;
 use crate::frame::FrameError;
 use crate::frame::IN_FLIGHT_MAX;
-use crate::wire::{Answer, Call, DEADLINE_MS_MAX};
+use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
 /// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
@@ -47,19 +47,19 @@ pub struct Responder<Resp> {
     /// The length of the request's frame.
     bytes: usize,
     deadline: Instant,
-    answers: Arc<AnswerQueue<Resp>>,
+    answers: Arc<ReplyQueue<Resp>>,
     is_used: bool,
 }
 
 /// Answers on their way from the responders to the connection.
-struct AnswerQueue<Resp> {
+struct ReplyQueue<Resp> {
     /// Never holds more than [`IN_FLIGHT_MAX`] answers.
-    sender: mpsc::UnboundedSender<QueuedAnswer<Resp>>,
+    sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
     /// The length of all queued answers: at most [`QUEUED_ANSWER_BYTES_MAX`], unless there is only one.
     bytes: AtomicUsize,
 }
 
-struct QueuedAnswer<Resp> {
+struct QueuedReply<Resp> {
     id: u64,
     /// When the client stops waiting.
     deadline: Instant,
@@ -101,7 +101,7 @@ impl<Resp> Responder<Resp> {
     fn put(&mut self, body: Option<Resp>, bytes: usize) {
         self.is_used = true;
         let (id, deadline, request_bytes) = (self.id, self.deadline, self.bytes);
-        let answer = QueuedAnswer { id, deadline, request_bytes, bytes, body };
+        let answer = QueuedReply { id, deadline, request_bytes, bytes, body };
         // Fails if the connection has ended.
         let _ = self.answers.sender.send(answer);
     }
@@ -143,7 +143,7 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (sender, answered) = mpsc::unbounded_channel();
-    let answers = Arc::new(AnswerQueue { sender, bytes: AtomicUsize::new(0) });
+    let answers = Arc::new(ReplyQueue { sender, bytes: AtomicUsize::new(0) });
     let (unanswered, unanswered_bytes) = (0, 0);
     let mut served =
         ServedConnection { connection, inbox, answers, answered, unanswered, unanswered_bytes };
@@ -154,8 +154,8 @@ where
 struct ServedConnection<Req, Resp, S, F> {
     connection: ServerConnection<Req, Resp, S>,
     inbox: F,
-    answers: Arc<AnswerQueue<Resp>>,
-    answered: mpsc::UnboundedReceiver<QueuedAnswer<Resp>>,
+    answers: Arc<ReplyQueue<Resp>>,
+    answered: mpsc::UnboundedReceiver<QueuedReply<Resp>>,
     /// How many requests have no answer in the output yet. At most [`IN_FLIGHT_MAX`].
     unanswered: usize,
     /// The length of their frames.
@@ -212,19 +212,19 @@ where
     }
 
     /// An answer that cannot be encoded fails its own request, not the connection.
-    fn send(&mut self, answer: QueuedAnswer<Resp>) -> Result<(), FrameError> {
-        let QueuedAnswer { id, deadline, bytes, body, .. } = answer;
+    fn send(&mut self, answer: QueuedReply<Resp>) -> Result<(), FrameError> {
+        let QueuedReply { id, deadline, bytes, body, .. } = answer;
         // The client has stopped waiting, or is about to. A long answer would only delay the next ones.
         let body = body.filter(|_| bytes <= LATE_BYTES_MAX || Instant::now() < deadline);
         let mut connection = Pin::new(&mut self.connection);
         let detail = match body {
             None => "the request was dropped unanswered; it may or may not have been done".into(),
-            Some(body) => match connection.as_mut().start_send(Answer::Done { id, body }) {
+            Some(body) => match connection.as_mut().start_send(Reply::Done { id, body }) {
                 Ok(()) => return Ok(()),
                 Err(error) => format!("the answer could not be sent: {error}"),
             },
         };
-        connection.start_send(Answer::Failed { id, detail })
+        connection.start_send(Reply::Failed { id, detail })
     }
 
     fn slot(&self) -> Option<&Slot> {
@@ -293,7 +293,7 @@ mod tests {
     /// The client's end of a connection that buffers this many bytes, the requests that arrive, and the server's end.
     fn connect(bytes: usize) -> (DuplexStream, Inbox, Serving) {
         let ((client, stream), inbox) = (duplex(bytes), Inbox::default());
-        let hello = Hello::new(Service::Store, ClusterId(1));
+        let hello = Hello::new(Service::Kv, ClusterId(1));
         let (connection, arrived) = (ServerConnection::new(stream, hello, None), Rc::clone(&inbox));
         let arrive = move |request, responder| arrived.borrow_mut().push((request, responder));
         (client, inbox, Box::pin(serve_channel(connection, arrive)))
@@ -320,7 +320,7 @@ mod tests {
         }
     }
 
-    async fn read_answer(client: &mut DuplexStream) -> Answer<Bytes> {
+    async fn read_answer(client: &mut DuplexStream) -> Reply<Bytes> {
         let length = client.read_u32_le().await.unwrap();
         let mut frame = BytesMut::from(&length.to_le_bytes()[..]);
         frame.resize(4 + length as usize, 0);
@@ -337,7 +337,7 @@ mod tests {
         let (_, responder) = inbox.borrow_mut().pop().unwrap();
         responder.send(Bytes::from(vec![0; LATE_BYTES_MAX + 1]));
         settle(&mut serving).await;
-        assert!(matches!(read_answer(&mut client).await, Answer::Failed { id: 1, .. }));
+        assert!(matches!(read_answer(&mut client).await, Reply::Failed { id: 1, .. }));
     }
 
     #[tokio::test]
@@ -414,7 +414,7 @@ mod tests {
         let reading = async {
             for _ in 0..asked {
                 let answer = read_answer(&mut client).await;
-                dropped += usize::from(matches!(answer, Answer::Failed { .. }));
+                dropped += usize::from(matches!(answer, Reply::Failed { .. }));
             }
             // The limit counts answers that wait, not all that were ever sent.
             client.write_all(&requests(asked as u64..asked as u64 + 1, b"")).await.unwrap();
@@ -422,7 +422,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
             inbox.borrow_mut().pop().unwrap().1.send(body.clone());
-            let answer = Answer::Done { id: asked as u64, body: body.clone() };
+            let answer = Reply::Done { id: asked as u64, body: body.clone() };
             assert_eq!(read_answer(&mut client).await, answer);
         };
         tokio::select! {
@@ -442,8 +442,8 @@ mod tests {
         let (body, responder) = taken.pop().unwrap();
         responder.send(body);
         settle(&mut serving).await;
-        assert!(matches!(read_answer(&mut client).await, Answer::Failed { id: 2, .. }));
-        assert_eq!(read_answer(&mut client).await, Answer::Done { id: 1, body: Bytes::new() });
+        assert!(matches!(read_answer(&mut client).await, Reply::Failed { id: 2, .. }));
+        assert_eq!(read_answer(&mut client).await, Reply::Done { id: 1, body: Bytes::new() });
 
         client.write_all(&requests(3..4, b"")).await.unwrap();
         client.shutdown().await.unwrap();
@@ -470,11 +470,11 @@ mod tests {
             responder.send(body);
         }
         settle(&mut serving).await;
-        let Answer::Failed { id: 1, detail, .. } = read_answer(&mut client).await else {
+        let Reply::Failed { id: 1, detail, .. } = read_answer(&mut client).await else {
             panic!("it was sent")
         };
         assert!(detail.contains("could not be sent"), "{detail}");
-        assert_eq!(read_answer(&mut client).await, Answer::Done { id: 2, body: Bytes::new() });
+        assert_eq!(read_answer(&mut client).await, Reply::Done { id: 2, body: Bytes::new() });
     }
 
     #[tokio::test]

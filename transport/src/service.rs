@@ -18,8 +18,8 @@ pub enum Service {
     Bulk = 4,
     /// [`rpc::heartbeat`](quorate_protocol::rpc::heartbeat), between nodes.
     Heartbeat = 5,
-    /// [`rpc::store`](quorate_protocol::rpc::store), from clients to nodes.
-    Store = 6,
+    /// [`rpc::kv`](quorate_protocol::rpc::kv), from clients to nodes.
+    Kv = 6,
     /// Between the servers of the registry.
     Seat = 7,
 }
@@ -32,7 +32,7 @@ impl Service {
         Self::Replica,
         Self::Bulk,
         Self::Heartbeat,
-        Self::Store,
+        Self::Kv,
         Self::Seat,
     ];
 
@@ -41,14 +41,14 @@ impl Service {
 
     /// The services of a node.
     pub const OF_NODE: &[Self] =
-        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Store];
+        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Kv];
 
-    /// Whether only other processes of the cluster may call it. They must name the store that is to answer.
+    /// Whether only other processes of the cluster may call it. They must name the disk that is to answer.
     #[must_use]
     pub fn is_for_peers(self) -> bool {
         match self {
             Self::Appoint | Self::Replica | Self::Bulk | Self::Heartbeat => true,
-            Self::Unknown | Self::Registry | Self::Store | Self::Seat => false,
+            Self::Unknown | Self::Registry | Self::Kv | Self::Seat => false,
         }
     }
 
@@ -66,7 +66,7 @@ impl fmt::Display for Service {
             Self::Replica => "replica",
             Self::Bulk => "bulk",
             Self::Heartbeat => "heartbeat",
-            Self::Store => "store",
+            Self::Kv => "kv",
             Self::Seat => "seat",
         })
     }

@@ -29,7 +29,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 use crate::record_stream::RecordStream;
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
 
 /// The certificate of the cluster's authority.
 pub const AUTHORITY: &str = "ca.pem";
@@ -90,7 +90,7 @@ struct Loaded {
     /// `None` if there is no certificate. Then the process can dial, but not accept.
     acceptor: Option<TlsAcceptor>,
     /// The owner of the certificate.
-    owner: Peer,
+    owner: Principal,
     expires: Option<SystemTime>,
 }
 
@@ -106,7 +106,7 @@ impl Tls {
 
     /// The owner of the certificate.
     #[must_use]
-    pub fn owner(&self) -> Peer {
+    pub fn owner(&self) -> Principal {
         self.current().owner.clone()
     }
 
@@ -142,7 +142,7 @@ impl Tls {
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
-    ) -> Result<(Socket, Peer), (io::Error, TcpStream)> {
+    ) -> Result<(Socket, Principal), (io::Error, TcpStream)> {
         let Some(acceptor) = self.current().acceptor.clone() else {
             let error = io::Error::other("there is no certificate to accept connections with");
             return Err((error, stream));
@@ -186,7 +186,7 @@ impl Loaded {
                 modified,
                 connector: TlsConnector::from(Arc::new(client.with_no_client_auth())),
                 acceptor: None,
-                owner: Peer::Unknown,
+                owner: Principal::Unknown,
                 expires: None,
             });
         }
@@ -278,14 +278,14 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
 }
 
 /// The owner of a certificate.
-fn owner(certificate: &CertificateDer<'_>) -> Peer {
+fn owner(certificate: &CertificateDer<'_>) -> Principal {
     let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else {
-        return Peer::Unknown;
+        return Principal::Unknown;
     };
     let mut names = certificate.valid_dns_names();
     let owner = names.find_map(|name| match name.strip_suffix(USER_SUFFIX) {
-        Some(user) => Some(Peer::User(user.to_owned())),
-        None => (name == MACHINE_NAME).then_some(Peer::Machine),
+        Some(user) => Some(Principal::User(user.to_owned())),
+        None => (name == MACHINE_NAME).then_some(Principal::Machine),
     });
     owner.unwrap_or_default()
 }

@@ -63,7 +63,7 @@ pub fn recorder() -> Option<&'static Recorder> {
 /// The trace of one connection.
 pub(crate) struct ConnectionTrace {
     recorder: Recorder,
-    peer: Peer,
+    peer: Remote,
     /// Calls without a reply so far. The oldest are dropped: the peer may never answer them.
     calls: BTreeMap<u64, TracedCall>,
     /// Whether there are events that are not in the file yet.
@@ -71,7 +71,7 @@ pub(crate) struct ConnectionTrace {
 }
 
 /// The other end of the connection.
-enum Peer {
+enum Remote {
     /// Nothing was received yet. Has the address, if we dialed it.
     Unknown(Option<String>),
     Traced(Host),
@@ -112,12 +112,12 @@ impl ConnectionTrace {
     }
 
     pub(crate) fn of(recorder: Recorder) -> Self {
-        Self { recorder, peer: Peer::Unknown(None), calls: BTreeMap::new(), unflushed: false }
+        Self { recorder, peer: Remote::Unknown(None), calls: BTreeMap::new(), unflushed: false }
     }
 
     /// Notes that this process dialed the connection.
     pub(crate) fn dialed(&mut self, address: &str) {
-        self.peer = Peer::Unknown(Some(address.to_owned()));
+        self.peer = Remote::Unknown(Some(address.to_owned()));
     }
 
     /// Records a message that is about to be sent, and returns its stamp.
@@ -128,20 +128,20 @@ impl ConnectionTrace {
         let kind = kind(call.rpc);
         let write = |out: &mut Fields<'_>| {
             match &peer {
-                Peer::Unknown(None) => {}
-                Peer::Unknown(Some(address)) => {
+                Remote::Unknown(None) => {}
+                Remote::Unknown(Some(address)) => {
                     out.field("to", address);
                 }
-                Peer::Traced(host) => {
+                Remote::Traced(host) => {
                     out.word("to", host.as_str());
                 }
-                Peer::Untraced => {
+                Remote::Untraced => {
                     out.word("peer", "untraced");
                 }
             }
             call.write_fields(message, out);
         };
-        if matches!(peer, Peer::Untraced) {
+        if matches!(peer, Remote::Untraced) {
             recorder.local_event(call.level, kind, write);
             return None;
         }
@@ -153,9 +153,9 @@ impl ConnectionTrace {
         let Self { recorder, peer, calls, .. } = self;
         let Some(call) = find_call(calls, message) else { return };
         match (stamp, &*peer) {
-            (Some(stamp), Peer::Traced(host)) if host == stamp.host() => {}
-            (Some(stamp), _) => *peer = Peer::Traced(stamp.host().clone()),
-            (None, _) => *peer = Peer::Untraced,
+            (Some(stamp), Remote::Traced(host)) if host == stamp.host() => {}
+            (Some(stamp), _) => *peer = Remote::Traced(stamp.host().clone()),
+            (None, _) => *peer = Remote::Untraced,
         }
         let kind = kind(call.rpc);
         match stamp {
@@ -242,17 +242,17 @@ mod tests {
     use crate::connection::{ClientConnection, ServerConnection};
     use crate::hello::Hello;
     use crate::service::Service;
-    use crate::wire::{Answer as Reply, Call as Request};
+    use crate::wire::{Call as Request, Reply};
     use quorate_protocol::command::{Answer, Command, Txn};
+    use quorate_protocol::entry_id::EntryId;
     use quorate_protocol::ids::{ClientId, ClusterId, RequestNumber};
     use quorate_protocol::record::KEY_SHOWN_BYTES_MAX;
-    use quorate_protocol::rpc::store::{
-        Change, ChangeReply, Read, ReadReply, Refused, StoreRequest, StoreResponse,
+    use quorate_protocol::rpc::kv::{
+        Change, ChangeReply, KvRequest, KvResponse, Read, ReadReply, Refused,
     };
-    use quorate_protocol::version::Version;
 
-    type Dialer = ClientConnection<StoreRequest, StoreResponse, DuplexStream>;
-    type Acceptor = ServerConnection<StoreRequest, StoreResponse, DuplexStream>;
+    type Dialer = ClientConnection<KvRequest, KvResponse, DuplexStream>;
+    type Acceptor = ServerConnection<KvRequest, KvResponse, DuplexStream>;
 
     fn recorder(dir: &Path, name: &str) -> Recorder {
         Recorder::start(dir, name, Identity::default(), Options::default()).unwrap()
@@ -267,7 +267,7 @@ mod tests {
 
     fn ends(a: Option<&Recorder>, b: Option<&Recorder>) -> (Dialer, Acceptor) {
         let (to_b, to_a) = duplex(1 << 16);
-        let hello = Hello::new(Service::Store, ClusterId(1));
+        let hello = Hello::new(Service::Kv, ClusterId(1));
         let (mut dialer, mut acceptor) =
             (Dialer::new(to_b, hello, None), Acceptor::new(to_a, hello, None));
         dialer.trace = a.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
@@ -278,21 +278,21 @@ mod tests {
         (dialer, acceptor)
     }
 
-    fn request(id: u64, body: StoreRequest) -> Request<StoreRequest> {
+    fn request(id: u64, body: KvRequest) -> Request<KvRequest> {
         Request::Request { id, deadline_ms: 1_000, body }
     }
 
-    fn write(request: u64) -> StoreRequest {
+    fn write(request: u64) -> KvRequest {
         let client = ClientId(0xc0ffee << 100);
         let (request, done) = (RequestNumber(request), RequestNumber(0));
         let token = Token { client, request, done, born: Default::default() };
         let command = Command::Txn(Txn::put("k", "value"));
-        StoreRequest::Change { change: Change { token, command } }
+        KvRequest::Change { change: Change { token, command } }
     }
 
-    fn written() -> StoreResponse {
-        let (version, answer) = (Version::new(1, 9), Answer::Done);
-        StoreResponse::Change(ChangeReply::Applied { version, answer })
+    fn written() -> KvResponse {
+        let (entry_id, answer) = (EntryId::new(1, 9), Answer::Done);
+        KvResponse::Change(ChangeReply::Applied { entry_id, answer })
     }
 
     #[tokio::test]
@@ -329,9 +329,9 @@ mod tests {
         let a = recorder(dir.path(), "a");
         let (mut dialer, mut acceptor) = ends(None, Some(&a));
         let read = Read::majority(Txn::get("k"));
-        dialer.send(request(1, StoreRequest::Read { read })).await.unwrap();
+        dialer.send(request(1, KvRequest::Read { read })).await.unwrap();
         assert!(acceptor.next().await.unwrap().is_ok());
-        let body = StoreResponse::Read(ReadReply::Refused(Refused::Busy));
+        let body = KvResponse::Read(ReadReply::Refused(Refused::Busy));
         acceptor.send(Reply::Done { id: 1, body }).await.unwrap();
         assert!(dialer.next().await.unwrap().is_ok());
         a.flush();
@@ -377,7 +377,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut trace = ConnectionTrace::of(recorder(dir.path(), "a"));
         let read = Read::majority(Txn::get("k".repeat(1 << 20)));
-        let body = StoreRequest::Read { read };
+        let body = KvRequest::Read { read };
         for id in 0..2 * IN_FLIGHT_MAX as u64 {
             trace.record_receive(&LoggedMessage::Request { id, body: &body }, None);
         }

@@ -9,13 +9,11 @@ use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, WatchReply};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Appended, Pulled, ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{
-    ChangeReply, ReadReply, StoreRequest, StoreResponse, WatchReply,
-};
 
-impl Traced for StoreRequest {
+impl Traced for KvRequest {
     fn rpc(&self) -> &'static str {
         match self {
             Self::Read { .. } => "store.read",
@@ -75,20 +73,20 @@ fn name_of_txn(txn: &Txn) -> &'static str {
     }
 }
 
-impl Traced for StoreResponse {
+impl Traced for KvResponse {
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         if let Some(why) = self.refused() {
             return out.field("refused", why);
         }
         match self {
-            Self::Read(ReadReply::Found { answer, applied, .. }) => {
+            Self::Read(ReadReply::Served { answer, applied, .. }) => {
                 out.field("applied", applied);
                 match answer {
                     Answer::Txn(outcome) => out.field("found", outcome.item().is_some()),
                     _ => out,
                 }
             }
-            Self::Change(ChangeReply::Applied { version, .. }) => out.field("version", version),
+            Self::Change(ChangeReply::Applied { entry_id, .. }) => out.field("version", entry_id),
             Self::Change(ChangeReply::Unknown) => out.field("outcome", "unknown"),
             Self::Change(ChangeReply::Expired { .. }) => out.field("outcome", "expired"),
             Self::Watch(WatchReply::Changes { changes, up_to }) => {
@@ -158,9 +156,9 @@ impl Traced for ReplicaResponse {
             Self::Confirm(Ok(confirmed)) => out.field("applied", confirmed.applied),
             Self::Confirm(Err(why)) => out.field("refused", why),
             Self::Prepare(Err(why))
-            | Self::Append(Appended::Declined(why))
-            | Self::Pull(Pulled::Declined(why))
-            | Self::CopyFrom(Err(why)) => out.field("declined", why),
+            | Self::Append(Appended::Refused(why))
+            | Self::Pull(Pulled::Refused(why))
+            | Self::CopyFrom(Err(why)) => out.field("refused", why),
             Self::CopyFrom(Ok(())) | Self::ReportNode(()) => out,
         }
     }

@@ -27,7 +27,7 @@ pub enum Call<B> {
 
 /// A message from the acceptor.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer<B> {
+pub enum Reply<B> {
     /// The answer.
     Done {
         /// The id of the call.
@@ -57,7 +57,7 @@ impl<B: Serialize + DeserializeOwned + Traced> Wire for Call<B> {
     }
 }
 
-impl<B: Serialize + DeserializeOwned + Traced> Wire for Answer<B> {
+impl<B: Serialize + DeserializeOwned + Traced> Wire for Reply<B> {
     fn logged(&self) -> Option<LoggedMessage<'_>> {
         Some(match self {
             Self::Done { id, body } => LoggedMessage::Reply { id: *id, body: Ok(body) },
@@ -82,8 +82,8 @@ mod tests {
     #[test]
     fn messages_have_the_same_bytes_in_all_versions() {
         check(&Call::Request { id: 300, deadline_ms: 1_000, body: 7_u32 }, &[0, 172, 2, 232, 7, 7]);
-        check(&Answer::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
-        let failed = Answer::<u32>::Failed { id: 3, detail: "no".to_owned() };
+        check(&Reply::Done { id: 3, body: 7_u32 }, &[0, 3, 7]);
+        let failed = Reply::<u32>::Failed { id: 3, detail: "no".to_owned() };
         check(&failed, &[1, 3, 2, b'n', b'o']);
     }
 }

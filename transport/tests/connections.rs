@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{
@@ -36,8 +36,8 @@ type Inbox = mpsc::UnboundedReceiver<(u64, Responder<ProbeResponse>)>;
 /// The timeout for every condition, long enough for slow machines.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-/// The store of the test processes.
-const STORE: StoreId = StoreId(3);
+/// The disk of the test processes.
+const DISK_ID: DiskId = DiskId(3);
 
 /// An acceptor that hands every request to the test.
 struct Process {
@@ -50,13 +50,13 @@ struct Process {
 
 impl Process {
     async fn start(address: &str) -> Self {
-        Self::start_with(address, STORE).await
+        Self::start_with(address, DISK_ID).await
     }
 
-    async fn start_with(address: &str, store: StoreId) -> Self {
+    async fn start_with(address: &str, disk_id: DiskId) -> Self {
         let cluster = KnownCluster::new(ClusterId(1));
         let port = TcpListener::bind(address).await.unwrap();
-        let mut listener = Listener::from_tcp(port, Service::OF_NODE, cluster, store);
+        let mut listener = Listener::from_tcp(port, Service::OF_NODE, cluster, disk_id);
         let address = listener.local_address().unwrap().to_string();
         let (into_inbox, inbox) = mpsc::unbounded_channel();
         let (into_ends, ends) = mpsc::unbounded_channel();
@@ -123,7 +123,7 @@ async fn within<T>(condition: impl Future<Output = T>) -> T {
 }
 
 fn link(address: &str) -> Link<ProbeRequest, ProbeResponse> {
-    Link::new(address, Service::Store, KnownCluster::new(ClusterId(1)))
+    Link::new(address, Service::Kv, KnownCluster::new(ClusterId(1)))
 }
 
 fn request(number: u64) -> ProbeRequest {
@@ -212,7 +212,7 @@ async fn a_process_of_the_previous_version_is_called_in_its_version() {
 async fn a_call_to_an_unused_port_is_not_sent() {
     let (_held, address) = reserved();
     let error = call(&link(&address), 1).await.unwrap_err();
-    assert_eq!(error, CallError::NotSent(ConnectError::Refused { address }));
+    assert_eq!(error, CallError::NotSent(ConnectError::NoListener { address }));
     assert!(error.is_undelivered());
     assert!(error.to_string().contains("start the process"), "{error}");
 
@@ -231,7 +231,7 @@ async fn an_old_refusal_proves_nothing_to_a_call_that_ran_out_of_time() {
     // The link pauses longer after each refused dial.
     for number in 0..8 {
         let error = call(&link, number).await.unwrap_err();
-        assert!(matches!(error, CallError::NotSent(ConnectError::Refused { .. })), "{error}");
+        assert!(matches!(error, CallError::NotSent(ConnectError::NoListener { .. })), "{error}");
     }
     // The process is back, but the link still pauses.
     let _process = Process::start(&address).await.echo();
@@ -246,28 +246,28 @@ async fn heartbeats_dial_a_dead_process_anew_each_time() {
     let (_held, address) = reserved();
     let cluster = KnownCluster::new(ClusterId(1));
     let link: Link<ProbeRequest, ProbeResponse> =
-        Link::to_store(STORE, &*address, Service::Heartbeat, cluster);
+        Link::to_disk(DISK_ID, &*address, Service::Heartbeat, cluster);
     let begun = std::time::Instant::now();
     for number in 0..25 {
         let error = call(&link, number).await.unwrap_err();
-        assert!(matches!(error, CallError::NotSent(ConnectError::Refused { .. })), "{error}");
+        assert!(matches!(error, CallError::NotSent(ConnectError::NoListener { .. })), "{error}");
     }
     // With the pauses of other links this would take ten seconds.
     assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
 }
 
 #[tokio::test]
-async fn another_store_at_a_members_address_is_not_the_member() {
+async fn another_disk_at_a_members_address_is_not_the_member() {
     let (_held, address) = reserved();
     let mut member = Process::start(&address).await;
     let cluster = KnownCluster::new(ClusterId(1));
     let link: Link<ProbeRequest, ProbeResponse> =
-        Link::to_store(STORE, &*address, Service::Replica, cluster);
+        Link::to_disk(DISK_ID, &*address, Service::Replica, cluster);
     member.answers(&link, 1).await;
 
     // The process restarts without its data, and joins the cluster as another node.
     member.stop().await;
-    let found = StoreId(4);
+    let found = DiskId(4);
     let mut other = Process::start_with(&address, found).await;
     let error = loop {
         match call(&link, 2).await.unwrap_err() {
@@ -276,7 +276,7 @@ async fn another_store_at_a_members_address_is_not_the_member() {
             error => break error,
         }
     };
-    let expected = ConnectError::OtherStore { address: address.clone(), expected: STORE, found };
+    let expected = ConnectError::OtherDisk { address: address.clone(), expected: DISK_ID, found };
     assert_eq!(error, CallError::Rejected(expected));
     assert!(error.to_string().contains("on its own data directory"), "{error}");
     assert!(other.inbox.try_recv().is_err(), "nothing reached it");

@@ -7,26 +7,26 @@
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_heap_meter::{Counting, measured};
 use quorate_protocol::command::{
-    Answer, Command, Delete, Get, Got, Item, KeyChange, Operation, OperationResult, Outcome, Range,
-    Txn,
+    Answer, Command, Delete, Get, GetResult, Item, KeyChange, Operation, OperationResult, Range,
+    Txn, TxnResult,
 };
 use quorate_protocol::entry::{
     BATCH_MEMORY_MAX, Entry, FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, decode_batch,
 };
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest};
+use quorate_protocol::rpc::kv::{
+    KvRequest, KvResponse, NodeStatus, Read, ReadReply, Refused, WatchReply,
+};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
 };
-use quorate_protocol::rpc::store::{
-    NodeStatus, Read, ReadReply, Refused, StoreRequest, StoreResponse, WatchReply,
-};
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_transport::FRAME_BYTES_MAX;
 use quorate_transport::frame;
-use quorate_transport::wire::{Answer as Reply, Call, Wire};
+use quorate_transport::wire::{Call, Reply, Wire};
 
 #[global_allocator]
 static HEAP: Counting = Counting;
@@ -100,29 +100,32 @@ fn directory(count: usize) -> Directory {
 
 fn transactions() {
     let get = || Operation::Get(Get::of(Range::Key(Key::default())));
-    let read = |txn| request(StoreRequest::Read { read: Read::majority(txn) });
+    let read = |txn| request(KvRequest::Read { read: Read::majority(txn) });
     check("operations", |n| read(Txn::of(vec![get(); n])));
     check("nested operations", |n| {
         read(Txn::of([Operation::Txn(Box::new(Txn::of(vec![get(); n])))]))
     });
     let found = |results| {
-        let answer = Answer::Txn(Outcome { results, ..Outcome::default() });
-        let (applied, by, heard_ms_ago) = (Version::ZERO, NodeId(1), None);
-        let reply = ReadReply::Found { answer, applied, by, heard_ms_ago };
-        self::answer(StoreResponse::Read(reply))
+        let answer = Answer::Txn(TxnResult { results, ..TxnResult::default() });
+        let (applied, by, heard_ms_ago) = (EntryId::ZERO, NodeId(1), None);
+        let reply = ReadReply::Served { answer, applied, by, heard_ms_ago };
+        self::answer(KvResponse::Read(reply))
     };
     check("results", |n| found(vec![OperationResult::Put { previous: None }; n]));
     check("items", |n| {
-        found(vec![OperationResult::Got(Got { items: vec![item(); n], ..Got::default() })])
+        found(vec![OperationResult::Get(GetResult {
+            items: vec![item(); n],
+            ..GetResult::default()
+        })])
     });
     check("deleted items", |n| {
-        found(vec![OperationResult::Deleted { count: 0, previous: vec![item(); n] }])
+        found(vec![OperationResult::Delete { count: 0, previous: vec![item(); n] }])
     });
     check("changes", |n| {
         let (revision, key) = (Revision(0), Key::default());
         let changed = KeyChange { revision, key, item: None, previous: None };
         let (changes, up_to) = (vec![changed; n], Default::default());
-        answer(StoreResponse::Watch(WatchReply::Changes { changes, up_to }))
+        answer(KvResponse::Watch(WatchReply::Changes { changes, up_to }))
     });
 }
 
@@ -130,7 +133,7 @@ fn registries() {
     check_numbered("directory", true, |n| answer(RegistryResponse::Nodes(directory(n))));
     check("positions", |n| {
         let claim = Promise { epoch: Default::default(), coordinator: NodeId(1) };
-        let live = Live { claim, positions: vec![(NodeId(1), Version::ZERO); n] };
+        let live = Live { claim, positions: vec![(NodeId(1), EntryId::ZERO); n] };
         request(RegistryRequest::ReportLive { live })
     });
     check("coordinator_info", |n| {
@@ -159,11 +162,11 @@ fn nodes() {
     });
     check("holders", |n| {
         let refused = Refused::NoMajority { holders: vec![(NodeId(1), None); n] };
-        answer(StoreResponse::Read(ReadReply::Refused(refused)))
+        answer(KvResponse::Read(ReadReply::Refused(refused)))
     });
     check("suspects", |n| {
         let suspects = vec![NodeId(1); n];
-        answer(StoreResponse::Status(Box::new(NodeStatus { suspects, ..NodeStatus::default() })))
+        answer(KvResponse::Status(Box::new(NodeStatus { suspects, ..NodeStatus::default() })))
     });
 }
 
@@ -175,7 +178,7 @@ fn framed(body: &[u8]) -> Vec<u8> {
 
 fn check_batch(what: &str, batch: Vec<u8>) {
     let batch = Bytes::from(batch);
-    let (decoded, most) = measured(|| decode_batch(Version::ZERO, &batch).is_ok());
+    let (decoded, most) = measured(|| decode_batch(EntryId::ZERO, &batch).is_ok());
     let (mib, of_mib) = (most >> 20, batch.len() >> 20);
     println!("{what:<24} {mib:>5} MiB of a batch of {of_mib} MiB");
     // Decoding copies keys and values.
@@ -186,9 +189,9 @@ fn check_batch(what: &str, batch: Vec<u8>) {
 
 fn batches() {
     let entry = |index, then: Vec<Operation>| {
-        let version = Version::new(0, index);
+        let version = EntryId::new(0, index);
         let mut batch = BytesMut::new();
-        Entry { version, token: None, command: Command::Txn(Txn::of(then)) }.encode(&mut batch);
+        Entry { id: version, token: None, command: Command::Txn(Txn::of(then)) }.encode(&mut batch);
         batch.to_vec()
     };
     let many = |then: &dyn Fn() -> Vec<Operation>| {

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
 use quorate_transport::Tls;
 use quorate_transport::tls::{AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX};
 use rcgen::{
@@ -28,11 +28,11 @@ const AUTHORITY_DAYS: u32 = 3_650;
 /// Certificates are valid from an hour ago, because the clocks of machines differ.
 const BACKDATED: Duration = Duration::from_secs(3_600);
 
-pub(crate) fn certs(typed: Certs) -> Result<Code, Failure> {
-    match typed {
-        Certs::Init(typed) => init(&typed.authority),
-        Certs::Issue(typed) => issue(&typed),
-        Certs::Renew(typed) => renew(&typed),
+pub(crate) fn certs(args: Certs) -> Result<Code, Failure> {
+    match args {
+        Certs::Init(args) => init(&args.authority),
+        Certs::Issue(args) => issue(&args),
+        Certs::Renew(args) => renew(&args),
     }
 }
 
@@ -63,9 +63,9 @@ fn init(directory: &Path) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-fn issue(typed: &Issue) -> Result<Code, Failure> {
-    let authority = &typed.authority.authority;
-    for name in &typed.names {
+fn issue(args: &Issue) -> Result<Code, Failure> {
+    let authority = &args.authority.authority;
+    for name in &args.names {
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         // An empty name would put the certificate next to the key of the authority.
         if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_name) {
@@ -81,29 +81,34 @@ fn issue(typed: &Issue) -> Result<Code, Failure> {
             )));
         }
         create_directory(&directory)?;
-        let owner = if typed.client { Peer::User(name.clone()) } else { Peer::Machine };
-        sign(authority, &directory, &owner, typed.days)?;
-        let whom = if typed.client { format!("user {name}") } else { "a machine".to_owned() };
+        let owner = if args.client { Principal::User(name.clone()) } else { Principal::Machine };
+        sign(authority, &directory, &owner, args.days)?;
+        let whom = if args.client { format!("user {name}") } else { "a machine".to_owned() };
         print_message(&format!("{} is for {whom}: use it with --tls", directory.display()));
     }
     Ok(Code::Done)
 }
 
-fn renew(typed: &Renew) -> Result<Code, Failure> {
-    for directory in &typed.directories {
+fn renew(args: &Renew) -> Result<Code, Failure> {
+    for directory in &args.directories {
         let owner = Tls::open(directory).map_err(Failure::usage)?.owner();
-        if owner == Peer::Unknown {
+        if owner == Principal::Unknown {
             let why = format!("{} has no certificate of a machine or a user", directory.display());
             return Err(Failure::usage(why));
         }
-        sign(&typed.authority.authority, directory, &owner, typed.days)?;
-        print_message(&format!("{} is valid for {} days", directory.display(), typed.days));
+        sign(&args.authority.authority, directory, &owner, args.days)?;
+        print_message(&format!("{} is valid for {} days", directory.display(), args.days));
     }
     Ok(Code::Done)
 }
 
 /// Writes a new key and its certificate.
-fn sign(authority_dir: &Path, directory: &Path, owner: &Peer, days: u32) -> Result<(), Failure> {
+fn sign(
+    authority_dir: &Path,
+    directory: &Path,
+    owner: &Principal,
+    days: u32,
+) -> Result<(), Failure> {
     let read = |name| {
         let path = authority_dir.join(name);
         fs::read_to_string(&path).map_err(|error| {
@@ -118,7 +123,7 @@ fn sign(authority_dir: &Path, directory: &Path, owner: &Peer, days: u32) -> Resu
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
     let names = match owner {
-        Peer::User(user) => vec![format!("{user}{USER_SUFFIX}")],
+        Principal::User(user) => vec![format!("{user}{USER_SUFFIX}")],
         // Browsers and etcd's clients check the host name or address that they connect to.
         _ => vec![MACHINE_NAME.to_owned(), name.clone()],
     };
@@ -126,7 +131,7 @@ fn sign(authority_dir: &Path, directory: &Path, owner: &Peer, days: u32) -> Resu
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if *owner == Peer::Machine {
+    if *owner == Principal::Machine {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     valid_for(&mut params, days);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use quorate_client::Health;
 use quorate_client::{Client, ClusterStatus, ConnectError, NodeReport};
 use quorate_protocol::metrics::{Metrics, now_ms};
+use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::ServerStatus;
-use quorate_protocol::rpc::store::NodeStatus;
 use quorate_protocol::settings::Settings;
 
 use super::recovery::REBUILD_STEPS;
@@ -32,12 +32,12 @@ struct Finding {
     remedy: Option<String>,
 }
 
-pub(crate) async fn doctor(typed: OperatorArgs) -> Result<Code, Failure> {
-    let timeout = typed.timeout;
-    let target = Target::with_login(&typed.connect)?;
+pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
+    let timeout = args.timeout;
+    let target = Target::with_login(&args.connect)?;
     let client = target.client_of(&target.addresses)?;
     let health = Health::take(&client, timeout).await;
-    if let Err(why @ ConnectError::LoginRefused(_)) = &health.found.server {
+    if let Err(why @ ConnectError::LoginRejected(_)) = &health.found.server {
         return Err(why.clone().into());
     }
     let mut findings = vec![servers(&health.found)];
@@ -256,7 +256,7 @@ fn node_findings(
         let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
         findings.push(bad(what, MAKE_ROOM));
     }
-    if status.marked || status.needs_copy {
+    if status.lost_data || status.needs_copy {
         findings.push(bad(
             format!("{name}: lost data, and is catching up"),
             "wait; if it lasts, look at its log",

@@ -22,15 +22,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a status waits for a process that hangs.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn machine(
-    command: MachineCommand,
-    typed: &OperatorArgs,
-) -> Result<Code, Failure> {
-    let registry = Registry::connect(typed).await?;
+pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let registry = Registry::connect(args).await?;
     match command {
         MachineCommand::Drain { machine } => return registry.drain(&machine).await,
         MachineCommand::Add { addresses } => {
-            let addresses = addresses.iter().map(|typed| server_address(typed));
+            let addresses = addresses.iter().map(|args| server_address(args));
             for address in addresses.collect::<Result<Vec<_>, _>>()? {
                 registry.add(&address).await?;
             }
@@ -124,8 +121,8 @@ struct Registry {
 
 impl Registry {
     /// Connects to all servers: those that were given may be the ones to remove.
-    async fn connect(typed: &OperatorArgs) -> Result<Self, Failure> {
-        let (target, timeout) = (Target::with_login(&typed.connect)?, typed.timeout);
+    async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
+        let (target, timeout) = (Target::with_login(&args.connect)?, args.timeout);
         let given = Self { client: target.connect(timeout).await?, timeout };
         let mut addresses = target.addresses.clone();
         addresses.extend(given.status().await?.servers.into_iter().map(|seat| seat.address));

@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
-use quorate_protocol::rpc::store::NodeStatus;
 use quorate_protocol::view::{Members, node_beside};
 use quorate_server::rebuild;
 
@@ -21,8 +21,8 @@ pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `
     are there (new, empty ones may be among them), and run `quorate rebuild` with that list in --server";
 
 /// Gives up the data of the lost majority, and continues with that of one node.
-pub(crate) async fn abandon_data(yes: bool, typed: &OperatorArgs) -> Result<Code, Failure> {
-    let (client, server, timeout) = ask_registry(typed).await?;
+pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
+    let (client, server, timeout) = ask_registry(args).await?;
     if server.is_leaderless() {
         return Err(Failure::unavailable(format!(
             "none of the servers leads: start a majority of the machines. If their disks are lost \
@@ -31,23 +31,23 @@ pub(crate) async fn abandon_data(yes: bool, typed: &OperatorArgs) -> Result<Code
     }
     print_message(&what_is_lost(&server));
     // A new or rebuilt registry has no view yet, but may wait for nodes that never come.
-    let waits = server.nodes.values().any(|known| known.counted || known.marked);
+    let waits = server.nodes.values().any(|known| known.counted || known.lost_data);
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
     }
     confirm(yes, "Go on without the majority?")?;
-    client.admin(AdminCommand::AbandonData { history: server.history }, timeout).await?;
+    client.admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout).await?;
     print_message("done; `quorate status` shows which node the cluster continues with");
     Ok(Code::Done)
 }
 
 /// Makes a new registry from the nodes that are left.
-pub(crate) async fn rebuild(typed: Rebuild) -> Result<Code, Failure> {
-    let OperatorArgs { timeout, connect } = typed.operator;
+pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
+    let OperatorArgs { timeout, connect } = args.operator;
     let target = Target::with_login(&connect)?;
     check_servers(&target, timeout).await?;
     let servers = &target.addresses;
-    let machines = if typed.machines.is_empty() { servers } else { &typed.machines };
+    let machines = if args.machines.is_empty() { servers } else { &args.machines };
     let client = target.client_of(machines)?;
     node_statuses(&client, machines, timeout).await?;
     // Ask again: now that all have restarted, none of them coordinates, and their data no longer changes.
@@ -81,7 +81,7 @@ pub(crate) async fn rebuild(typed: Rebuild) -> Result<Code, Failure> {
          again. Settings return to their defaults. The users are gone: until you add them again, every \
          client certificate may do everything.",
     );
-    confirm(typed.yes, "Make a new registry?")?;
+    confirm(args.yes, "Make a new registry?")?;
     // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
     // empty registry, unless it has the command by then.
     let knows_cluster = |server: &&String| {
@@ -158,10 +158,10 @@ async fn node_statuses(
 }
 
 /// A client, the status of the registry, and the timeout.
-async fn ask_registry(typed: &OperatorArgs) -> Result<(Client, ServerStatus, Duration), Failure> {
-    let client = Target::with_login(&typed.connect)?.connect(typed.timeout).await?;
-    let (_, server) = client.status(typed.timeout).await.server?;
-    Ok((client, server, typed.timeout))
+async fn ask_registry(args: &OperatorArgs) -> Result<(Client, ServerStatus, Duration), Failure> {
+    let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+    let (_, server) = client.status(args.timeout).await.server?;
+    Ok((client, server, args.timeout))
 }
 
 /// Describes which data `abandon-data` keeps and loses.
@@ -171,18 +171,18 @@ fn what_is_lost(server: &ServerStatus) -> String {
         None => server.nodes.keys().copied().collect(),
     };
     let mut text = format!(
-        "Cluster {}, history {}.\n\
-         One node begins a new history with its own data: of the running nodes, the one with the \
+        "Cluster {}, incarnation {}.\n\
+         One node begins a new incarnation with its own data: of the running nodes, the one with the \
          most data; if none runs, the next one that starts. All others copy that data, and drop \
          everything else. The members:\n",
-        server.cluster, server.history
+        server.cluster, server.incarnation
     );
     for node in members.iter() {
         let Some(known) = server.nodes.get(&node) else { continue };
-        let marked = if known.marked { ", damaged" } else { "" };
+        let lost_data = if known.lost_data { ", damaged" } else { "" };
         let _ = writeln!(
             text,
-            "  {node} at {}{marked}, last known to hold everything up to {}",
+            "  {node} at {}{lost_data}, last known to hold everything up to {}",
             known.address, known.floor
         );
     }

@@ -6,8 +6,8 @@ use crate::common::output::{print_data, table};
 use crate::connect::Target;
 
 /// Shows the settings, after changing one if asked to.
-pub(crate) async fn settings(typed: args::Settings) -> Result<Code, Failure> {
-    let args::Settings { change, timeout, output, connect } = typed;
+pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
+    let args::Settings { change, timeout, output, connect } = args;
     let client = Target::with_login(&connect)?.connect(timeout).await?;
     let settings = match change {
         None => client.settings(timeout).await?,

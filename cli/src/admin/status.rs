@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::Health;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::NodeStatus;
+use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::view::View;
 use serde_json::Value as Json;
 
@@ -21,20 +21,20 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Warn about certificates that expire within this many days.
 pub(crate) const WARN_DAYS: u64 = 30;
 
-pub(crate) async fn status(typed: Status) -> Result<Code, Failure> {
-    let target = Target::with_login(&typed.connect)?;
+pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
+    let target = Target::with_login(&args.connect)?;
     let client = target.client_of(&target.addresses)?;
-    let format = typed.output.format();
+    let format = args.output.format();
     loop {
-        let health = Health::take(&client, typed.timeout).await;
+        let health = Health::take(&client, args.timeout).await;
         print(&health, format)?;
         let mut verdict = judge(&health);
         if !health.reached() {
             verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
         }
         match verdict {
-            Ok(()) if !typed.watch => return Ok(Code::Done),
-            Err(failure) if !typed.watch => return Err(failure),
+            Ok(()) if !args.watch => return Ok(Code::Done),
+            Err(failure) if !args.watch => return Err(failure),
             Ok(()) => {}
             Err(failure) => print_message(&failure.to_string()),
         }
@@ -142,7 +142,7 @@ fn notes(status: Option<&NodeStatus>) -> Vec<String> {
     if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
         notes.push(format!("certificate expires in {days} days: `quorate certs renew`"));
     }
-    if status.marked {
+    if status.lost_data {
         notes.push("marked: lost acknowledged data".to_owned());
     }
     if status.needs_copy && status.node.is_some() {
@@ -161,7 +161,7 @@ fn names(nodes: &[NodeId]) -> String {
 #[cfg(test)]
 mod tests {
     use quorate_client::{ClusterStatus, ConnectError};
-    use quorate_protocol::ids::{Epoch, History};
+    use quorate_protocol::ids::{Epoch, Incarnation};
     use quorate_protocol::rpc::registry::ServerStatus;
 
     use super::*;
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn a_proposed_view_and_a_silent_member_are_labelled() {
         let view = |epoch| View {
-            history: History(0),
+            incarnation: Incarnation(0),
             epoch: Epoch(epoch),
             coordinator: NodeId(1),
             members: [NodeId(1)].into_iter().collect(),

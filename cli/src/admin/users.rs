@@ -15,9 +15,9 @@ use crate::common::output::{print_data, print_message};
 use crate::common::password::ask_password;
 use crate::connect::Target;
 
-pub(crate) async fn user(command: UserCommand, typed: &OperatorArgs) -> Result<Code, Failure> {
-    let timeout = typed.timeout;
-    let target = Target::with_login(&typed.connect)?;
+pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let timeout = args.timeout;
+    let target = Target::with_login(&args.connect)?;
     let client = target.connect(timeout).await?;
     let role = |UserRole { name: user, role }, has| AccessChange::SetRole { user, role, has };
     let wanted = match command {
@@ -41,8 +41,8 @@ pub(crate) async fn user(command: UserCommand, typed: &OperatorArgs) -> Result<C
             AccessChange::SetUser { user, password }
         }
         UserCommand::Remove { name: user } => AccessChange::RemoveUser { user },
-        UserCommand::Grant(typed) => role(typed, true),
-        UserCommand::Revoke(typed) => role(typed, false),
+        UserCommand::Grant(args) => role(args, true),
+        UserCommand::Revoke(args) => role(args, false),
         UserCommand::List => {
             print_data(list(&client.settings(timeout).await?.access))?;
             return Ok(Code::Done);
@@ -51,9 +51,9 @@ pub(crate) async fn user(command: UserCommand, typed: &OperatorArgs) -> Result<C
     change(&client, wanted, timeout).await
 }
 
-pub(crate) async fn role(command: RoleCommand, typed: &OperatorArgs) -> Result<Code, Failure> {
-    let timeout = typed.timeout;
-    let client = Target::with_login(&typed.connect)?.connect(timeout).await?;
+pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let timeout = args.timeout;
+    let client = Target::with_login(&args.connect)?.connect(timeout).await?;
     let allow = |role, prefix: &str, read, write| {
         let grant = Grant { keys: Range::prefix(&prefix.into()), read, write };
         AccessChange::Allow { role, grant }

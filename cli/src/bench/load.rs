@@ -203,8 +203,8 @@ mod tests {
 
     /// A run in an open loop, without a warm-up.
     fn paced(rate: &str, duration: &str) -> Arc<Run> {
-        let typed = ["quorate", "bench", "--rate", rate, "--duration", duration, "--warmup", "0"];
-        let Command::Bench(plan) = Cli::parse_from(typed).command else { panic!("a bench") };
+        let args = ["quorate", "bench", "--rate", rate, "--duration", duration, "--warmup", "0"];
+        let Command::Bench(plan) = Cli::parse_from(args).command else { panic!("a bench") };
         let client = Client::connect_lazily(["127.0.0.1:1"], Default::default()).unwrap();
         Run::begin(Arc::new(Load::new(plan, client)))
     }

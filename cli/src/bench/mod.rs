@@ -86,7 +86,7 @@ async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
     let delete = Txn::of([Operation::Delete(Delete::of(Range::prefix(&PREFIX.into())))]);
     let options = ChangeOptions::default().timeout(timeout);
     let committed = target.connect(timeout).await?.txn_with(delete, options).await?;
-    print_message(&format!("deleted {} keys below {PREFIX}", committed.outcome.deleted()));
+    print_message(&format!("deleted {} keys below {PREFIX}", committed.result.deleted()));
     Ok(Code::Done)
 }
 

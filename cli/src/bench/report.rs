@@ -254,8 +254,8 @@ mod tests {
 
     /// A second of requests of 1 to 100 ms, and one that failed.
     fn report(args: &[&str]) -> Report {
-        let typed = Cli::parse_from([&["quorate", "bench", "--duration", "1s"], args].concat());
-        let Command::Bench(plan) = typed.command else { panic!("a bench") };
+        let args = Cli::parse_from([&["quorate", "bench", "--duration", "1s"], args].concat());
+        let Command::Bench(plan) = args.command else { panic!("a bench") };
         let begin = Instant::now();
         let mut tally = Tally::new(begin, begin + plan.duration);
         let error = Error::Unavailable { why: "away".to_owned() };

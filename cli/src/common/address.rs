@@ -8,16 +8,16 @@ use super::exit::Failure;
 pub(crate) const ETCD_PORT: u16 = 2_379;
 
 /// Parses the address of a server, and adds the default port if there is none.
-pub(crate) fn server_address(typed: &str) -> Result<String, Failure> {
-    parse_address(typed.trim()).map_err(Failure::usage)
+pub(crate) fn server_address(args: &str) -> Result<String, Failure> {
+    parse_address(args.trim()).map_err(Failure::usage)
 }
 
 /// Adds a port to an address that has none.
-pub(crate) fn with_port(typed: &str, port: u16) -> String {
-    if let Ok(ip) = typed.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
+pub(crate) fn with_port(args: &str, port: u16) -> String {
+    if let Ok(ip) = args.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
         return format!("[{ip}]:{port}");
     }
-    if typed.contains(':') { typed.to_owned() } else { format!("{typed}:{port}") }
+    if args.contains(':') { args.to_owned() } else { format!("{args}:{port}") }
 }
 
 #[cfg(test)]
@@ -34,8 +34,8 @@ mod tests {
             ("[::1]", "[::1]:9"),
             ("[::1]:5", "[::1]:5"),
         ];
-        for (typed, meant) in table {
-            assert_eq!(with_port(typed, 9), meant);
+        for (args, meant) in table {
+            assert_eq!(with_port(args, 9), meant);
         }
     }
 }

@@ -113,7 +113,7 @@ impl fmt::Display for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
-            Error::Failed(quorate_client::command::Failure::NoKey { .. }) => {
+            Error::Failed(quorate_client::command::CommandError::NoKey { .. }) => {
                 Self::new(Code::Missing, error)
             }
             Error::Refused(_) | Error::Failed(_) | Error::Compacted { .. } => Self::refused(error),
@@ -129,7 +129,7 @@ impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         match error {
             ConnectError::BadAddress(_) | ConnectError::AddressCount(_) => Self::usage(error),
-            ConnectError::LoginRefused(_) => Self::refused(error),
+            ConnectError::LoginRejected(_) => Self::refused(error),
             ConnectError::Unavailable { .. } | ConnectError::OnlyNodes => Self::unavailable(error),
         }
     }

@@ -12,7 +12,7 @@ use crate::args::Format;
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Reply {
+pub(crate) struct CommandOutput {
     /// The data asked for, such as a value.
     pub(crate) data: Option<Vec<u8>>,
     /// A script prints this if there is no data.
@@ -23,7 +23,7 @@ pub(crate) struct Reply {
     pub(crate) origin: String,
 }
 
-impl Reply {
+impl CommandOutput {
     /// Done, without data.
     pub(crate) fn done(note: impl Into<String>, json: Json) -> Self {
         let (note, origin) = (note.into(), String::new());

@@ -13,12 +13,12 @@ use crate::common::address::{ETCD_PORT, with_port};
 /// Opens the endpoints given on the command line: HTTP, and the API of etcd. Each has its own thread, so that it never
 /// delays the node.
 pub(crate) fn open_endpoints(
-    typed: &NodeOptions,
+    args: &NodeOptions,
     secure: &TlsArgs,
     process: &ProcessArgs,
     node: &mut quorate_node::Config,
 ) -> Result<(), Failure> {
-    if let Some(listen) = &typed.http {
+    if let Some(listen) = &args.http {
         let listen = with_port(listen, quorate_web::PORT);
         // Only to refuse an unprotected address: the endpoint uses the certificates of the node.
         open_tls(secure, process, &listen)?;
@@ -33,7 +33,7 @@ pub(crate) fn open_endpoints(
             Ok(quorate_web::serve(TcpListener::from_std(listener)?, config).await?)
         })?;
     }
-    if let Some(listen) = &typed.etcd {
+    if let Some(listen) = &args.etcd {
         let listen = with_port(listen, ETCD_PORT);
         open_tls(secure, process, &listen)?;
         let (listener, bound) = match self::listen(&listen, "--etcd") {

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 
 use quorate_client::parse_address;
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_transport::Tls;
 
@@ -19,7 +19,7 @@ const BACKLOG: i32 = 1_024;
 
 /// Parses `--cluster`: the servers of a new cluster.
 pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
-    let seats = cluster.iter().map(|typed| server_address(typed));
+    let seats = cluster.iter().map(|args| server_address(args));
     let mut seats: Vec<String> = seats.collect::<Result<_, _>>()?;
     seats.sort();
     seats.dedup();
@@ -42,11 +42,11 @@ pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
 /// Loads the certificates of a server or node. Without certificates it may only listen on this machine, unless
 /// `--insecure` is given.
 pub(crate) fn open_tls(
-    typed: &TlsArgs,
+    args: &TlsArgs,
     process: &ProcessArgs,
     listen: &str,
 ) -> Result<Option<Arc<Tls>>, Failure> {
-    let Some(directory) = &typed.tls else {
+    let Some(directory) = &args.tls else {
         // An invalid address is reported when the process tries to listen.
         let mut found = listen.to_socket_addrs().into_iter().flatten();
         if found.all(|at| at.ip().is_loopback()) {
@@ -62,7 +62,7 @@ pub(crate) fn open_tls(
         return Ok(None);
     };
     let tls = Tls::open(directory).map_err(Failure::usage)?;
-    if tls.owner() != Peer::Machine {
+    if tls.owner() != Principal::Machine {
         return Err(Failure::usage(format!(
             "{} has no machine certificate; make one with `quorate certs issue NAME`",
             directory.display()
@@ -92,8 +92,8 @@ pub(crate) fn listen(
 }
 
 /// The address of the node for clients outside the network of the machines.
-pub(crate) fn public_address(typed: &NodeOptions, port: u16) -> Result<Option<String>, Failure> {
-    let typed = typed.advertise_clients.as_deref();
-    let address = typed.map(|typed| parse_address(&with_port(typed, port))).transpose();
+pub(crate) fn public_address(args: &NodeOptions, port: u16) -> Result<Option<String>, Failure> {
+    let args = args.advertise_clients.as_deref();
+    let address = args.map(|args| parse_address(&with_port(args, port))).transpose();
     address.map_err(Failure::usage)
 }

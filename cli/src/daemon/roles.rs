@@ -80,7 +80,7 @@ pub(crate) fn warn_existing_cluster(data: &Path) {
 /// Errors at the start are for the user to fix. Later ones are outages.
 pub(crate) fn server_failure(error: quorate_server::Error) -> Failure {
     match error {
-        quorate_server::Error::Store(error) => Failure::usage(error),
+        quorate_server::Error::StateFile(error) => Failure::usage(error),
         error => Failure::unavailable(error),
     }
 }

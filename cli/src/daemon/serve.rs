@@ -25,11 +25,11 @@ use crate::common::output::print_message;
 use crate::common::process::block_on;
 
 /// Runs a server and a node.
-pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
-    prepare_child(typed.process.child)?;
-    let seats = seats(&typed.cluster)?;
+pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
+    prepare_child(args.process.child)?;
+    let seats = seats(&args.cluster)?;
     check_ports(&seats)?;
-    let address = own_address(typed, &seats)?;
+    let address = own_address(args, &seats)?;
     let next = |address: &str| {
         node_beside(address).ok_or_else(|| {
             Failure::usage(format!("{address}: the node needs the port after it; take a lower one"))
@@ -37,27 +37,27 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
     };
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let port = port.unwrap_or(DEFAULT_PORT);
-    let listen = typed.listen.as_deref().map(|at| with_port(at, port));
+    let listen = args.listen.as_deref().map(|at| with_port(at, port));
     let listen = listen.unwrap_or_else(|| address.clone());
     let (advertise, node_listen) = (next(&address)?, next(&listen)?);
-    let _trace = logging::start("machine", &address, &typed.process)?;
-    let tls = open_tls(&typed.secure, &typed.process, &listen)?;
+    let _trace = logging::start("machine", &address, &args.process)?;
+    let tls = open_tls(&args.secure, &args.process, &listen)?;
     let (listener, server_bound) = self::listen(&listen, "--listen")?;
     let config = quorate_server::Config {
-        data: typed.data.join("server"),
+        data: args.data.join("server"),
         tls: tls.clone(),
-        alphanumeric: typed.alphanumeric,
+        alphanumeric: args.alphanumeric,
         address: address.clone(),
         servers: seats.clone(),
-        node_cluster: cluster_of_node(&typed.data.join("node")),
-        has_node: !typed.witness,
+        node_cluster: cluster_of_node(&args.data.join("node")),
+        has_node: !args.witness,
     };
-    if typed.witness {
-        if typed.options.http.is_some() || typed.options.etcd.is_some() {
+    if args.witness {
+        if args.options.http.is_some() || args.options.etcd.is_some() {
             print_message("warning: a witness has no node, so --http and --etcd have no effect");
         }
-        check_witness(&config, &typed.data)?;
-        return server_alone(&config, listener, server_bound, typed.process.child);
+        check_witness(&config, &args.data)?;
+        return server_alone(&config, listener, server_bound, args.process.child);
     }
     // Open both ports before `Server::open` may create a cluster.
     let (node_listener, bound) = self::listen(&node_listen, "--listen")?;
@@ -76,24 +76,24 @@ pub(crate) fn serve(typed: &Serve) -> Result<Code, Failure> {
     let mut node = quorate_node::Config {
         servers,
         advertise: advertise.clone(),
-        public_address: public_address(&typed.options, port.saturating_add(1))?,
-        data: typed.data.join("node"),
+        public_address: public_address(&args.options, port.saturating_add(1))?,
+        data: args.data.join("node"),
         cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
-        log_segment_bytes: typed.options.log_segment_bytes,
+        log_segment_bytes: args.options.log_segment_bytes,
         etcd_port: None,
     };
     print_message(&format!("quorate serves at {address}, with the node at {advertise}"));
-    open_endpoints(&typed.options, &typed.secure, &typed.process, &mut node)?;
+    open_endpoints(&args.options, &args.secure, &args.process, &mut node)?;
     let served = block_on(async {
         // Spawned, so that it still handles signals if the server ends first.
-        let stop = tokio::spawn(stop(typed.process.child)?);
+        let stop = tokio::spawn(stop(args.process.child)?);
         let stop = async move {
             tokio::select! {
                 _ = stop => {}
                 _ = ended => print_message("stopping: the server ended"),
             }
         };
-        announce("node", bound, typed.process.child)?;
+        announce("node", bound, args.process.child)?;
         run_node(node, node_listener, stop).await
     });
     // Stop the server last: the node needs the registry to hand over its role.
@@ -136,11 +136,11 @@ fn cluster_of_node(node: &Path) -> Option<ClusterId> {
 
 /// The address of this machine: `--advertise` or `--listen`, else the one in the list that is local, else the one from
 /// which it reaches the others.
-fn own_address(typed: &Serve, seats: &[String]) -> Result<String, Failure> {
-    if let Some(given) = &typed.process.advertise {
+fn own_address(args: &Serve, seats: &[String]) -> Result<String, Failure> {
+    if let Some(given) = &args.process.advertise {
         return server_address(given);
     }
-    let listen = typed.listen.as_deref().map(server_address).transpose()?;
+    let listen = args.listen.as_deref().map(server_address).transpose()?;
     // A wildcard such as `0.0.0.0` is no address for others.
     let is_wildcard =
         |at: &String| at.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified());
@@ -192,9 +192,9 @@ mod tests {
     use crate::args::{Cli, Command};
 
     fn own(args: &[&str]) -> Result<String, Failure> {
-        let typed = Cli::try_parse_from([&["quorate", "serve"], args].concat()).unwrap();
-        let Command::Serve(typed) = typed.command else { panic!("{typed:?}") };
-        own_address(&typed, &seats(&typed.cluster)?)
+        let args = Cli::try_parse_from([&["quorate", "serve"], args].concat()).unwrap();
+        let Command::Serve(args) = args.command else { panic!("{args:?}") };
+        own_address(&args, &seats(&args.cluster)?)
     }
 
     #[test]

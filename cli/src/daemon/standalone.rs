@@ -18,37 +18,37 @@ use crate::common::process::block_on;
 use crate::connect::{Target, nearest_dir};
 
 /// Runs a server.
-pub(crate) fn server(typed: Server) -> Result<Code, Failure> {
-    prepare_child(typed.process.child)?;
-    let listen = with_port(&typed.listen, DEFAULT_PORT);
-    let mut seats = seats(&typed.cluster)?;
-    let address = own_seat(&typed, &listen, &seats)?;
+pub(crate) fn server(args: Server) -> Result<Code, Failure> {
+    prepare_child(args.process.child)?;
+    let listen = with_port(&args.listen, DEFAULT_PORT);
+    let mut seats = seats(&args.cluster)?;
+    let address = own_seat(&args, &listen, &seats)?;
     let known_as = address.as_deref().unwrap_or(&listen);
-    let _trace = logging::start("server", known_as, &typed.process)?;
-    if typed.alphanumeric {
-        warn_existing_cluster(&typed.data);
+    let _trace = logging::start("server", known_as, &args.process)?;
+    if args.alphanumeric {
+        warn_existing_cluster(&args.data);
     }
-    if typed.rebuild && seats.is_empty() {
+    if args.rebuild && seats.is_empty() {
         seats.push(address.clone().unwrap_or_else(|| listen.clone()));
     }
-    let tls = open_tls(&typed.secure, &typed.process, &listen)?;
+    let tls = open_tls(&args.secure, &args.process, &listen)?;
     let (listener, bound) = self::listen(&listen, "--listen")?;
     let config = quorate_server::Config {
-        data: typed.data,
+        data: args.data,
         tls,
-        alphanumeric: typed.alphanumeric,
+        alphanumeric: args.alphanumeric,
         address: address.unwrap_or_else(|| bound.to_string()),
         servers: seats,
         // Any id here prevents the server from creating a new cluster.
-        node_cluster: typed.rebuild.then(ClusterId::default),
+        node_cluster: args.rebuild.then(ClusterId::default),
         has_node: false,
     };
-    server_alone(&config, listener, bound, typed.process.child)
+    server_alone(&config, listener, bound, args.process.child)
 }
 
 /// The address of this server for the others. It must be one of `seats`, unless that is empty.
-fn own_seat(typed: &Server, listen: &str, seats: &[String]) -> Result<Option<String>, Failure> {
-    let given = typed.process.advertise.as_deref().map(server_address).transpose()?;
+fn own_seat(args: &Server, listen: &str, seats: &[String]) -> Result<Option<String>, Failure> {
+    let given = args.process.advertise.as_deref().map(server_address).transpose()?;
     if seats.is_empty() {
         return Ok(given);
     }
@@ -64,27 +64,27 @@ fn own_seat(typed: &Server, listen: &str, seats: &[String]) -> Result<Option<Str
 }
 
 /// Runs a node.
-pub(crate) fn node(typed: Node) -> Result<Code, Failure> {
-    prepare_child(typed.process.child)?;
+pub(crate) fn node(args: Node) -> Result<Code, Failure> {
+    prepare_child(args.process.child)?;
     // `--data` is the directory of this node here, not that of a local `quorate up`.
-    let servers = Target::find(&typed.cluster, &nearest_dir())?.addresses;
+    let servers = Target::find(&args.cluster, &nearest_dir())?.addresses;
     block_on(async {
-        let (listener, bound) = listen(&with_port(&typed.listen, 0), "--listen")?;
-        let advertise = advertised(&typed.process, bound)?;
-        let _trace = logging::start("node", &advertise, &typed.process)?;
-        let tls = open_tls(&typed.cluster.secure, &typed.process, &bound.to_string())?;
+        let (listener, bound) = listen(&with_port(&args.listen, 0), "--listen")?;
+        let advertise = advertised(&args.process, bound)?;
+        let _trace = logging::start("node", &advertise, &args.process)?;
+        let tls = open_tls(&args.cluster.secure, &args.process, &bound.to_string())?;
         let mut config = quorate_node::Config {
             servers,
             advertise,
-            public_address: public_address(&typed.options, bound.port())?,
-            data: typed.data,
+            public_address: public_address(&args.options, bound.port())?,
+            data: args.data,
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
-            log_segment_bytes: typed.options.log_segment_bytes,
+            log_segment_bytes: args.options.log_segment_bytes,
             etcd_port: None,
         };
-        open_endpoints(&typed.options, &typed.cluster.secure, &typed.process, &mut config)?;
-        let stop = stop(typed.process.child)?;
-        announce("node", bound, typed.process.child)?;
+        open_endpoints(&args.options, &args.cluster.secure, &args.process, &mut config)?;
+        let stop = stop(args.process.child)?;
+        announce("node", bound, args.process.child)?;
         run_node(config, listener, stop).await
     })
 }
@@ -92,7 +92,7 @@ pub(crate) fn node(typed: Node) -> Result<Code, Failure> {
 /// The address for others to connect to.
 fn advertised(process: &ProcessArgs, bound: SocketAddr) -> Result<String, Failure> {
     match &process.advertise {
-        Some(typed) => parse_address(&with_port(typed, bound.port())).map_err(Failure::usage),
+        Some(args) => parse_address(&with_port(args, bound.port())).map_err(Failure::usage),
         None if bound.ip().is_unspecified() => Err(Failure::usage(format!(
             "others cannot connect to {bound}; give their address for it with --advertise HOST:PORT"
         ))),

@@ -25,10 +25,10 @@ const BATCH_BYTES: usize = 512 << 10;
 /// `is_plain` is for `export`.
 pub(crate) async fn backup(
     client: &Client,
-    typed: args::Backup,
+    args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
-    let args::Backup { file, prefix, common } = typed;
+    let args::Backup { file, prefix, common } = args;
     let cannot = |error| Failure::unavailable(format!("cannot write {}: {error}", file.display()));
     let is_piped = file.as_os_str() == "-";
     // Rename the file when it is complete, so that there is never half a backup under its name.
@@ -150,8 +150,8 @@ pub(crate) fn verify(file: &Path, format: Format) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-pub(crate) async fn restore(client: &Client, typed: &args::Restore) -> Result<(), Failure> {
-    let file = &typed.file;
+pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(), Failure> {
+    let file = &args.file;
     // A pipe cannot be read twice.
     if file.as_os_str() == "-" || file.metadata().is_ok_and(|found| !found.is_file()) {
         let why = format!("{} is no regular file; save it as one first", file.display());
@@ -162,14 +162,14 @@ pub(crate) async fn restore(client: &Client, typed: &args::Restore) -> Result<()
     while checked.next_key(file)?.is_some() {
         all += 1;
     }
-    let found = first(client, typed.common.request, Range::all()).await?;
-    if found.outcome.item().is_some() && !typed.merge {
+    let found = first(client, args.common.request, Range::all()).await?;
+    if found.result.item().is_some() && !args.merge {
         return Err(Failure::refused(
             "the cluster that `quorate status` shows has keys. Start a new one, and name it with --server \
              if it is elsewhere; or add --merge to write over keys of the same name",
         ));
     }
-    let written = write_keys(client, typed, all).await;
+    let written = write_keys(client, args, all).await;
     progress("");
     written?;
     print_message(&match checked {
@@ -184,8 +184,8 @@ pub(crate) async fn restore(client: &Client, typed: &args::Restore) -> Result<()
 }
 
 /// Writes the keys of a file that has `all` keys, except those to skip.
-async fn write_keys(client: &Client, typed: &args::Restore, all: u64) -> Result<(), Failure> {
-    let args::Restore { file, skip, holding, common, .. } = typed;
+async fn write_keys(client: &Client, args: &args::Restore, all: u64) -> Result<(), Failure> {
+    let args::Restore { file, skip, holding, common, .. } = args;
     let mut source = Source::open(file)?;
     let mut done = all.min(*skip);
     for _ in 0..done {

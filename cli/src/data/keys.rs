@@ -4,14 +4,14 @@ use quorate_client::command::{
     Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::{
-    ChangeOptions, Client, Committed, Found, Key, LeaseId, ReadOptions, Revision, Value,
+    ChangeOptions, Client, Committed, Key, LeaseId, QueryResult, ReadOptions, Revision, Value,
     held_condition, item_json, put_bytes,
 };
 use serde_json::{Value as Json, json};
 
 use crate::args::{self, Consistency, Format, Holding, RequestArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{Reply, escaped, print_data, print_message};
+use crate::common::output::{CommandOutput, escaped, print_data, print_message};
 
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
     ReadOptions::default().level(consistency.level).timeout(request.timeout)
@@ -22,7 +22,7 @@ pub(crate) async fn first(
     client: &Client,
     request: RequestArgs,
     range: Range,
-) -> Result<Found, Failure> {
+) -> Result<QueryResult, Failure> {
     let get = Get { limit: Some(1), keys_only: true, ..Get::of(range) };
     let options = ReadOptions::default().timeout(request.timeout);
     Ok(client.query(Txn::of([Operation::Get(get)]), options).await?)
@@ -33,21 +33,22 @@ pub(crate) fn prefix_range(prefix: &str) -> Range {
     Range::prefix(&prefix.into())
 }
 
-pub(crate) async fn read(client: &Client, typed: args::Read) -> Result<Reply, Failure> {
-    let args::Read { key, at, consistency, common, .. } = typed;
+pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOutput, Failure> {
+    let args::Read { key, at, consistency, common, .. } = args;
     let get = Get { at: at.map(Revision), ..Get::of(Range::Key(key.as_str().into())) };
     let txn = Txn::of([Operation::Get(get)]);
     let found = client.query(txn, read_options(common.request, consistency)).await?;
-    let Some(item) = found.outcome.item() else {
+    let Some(item) = found.result.item() else {
         let json = json!({ "key": key, "value": null, "revision": null });
-        return Ok(Reply::missing(&key, json).with_origin(origin(&found, "nothing there")));
+        return Ok(CommandOutput::missing(&key, json).with_origin(origin(&found, "nothing there")));
     };
     let origin = origin(&found, &format!("revision {}", item.modified));
-    Ok(Reply::text(item.value.as_bytes(), item_json(item, Some(&item.value))).with_origin(origin))
+    Ok(CommandOutput::text(item.value.as_bytes(), item_json(item, Some(&item.value)))
+        .with_origin(origin))
 }
 
 /// Which node answered a read, for `--verbose`.
-fn origin(found: &Found, what: &str) -> String {
+fn origin(found: &QueryResult, what: &str) -> String {
     let heard = match found.heard_ms_ago {
         Some(ms) => format!(", in touch with the cluster {ms} ms before"),
         None => String::new(),
@@ -75,8 +76,8 @@ pub(crate) fn fenced(txn: Txn, holding: &Holding) -> Result<Txn, Failure> {
 
 /// The outcome of a [`fenced`] transaction; `None` if a lock was lost.
 pub(crate) fn unfenced(committed: &Committed) -> Option<(bool, &[OperationResult])> {
-    match committed.outcome.results.first() {
-        Some(OperationResult::Txn { held, results }) => Some((*held, results)),
+    match committed.result.results.first() {
+        Some(OperationResult::Txn { succeeded, results }) => Some((*succeeded, results)),
         _ => None,
     }
 }
@@ -90,7 +91,7 @@ async fn change(
     (key, holding): (&Key, &Holding),
     compares: Vec<Compare>,
     then: Operation,
-) -> Result<Result<Committed, Reply>, Failure> {
+) -> Result<Result<Committed, CommandOutput>, Failure> {
     let look = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
     let otherwise = if compares.is_empty() { Vec::new() } else { vec![Operation::Get(look)] };
     let txn = fenced(Txn { compares, then: vec![then], otherwise }, holding)?;
@@ -99,7 +100,7 @@ async fn change(
     let (found, is_lost) = match unfenced(&committed) {
         Some((true, _)) => return Ok(Ok(committed)),
         Some((false, results)) => match results.first() {
-            Some(OperationResult::Got(got)) => (got.items.first(), false),
+            Some(OperationResult::Get(got)) => (got.items.first(), false),
             _ => (None, false),
         },
         None => (None, true),
@@ -112,26 +113,30 @@ async fn change(
     let revision = found.map(|item| item.modified.0);
     let mut json = json!({ "done": false, "revision": revision, "lock_lost": is_lost });
     put_bytes(&mut json, "key", key.as_bytes());
-    Ok(Err(Reply::unmet(why, json)))
+    Ok(Err(CommandOutput::unmet(why, json)))
 }
 
 fn compare(key: &Key, target: Target) -> Compare {
     Compare { range: Range::Key(key.clone()), relation: Relation::Equal, target }
 }
 
-pub(crate) fn reply_to(committed: &Committed, note: impl Into<String>, mut json: Json) -> Reply {
-    let (revision, by) = (committed.outcome.revision, committed.by);
+pub(crate) fn reply_to(
+    committed: &Committed,
+    note: impl Into<String>,
+    mut json: Json,
+) -> CommandOutput {
+    let (revision, by) = (committed.result.revision, committed.by);
     json["revision"] = json!(revision.0);
-    Reply::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
+    CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
 pub(crate) async fn write(
     client: &Client,
-    typed: args::Write,
+    args: args::Write,
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
-) -> Result<Reply, Failure> {
-    let args::Write { key, if_absent, if_revision, ttl, holding, common, .. } = typed;
+) -> Result<CommandOutput, Failure> {
+    let args::Write { key, if_absent, if_revision, ttl, holding, common, .. } = args;
     let name = key;
     let key = Key::from(name.as_str());
     let value = Value::from(value);
@@ -162,8 +167,8 @@ pub(crate) async fn write(
     }
 }
 
-pub(crate) async fn delete(client: &Client, typed: args::Delete) -> Result<Reply, Failure> {
-    let args::Delete { key, prefix, if_revision, holding, common, .. } = typed;
+pub(crate) async fn delete(client: &Client, args: args::Delete) -> Result<CommandOutput, Failure> {
+    let args::Delete { key, prefix, if_revision, holding, common, .. } = args;
     let (name, range) = match (key, prefix) {
         (Some(key), _) => (key.clone(), Range::Key(key.into())),
         (None, prefix) => {
@@ -176,19 +181,19 @@ pub(crate) async fn delete(client: &Client, typed: args::Delete) -> Result<Reply
     let compares = if_revision.map(|it| compare(&first, Target::Modified(Revision(it))));
     let delete = Operation::Delete(Delete::of(range.clone()));
     let compares = compares.into_iter().collect();
-    let outcome = change(client, common.request, (&first, &holding), compares, delete).await?;
-    let committed = match outcome {
+    let result = change(client, common.request, (&first, &holding), compares, delete).await?;
+    let committed = match result {
         Ok(committed) => committed,
         Err(unmet) => return Ok(unmet),
     };
     let count = match unfenced(&committed) {
-        Some((_, [OperationResult::Deleted { count, .. }])) => *count,
+        Some((_, [OperationResult::Delete { count, .. }])) => *count,
         _ => 0,
     };
     match range {
         Range::Span(..) => {
             let reply = reply_to(&committed, "", json!({ "prefix": name, "deleted": count }));
-            Ok(Reply { data: Some(count.to_string().into()), ..reply })
+            Ok(CommandOutput { data: Some(count.to_string().into()), ..reply })
         }
         Range::Key(_) => {
             let reply =
@@ -196,7 +201,7 @@ pub(crate) async fn delete(client: &Client, typed: args::Delete) -> Result<Reply
             if count > 0 {
                 return Ok(reply);
             }
-            let mut missing = Reply::missing(&name, reply.json).with_origin(reply.origin);
+            let mut missing = CommandOutput::missing(&name, reply.json).with_origin(reply.origin);
             if name.ends_with('/') {
                 let hint = format!("for all keys below it, use --prefix {name}");
                 missing.note = format!("{}; {hint}", missing.note);
@@ -207,13 +212,16 @@ pub(crate) async fn delete(client: &Client, typed: args::Delete) -> Result<Reply
 }
 
 /// Prints page by page, to keep only one page in memory.
-pub(crate) async fn list(client: &Client, typed: args::List) -> Result<Option<Reply>, Failure> {
-    let args::List { keys, count, limit, reverse, consistency, common, .. } = typed;
-    let range = match typed.prefix.or(typed.prefix_flag) {
+pub(crate) async fn list(
+    client: &Client,
+    args: args::List,
+) -> Result<Option<CommandOutput>, Failure> {
+    let args::List { keys, count, limit, reverse, consistency, common, .. } = args;
+    let range = match args.prefix.or(args.prefix_flag) {
         Some(prefix) => prefix_range(&prefix),
-        None => Range::Span(typed.from.unwrap_or_default().into(), typed.to.map(Key::from)),
+        None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
-    let (at, keys_only) = (typed.at.map(Revision), keys || count);
+    let (at, keys_only) = (args.at.map(Revision), keys || count);
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
     let mut listing = client.list(get, read_options(common.request, consistency));
     let mut counted = 0;
@@ -238,32 +246,33 @@ pub(crate) async fn list(client: &Client, typed: args::List) -> Result<Option<Re
         print_data(lines)?;
     }
     if let Some(found) = listing.first().filter(|_| common.request.verbose) {
-        let revision = at.unwrap_or(found.outcome.revision);
+        let revision = at.unwrap_or(found.result.revision);
         print_message(&origin(found, &format!("revision {revision}")));
     }
-    Ok(count.then(|| Reply::text(counted.to_string(), json!({ "count": counted }))))
+    Ok(count.then(|| CommandOutput::text(counted.to_string(), json!({ "count": counted }))))
 }
 
-pub(crate) async fn ttl(client: &Client, typed: args::KeyArgs) -> Result<Reply, Failure> {
-    let args::KeyArgs { key, common } = typed;
-    let missing = || Reply::missing(&key, json!({ "key": key, "ttl_ms": null, "stays": false }));
+pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandOutput, Failure> {
+    let args::KeyArgs { key, common } = args;
+    let missing =
+        || CommandOutput::missing(&key, json!({ "key": key, "ttl_ms": null, "stays": false }));
     let found = first(client, common.request, Range::Key(key.as_str().into())).await?;
-    let Some(item) = found.outcome.item() else { return Ok(missing()) };
+    let Some(item) = found.result.item() else { return Ok(missing()) };
     if item.lease == LeaseId::NONE {
         let json = json!({ "key": key, "ttl_ms": null, "stays": true });
-        return Ok(Reply::text("does not expire", json));
+        return Ok(CommandOutput::text("does not expire", json));
     }
     let ends = client.lease_ends(item.lease, common.request.timeout).await?;
     Ok(ends.map_or_else(missing, |ends| {
         let left = ends.saturating_duration_since(tokio::time::Instant::now());
         let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let json = json!({ "key": key, "ttl_ms": ms, "stays": false });
-        Reply::text(format!("{:.1}s", left.as_secs_f64()), json)
+        CommandOutput::text(format!("{:.1}s", left.as_secs_f64()), json)
     }))
 }
 
-pub(crate) async fn keep(client: &Client, typed: args::Keep) -> Result<Reply, Failure> {
-    let args::Keep { key: name, holding, common } = typed;
+pub(crate) async fn keep(client: &Client, args: args::Keep) -> Result<CommandOutput, Failure> {
+    let args::Keep { key: name, holding, common } = args;
     let key = Key::from(name.as_str());
     let lease = Some(LeaseId::NONE);
     let put = Operation::Put(Put { key: key.clone(), value: None, lease, previous: false });
@@ -271,7 +280,7 @@ pub(crate) async fn keep(client: &Client, typed: args::Keep) -> Result<Reply, Fa
         Ok(Ok(committed)) => Ok(reply_to(&committed, "kept", json!({ "key": name }))),
         Ok(Err(unmet)) => Ok(unmet),
         Err(failure) if failure.is(Code::Missing) => {
-            Ok(Reply::missing(&name, json!({ "key": name, "revision": null })))
+            Ok(CommandOutput::missing(&name, json!({ "key": name, "revision": null })))
         }
         Err(failure) => Err(failure),
     }

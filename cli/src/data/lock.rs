@@ -20,7 +20,7 @@ use serde_json::json;
 use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
 use crate::args::{self, Format, LeaseTime, RequestArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{Reply, escaped, print_data, print_message};
+use crate::common::output::{CommandOutput, escaped, print_data, print_message};
 use crate::common::signals::Signals;
 
 /// Prefixes of the keys of locks and elections.
@@ -34,9 +34,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `register` pauses before it writes its key once more.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(crate) async fn lock(client: &Client, typed: args::Lock) -> Result<Option<Reply>, Failure> {
-    let args::Lock { name, command, break_lock, lease, common, .. } = typed;
-    if typed.list {
+pub(crate) async fn lock(
+    client: &Client,
+    args: args::Lock,
+) -> Result<Option<CommandOutput>, Failure> {
+    let args::Lock { name, command, break_lock, lease, common, .. } = args;
+    if args.list {
         return list(client, LOCKS, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
@@ -47,9 +50,12 @@ pub(crate) async fn lock(client: &Client, typed: args::Lock) -> Result<Option<Re
     hold(client, &key, &what, &process_name(), lease, &command).await.map(|()| None)
 }
 
-pub(crate) async fn elect(client: &Client, typed: args::Elect) -> Result<Option<Reply>, Failure> {
-    let args::Elect { name, command, value, resign, lease, common, .. } = typed;
-    if typed.list {
+pub(crate) async fn elect(
+    client: &Client,
+    args: args::Elect,
+) -> Result<Option<CommandOutput>, Failure> {
+    let args::Elect { name, command, value, resign, lease, common, .. } = args;
+    if args.list {
         return list(client, ELECTIONS, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
@@ -67,7 +73,7 @@ async fn take_away(
     key: &str,
     what: &str,
     wait: Option<Duration>,
-) -> Result<Reply, Failure> {
+) -> Result<CommandOutput, Failure> {
     let mut breaking = pin!(client.break_lock(key, wait));
     let broken = match tokio::time::timeout(STOP_TIMEOUT * 2, &mut breaking).await {
         Ok(broken) => broken,
@@ -79,7 +85,7 @@ async fn take_away(
         }
     };
     let Some(Broken { holder, is_forced }) = broken? else {
-        return Ok(Reply::unmet(format!("nobody has {what}"), json!({ "by": null })));
+        return Ok(CommandOutput::unmet(format!("nobody has {what}"), json!({ "by": null })));
     };
     let (by, token) = (escaped(holder.value.as_bytes()), holder.created.0);
     if is_forced {
@@ -87,7 +93,7 @@ async fn take_away(
             "warning: {what} was taken by force; the command of {by} may still run"
         ));
     }
-    Ok(Reply::done("released", json!({ "by": by, "token": token, "forced": is_forced })))
+    Ok(CommandOutput::done("released", json!({ "by": by, "token": token, "forced": is_forced })))
 }
 
 /// The default name of this process in the queue of a lock.
@@ -156,26 +162,26 @@ async fn hold(
 /// Keeps a key for as long as a command runs. An outage of the cluster does not stop the command.
 pub(crate) async fn register(
     client: &Client,
-    typed: &args::Register,
+    args: &args::Register,
     value: Vec<u8>,
 ) -> Result<(), Failure> {
     let value = Value::from(value);
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let begin = async {
         // `Client::lease` takes no timeout. So first wait for a coordinator, with ours.
-        client.committed(typed.common.request.timeout).await?;
-        let lease = client.lease(typed.ttl).await?;
-        write_leased(client, typed, &value, &lease).await?;
+        client.committed(args.common.request.timeout).await?;
+        let lease = client.lease(args.ttl).await?;
+        write_leased(client, args, &value, &lease).await?;
         Ok::<_, Failure>(lease)
     };
     let mut lease = tokio::select! {
         lease = begin => lease?,
         _ = signals.next() => return Err(Failure::unavailable("interrupted")),
     };
-    let ended = match RunningCommand::start(&typed.command, None) {
+    let ended = match RunningCommand::start(&args.command, None) {
         Ok(mut running) => {
             // Pinned, so that a signal does not cancel a write of the key.
-            let mut replacing = pin!(replace_lost(client, typed, &value, &mut lease));
+            let mut replacing = pin!(replace_lost(client, args, &value, &mut lease));
             loop {
                 tokio::select! {
                     ended = running.wait() => break ended,
@@ -187,7 +193,7 @@ pub(crate) async fn register(
         Err(failure) => Err(failure),
     };
     if let Err(error) = lease.revoke().await {
-        let key = &typed.key;
+        let key = &args.key;
         print_message(&format!("cannot delete {key}, so it expires after --ttl: {error}"));
     }
     ended
@@ -196,13 +202,13 @@ pub(crate) async fn register(
 /// Writes the key of `register` with this lease.
 async fn write_leased(
     client: &Client,
-    typed: &args::Register,
+    args: &args::Register,
     value: &Value,
     lease: &Lease,
 ) -> Result<(), Failure> {
-    let timeout = typed.common.request.timeout;
-    let put = Put { lease: Some(lease.id()), ..Put::of(typed.key.as_str().into(), value.clone()) };
-    let txn = fenced(Txn::of([Operation::Put(put)]), &typed.holding)?;
+    let timeout = args.common.request.timeout;
+    let put = Put { lease: Some(lease.id()), ..Put::of(args.key.as_str().into(), value.clone()) };
+    let txn = fenced(Txn::of([Operation::Put(put)]), &args.holding)?;
     let committed = client.txn_with(txn, ChangeOptions::default().timeout(timeout)).await?;
     match unfenced(&committed) {
         Some(_) => Ok(()),
@@ -211,8 +217,8 @@ async fn write_leased(
 }
 
 /// Writes the key again whenever it is deleted or no longer expires, with a new lease if that was lost. Never returns.
-async fn replace_lost(client: &Client, typed: &args::Register, value: &Value, lease: &mut Lease) {
-    let key = Key::from(typed.key.as_str());
+async fn replace_lost(client: &Client, args: &args::Register, value: &Value, lease: &mut Lease) {
+    let key = Key::from(args.key.as_str());
     // Another lease means another process that registers it, and the two must not take turns for ever.
     let is_lost =
         |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
@@ -228,15 +234,15 @@ async fn replace_lost(client: &Client, typed: &args::Register, value: &Value, le
             }
         }
         // Ask, because it may have survived: leases do not end without a coordinator.
-        if let Ok(None) = client.keep_alive(lease.id(), typed.common.request.timeout).await
-            && let Ok(new) = client.lease(typed.ttl).await
+        if let Ok(None) = client.keep_alive(lease.id(), args.common.request.timeout).await
+            && let Ok(new) = client.lease(args.ttl).await
         {
             // Even if the command ends during the write, `register` revokes this one.
             *lease = new;
             is_written = false;
         }
         if !is_written {
-            is_written = write_leased(client, typed, value, lease).await.is_ok();
+            is_written = write_leased(client, args, value, lease).await.is_ok();
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

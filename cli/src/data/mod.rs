@@ -16,7 +16,7 @@ use quorate_client::Client;
 use self::value::take_value;
 use crate::args::{ConnectArgs, Data};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{Reply, print_data, print_message};
+use crate::common::output::{CommandOutput, print_data, print_message};
 use crate::connect::{Target, data_dir};
 use crate::supervisor::runtime::RuntimeFile;
 
@@ -35,14 +35,14 @@ impl Input {
     pub(crate) fn take(command: &Data, stdin_is_free: bool) -> Result<Self, Failure> {
         let mut input = Self::default();
         match command {
-            Data::Write(typed) => {
-                input.value = take_value(&typed.value, stdin_is_free)?;
-                let stdin_is_free = stdin_is_free && typed.value != "-";
-                let if_value = typed.if_value.as_deref();
+            Data::Write(args) => {
+                input.value = take_value(&args.value, stdin_is_free)?;
+                let stdin_is_free = stdin_is_free && args.value != "-";
+                let if_value = args.if_value.as_deref();
                 input.if_value = if_value.map(|it| take_value(it, stdin_is_free)).transpose()?;
             }
-            Data::Register(typed) => input.value = take_value(&typed.value, stdin_is_free)?,
-            Data::Txn(typed) => input.txn = txn::take(typed, stdin_is_free)?,
+            Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
+            Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
             _ => {}
         }
         Ok(input)
@@ -69,7 +69,7 @@ pub(crate) async fn answer(
     client: &Client,
     mut command: Data,
     input: Input,
-) -> Result<Option<Reply>, Failure> {
+) -> Result<Option<CommandOutput>, Failure> {
     let is_verbose = command.common().request.verbose;
     match run(client, command, input).await {
         Ok(reply) => {
@@ -100,25 +100,29 @@ async fn explain_outage(client: &Client, failure: Failure) -> Failure {
     failure.hint(format!("the cluster waits for {what}{remedy}"))
 }
 
-async fn run(client: &Client, command: Data, input: Input) -> Result<Option<Reply>, Failure> {
+async fn run(
+    client: &Client,
+    command: Data,
+    input: Input,
+) -> Result<Option<CommandOutput>, Failure> {
     Ok(Some(match command {
-        Data::Read(typed) => keys::read(client, typed).await?,
-        Data::Write(typed) => keys::write(client, typed, input.value, input.if_value).await?,
-        Data::Delete(typed) => keys::delete(client, typed).await?,
-        Data::Add(typed) => txn::add(client, typed).await?,
-        Data::Ttl(typed) => keys::ttl(client, typed).await?,
-        Data::Keep(typed) => keys::keep(client, typed).await?,
-        Data::Txn(typed) => txn::txn(client, typed, input.txn).await?,
-        Data::List(typed) => return keys::list(client, typed).await,
-        Data::History(typed) => return watch::history(client, typed).await.map(|()| None),
-        Data::Watch(typed) => return watch::watch(client, typed).await.map(|()| None),
-        Data::Lock(typed) => return lock::lock(client, typed).await,
-        Data::Elect(typed) => return lock::elect(client, typed).await,
-        Data::Register(typed) => {
-            return lock::register(client, &typed, input.value).await.map(|()| None);
+        Data::Read(args) => keys::read(client, args).await?,
+        Data::Write(args) => keys::write(client, args, input.value, input.if_value).await?,
+        Data::Delete(args) => keys::delete(client, args).await?,
+        Data::Add(args) => txn::add(client, args).await?,
+        Data::Ttl(args) => keys::ttl(client, args).await?,
+        Data::Keep(args) => keys::keep(client, args).await?,
+        Data::Txn(args) => txn::txn(client, args, input.txn).await?,
+        Data::List(args) => return keys::list(client, args).await,
+        Data::History(args) => return watch::history(client, args).await.map(|()| None),
+        Data::Watch(args) => return watch::watch(client, args).await.map(|()| None),
+        Data::Lock(args) => return lock::lock(client, args).await,
+        Data::Elect(args) => return lock::elect(client, args).await,
+        Data::Register(args) => {
+            return lock::register(client, &args, input.value).await.map(|()| None);
         }
-        Data::Backup(typed) => return backup::backup(client, typed, false).await.map(|()| None),
-        Data::Export(typed) => return backup::backup(client, typed, true).await.map(|()| None),
-        Data::Restore(typed) => return backup::restore(client, &typed).await.map(|()| None),
+        Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
+        Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
+        Data::Restore(args) => return backup::restore(client, &args).await.map(|()| None),
     }))
 }

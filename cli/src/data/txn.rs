@@ -17,7 +17,7 @@ use super::value::{read_file, take_value};
 use super::words::split_words;
 use crate::args::{self, Holding, RequestArgs};
 use crate::common::exit::Failure;
-use crate::common::output::{Reply, escaped};
+use crate::common::output::{CommandOutput, escaped};
 
 /// The parsed lines of a transaction.
 #[derive(Debug, Default)]
@@ -56,8 +56,8 @@ struct AddLine {
 type Numbers = BTreeMap<Key, Option<Item>>;
 
 /// Reads and parses the lines.
-pub(crate) fn take(typed: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
-    let text = match (&typed.file, typed.lines.as_slice()) {
+pub(crate) fn take(args: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
+    let text = match (&args.file, args.lines.as_slice()) {
         (Some(file), _) => String::from_utf8(read_file(file)?).map_err(Failure::usage)?,
         (None, [dash]) if dash == "-" => {
             String::from_utf8(take_value("-", stdin_is_free)?).map_err(Failure::usage)?
@@ -67,7 +67,7 @@ pub(crate) fn take(typed: &args::Txn, stdin_is_free: bool) -> Result<Statements,
     parse(&text).map_err(|why| {
         // Every line but `else` has several words.
         let is_word = |line: &String| !line.contains(' ') && line != "else";
-        Failure::usage(match typed.lines.len() > 1 && typed.lines.iter().any(is_word) {
+        Failure::usage(match args.lines.len() > 1 && args.lines.iter().any(is_word) {
             true => "put each line in quotes: quorate txn 'add acct/ada -100' 'add acct/bob 100'",
             false => why.as_str(),
         })
@@ -92,9 +92,9 @@ impl Statements {
             if numbers_changed && Instant::now() < deadline {
                 continue;
             }
-            if let Ok((held, _)) = outcome(&committed) {
+            if let Ok((succeeded, _)) = result(&committed) {
                 // An impossible branch was sent without its operations, so nothing was done. Say why.
-                let taken = if held { &self.then } else { &self.otherwise };
+                let taken = if succeeded { &self.then } else { &self.otherwise };
                 taken.sums(&numbers)?;
             }
             return Ok((committed, numbers));
@@ -116,8 +116,8 @@ impl Statements {
         let gets = keys.iter().map(|key| Operation::Get(Get::of(Range::Key((*key).clone()))));
         let options = ReadOptions::default().timeout(request.timeout);
         let found = client.query(Txn::of(gets.collect::<Vec<_>>()), options).await?;
-        let items = found.outcome.results.into_iter().map(|done| match done {
-            OperationResult::Got(got) => got.items.into_iter().next(),
+        let items = found.result.results.into_iter().map(|done| match done {
+            OperationResult::Get(got) => got.items.into_iter().next(),
             _ => None,
         });
         Ok(keys.into_iter().cloned().zip(items).collect())
@@ -192,51 +192,51 @@ impl Branch {
 }
 
 /// Whether the conditions held, and the results; or why nothing was done.
-fn outcome(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static str> {
+fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static str> {
     match unfenced(committed) {
-        Some((_, [OperationResult::Txn { held, results }])) => Ok((*held, results)),
+        Some((_, [OperationResult::Txn { succeeded, results }])) => Ok((*succeeded, results)),
         Some(_) => Err("not done: other clients keep changing these keys"),
         None => Err(LOCK_LOST),
     }
 }
 
-pub(crate) async fn add(client: &Client, typed: args::Add) -> Result<Reply, Failure> {
-    let args::Add { key: name, number, holding, common } = typed;
+pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
+    let args::Add { key: name, number, holding, common } = args;
     let key = Key::from(name.as_str());
     let mut then = Branch::default();
     then.add(key.clone(), number);
     let statements = Statements { then, ..Statements::default() };
     let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
-    if let Err(why) = outcome(&committed) {
+    if let Err(why) = result(&committed) {
         let json = json!({ "key": name, "done": false, "lock_lost": why == LOCK_LOST });
-        return Ok(Reply::unmet(why.to_owned(), json));
+        return Ok(CommandOutput::unmet(why.to_owned(), json));
     }
     let new = sum(&numbers, &key, number)?;
     let reply = reply_to(&committed, "", json!({ "key": name, "value": new }));
-    Ok(Reply { data: Some(new.to_string().into()), ..reply })
+    Ok(CommandOutput { data: Some(new.to_string().into()), ..reply })
 }
 
 pub(crate) async fn txn(
     client: &Client,
-    typed: args::Txn,
+    args: args::Txn,
     statements: Statements,
-) -> Result<Reply, Failure> {
-    let args::Txn { holding, common, .. } = typed;
+) -> Result<CommandOutput, Failure> {
+    let args::Txn { holding, common, .. } = args;
     let has_else = !statements.otherwise.is_empty();
     let (committed, _) = statements.commit(client, common.request, &holding).await?;
-    let revision = committed.outcome.revision;
+    let revision = committed.result.revision;
     let origin = format!("{} answered: revision {revision}", committed.by);
-    let (held, outcomes) = match outcome(&committed) {
-        Ok(outcome) => outcome,
+    let (succeeded, results_in) = match result(&committed) {
+        Ok(result) => result,
         Err(why) => {
             let json = json!({ "held": false, "lock_lost": why == LOCK_LOST });
-            return Ok(Reply::unmet(why.to_owned(), json).with_origin(origin));
+            return Ok(CommandOutput::unmet(why.to_owned(), json).with_origin(origin));
         }
     };
     let (mut lines, mut results) = (Vec::new(), Vec::new());
-    for done in outcomes {
+    for done in results_in {
         match done {
-            OperationResult::Got(got) => {
+            OperationResult::Get(got) => {
                 let json = |item| item_json(item, Some(&item.value));
                 results.push(got.items.iter().map(json).collect());
                 let items = got.items.iter();
@@ -244,19 +244,19 @@ pub(crate) async fn txn(
                     format!("{}\t{}", escaped(item.key.as_bytes()), escaped(item.value.as_bytes()))
                 }));
             }
-            OperationResult::Deleted { count, .. } => results.push(json!({ "deleted": count })),
+            OperationResult::Delete { count, .. } => results.push(json!({ "deleted": count })),
             OperationResult::Put { .. } => results.push(json!({ "written": true })),
             OperationResult::Txn { .. } => {}
         }
     }
-    let json = json!({ "held": held, "revision": revision.0, "results": results });
-    if !held && !has_else {
+    let json = json!({ "held": succeeded, "revision": revision.0, "results": results });
+    if !succeeded && !has_else {
         let why = "not done: a condition does not hold".to_owned();
-        return Ok(Reply::unmet(why, json).with_origin(origin));
+        return Ok(CommandOutput::unmet(why, json).with_origin(origin));
     }
-    let note = if held { "done" } else { "done: else" };
+    let note = if succeeded { "done" } else { "done: else" };
     let data = (!lines.is_empty()).then(|| lines.join("\n").into_bytes());
-    Ok(Reply { data, ..Reply::done(note, json).with_origin(origin) })
+    Ok(CommandOutput { data, ..CommandOutput::done(note, json).with_origin(origin) })
 }
 
 fn parse(text: &str) -> Result<Statements, String> {

@@ -16,8 +16,8 @@ use crate::common::exit::Failure;
 const INPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// Parses a value. `stdin_is_free` is false if standard input has the commands, or another value.
-pub(crate) fn take_value(typed: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
-    if typed == "-" {
+pub(crate) fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
+    if args == "-" {
         if !stdin_is_free {
             return Err(Failure::usage(
                 "- means standard input, which cannot be read here; write @FILE to read a file, or \
@@ -26,12 +26,12 @@ pub(crate) fn take_value(typed: &str, stdin_is_free: bool) -> Result<Vec<u8>, Fa
         }
         return read_bounded(io::stdin().lock(), "standard input");
     }
-    let Some(rest) = typed.strip_prefix('@') else { return Ok(typed.as_bytes().to_vec()) };
+    let Some(rest) = args.strip_prefix('@') else { return Ok(args.as_bytes().to_vec()) };
     match (rest.as_bytes().first(), rest) {
         (Some(b'@'), literal) => Ok(literal.as_bytes().to_vec()),
         (Some(b'='), literal) => Ok(literal.as_bytes()[1..].to_vec()),
         (_, file) => read_file(file)
-            .map_err(|failure| failure.hint(format!("write @{typed} for the text {typed} itself"))),
+            .map_err(|failure| failure.hint(format!("write @{args} for the text {args} itself"))),
     }
 }
 
@@ -72,8 +72,8 @@ mod tests {
             ("@=@=x", "@=x"),
             ("@=", ""),
         ];
-        for (typed, meant) in table {
-            assert_eq!(take_value(typed, false).unwrap(), meant.as_bytes(), "{typed}");
+        for (args, meant) in table {
+            assert_eq!(take_value(args, false).unwrap(), meant.as_bytes(), "{args}");
         }
         let failure = take_value("-", false).unwrap_err();
         assert!(failure.is(Code::Usage));

@@ -12,19 +12,19 @@ use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
 use crate::common::output::{escaped, print_data, print_message};
 
-pub(crate) async fn history(client: &Client, typed: args::KeyArgs) -> Result<(), Failure> {
-    let args::KeyArgs { key, common } = typed;
+pub(crate) async fn history(client: &Client, args: args::KeyArgs) -> Result<(), Failure> {
+    let args::KeyArgs { key, common } = args;
     let options = ReadOptions::default().timeout(common.request.timeout);
-    let now = client.query(Txn::get(key.as_str()), options).await?.outcome;
+    let now = client.query(Txn::get(key.as_str()), options).await?.result;
     let oldest = client.history(&key, &now, |changes| print(&changes, common.request)).await?;
     if let Some(oldest) = oldest {
-        print_message(&command::Failure::Compacted { oldest }.to_string());
+        print_message(&command::CommandError::Compacted { oldest }.to_string());
     }
     Ok(())
 }
 
-pub(crate) async fn watch(client: &Client, typed: args::Watch) -> Result<(), Failure> {
-    let args::Watch { key, prefix, after, limit, exec, common } = typed;
+pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
+    let args::Watch { key, prefix, after, limit, exec, common } = args;
     if let Some(key) = key.as_ref().filter(|key| key.ends_with('/')) {
         print_message(&format!("this watches one key; for all keys below it, use --prefix {key}"));
     }
@@ -32,11 +32,11 @@ pub(crate) async fn watch(client: &Client, typed: args::Watch) -> Result<(), Fai
         (Some(key), _) => Range::Key(key.into()),
         (None, prefix) => prefix_range(&prefix.unwrap_or_default()),
     };
-    let newest = first(client, common.request, range.clone()).await?.outcome.revision;
+    let newest = first(client, common.request, range.clone()).await?.result.revision;
     let after = match after {
         // The nodes would wait for this revision, and skip all changes before it.
         Some(after) if after > newest.0 => {
-            let failure = Failure::from(Error::Failed(command::Failure::Future { newest }));
+            let failure = Failure::from(Error::Failed(command::CommandError::Future { newest }));
             return Err(failure.hint("revisions begin again in a restored cluster"));
         }
         // Revision 1 is the empty state, so there are no changes before it.

@@ -22,14 +22,14 @@ use crate::common::output::print_message;
 use crate::common::signals::Signals;
 use crate::data::value::read_file;
 
-pub(crate) async fn shell(typed: Shell) -> Result<Code, Failure> {
-    let session = Session::open(&typed.connect, typed.request, typed.consistency).await?;
+pub(crate) async fn shell(args: Shell) -> Result<Code, Failure> {
+    let session = Session::open(&args.connect, args.request, args.consistency).await?;
     Ok(run_lines(&session, input(), is_interactive()).await)
 }
 
 /// Runs a file, standard input, or the steps on the command line.
-pub(crate) async fn run(typed: Run) -> Result<Code, Failure> {
-    let Run { script, consistency, request, connect } = typed;
+pub(crate) async fn run(args: Run) -> Result<Code, Failure> {
+    let Run { script, consistency, request, connect } = args;
     if script.iter().all(|part| is_short_step(part)) {
         // Check all steps before running the first.
         let mut grammar = Grammar::new(request, consistency);

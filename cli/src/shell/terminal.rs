@@ -118,13 +118,13 @@ impl Completer for CommandNames {
         at: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        let typed = line.get(..at).unwrap_or_default();
-        let word = typed.trim_start();
+        let args = line.get(..at).unwrap_or_default();
+        let word = args.trim_start();
         if word.contains(char::is_whitespace) {
             return Ok((at, Vec::new()));
         }
         let fitting = self.0.iter().filter(|name| name.starts_with(&word.to_ascii_lowercase()));
-        Ok((typed.len() - word.len(), fitting.map(|name| format!("{name} ")).collect()))
+        Ok((args.len() - word.len(), fitting.map(|name| format!("{name} ")).collect()))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::{Client, Credentials};
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::Role;
+use quorate_protocol::rpc::kv::Role;
 
 use super::child::{self, ChildProcess};
 use super::ports;

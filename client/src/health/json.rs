@@ -1,7 +1,7 @@
 //! The health of a cluster as JSON, for `quorate status --json` and the dashboard.
 
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::{NodeStatus, Role};
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::view::View;
 use serde_json::{Value as Json, json};
 
@@ -65,7 +65,7 @@ impl Health {
                 "applied": known.map(|status| status.applied.to_string()),
                 "lag": log_end.zip(known).map(|(end, s)| end.saturating_sub(s.applied.index.0)),
                 "last_heard_ms": last_heard_ms(node.node),
-                "marked": known.map(|status| status.marked),
+                "marked": known.map(|status| status.lost_data),
                 "suspects": known.map(|status| numbers(status.suspects.iter().copied())),
                 "log_bytes": known.map(|status| status.log_bytes),
                 "revision": known.map(|status| status.revision.0),

@@ -12,8 +12,8 @@ mod json;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
-use quorate_protocol::rpc::store::{NodeStatus, Role};
 use quorate_protocol::view::View;
 
 use crate::client::Client;
@@ -104,7 +104,7 @@ impl Health {
     fn counts(&self, view: &View, node: NodeId) -> bool {
         let coordinator = self.status_of(view.coordinator);
         !coordinator.is_some_and(|it| it.suspects.contains(&node))
-            && self.status_of(node).is_none_or(|it| it.role != Role::Joining && !it.marked)
+            && self.status_of(node).is_none_or(|it| it.role != Role::Joining && !it.lost_data)
     }
 
     /// What the node says of its role; `Joining` if it does not answer.
@@ -129,15 +129,16 @@ impl Health {
     }
 }
 
-/// The newest active view that any process reports. Nodes may still report views of a history that the server has
+/// The newest active view that any process reports. Nodes may still report views of an incarnation that the server has
 /// abandoned: ignore those.
 fn newest_view(found: &ClusterStatus) -> Option<View> {
     let server = found.server.as_ref().ok().map(|(_, server)| server);
     let by_server = server.and_then(|server| server.active.clone());
     let by_nodes = found.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.view.clone());
     let all = by_server.into_iter().chain(by_nodes);
-    let standing = all.filter(|view| server.is_none_or(|server| view.history >= server.history));
-    standing.max_by_key(|view| (view.history, view.epoch))
+    let standing =
+        all.filter(|view| server.is_none_or(|server| view.incarnation >= server.incarnation));
+    standing.max_by_key(|view| (view.incarnation, view.epoch))
 }
 
 #[cfg(test)]

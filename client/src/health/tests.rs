@@ -1,18 +1,18 @@
-use quorate_protocol::ids::{ClusterId, Epoch, History};
+use quorate_protocol::ids::{ClusterId, Epoch, Incarnation};
 use quorate_protocol::rpc::registry::SeatStatus;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::{ConnectError, Version};
+use crate::{ConnectError, EntryId};
 
 fn view(epoch: u64, coordinator: u32) -> View {
     let members = [1, 2, 3].map(NodeId).into_iter().collect();
     let (epoch, coordinator) = (Epoch(epoch), NodeId(coordinator));
-    View { history: History(0), epoch, coordinator, members }
+    View { incarnation: Incarnation(0), epoch, coordinator, members }
 }
 
 fn node(id: u32, role: Role, known: Option<View>, index: u64) -> NodeReport {
-    let position = Version::new(3, index);
+    let position = EntryId::new(3, index);
     NodeReport {
         node: Some(NodeId(id)),
         address: format!("127.0.0.1:{id}"),
@@ -64,17 +64,17 @@ fn neither_a_proposal_nor_a_deposed_coordinator_is_shown_as_the_view() {
 }
 
 #[test]
-fn the_newest_view_of_the_current_history_is_shown() {
+fn the_newest_view_of_the_current_incarnation_is_shown() {
     let newest = |server: Option<View>, node: View| {
         let mut found =
             health(server, None, vec![self::node(1, Role::Member, Some(node), 9)]).found;
         let newest = newest_view(&found).map(|view| view.epoch.0);
         if let Ok((_, server)) = &mut found.server {
-            server.history = History(1);
+            server.incarnation = Incarnation(1);
         }
         (newest, newest_view(&found).map(|view| view.epoch.0))
     };
-    // The second value: after the server has abandoned that history.
+    // The second value: after the server has abandoned that incarnation.
     assert_eq!(newest(Some(view(3, 1)), view(4, 2)), (Some(4), None));
     assert_eq!(newest(None, view(4, 2)), (Some(4), None));
     assert_eq!(newest(Some(view(3, 1)), view(2, 2)), (Some(3), None));
@@ -136,7 +136,7 @@ fn it_does_not_serve_without_a_majority() {
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(2), NodeId(3)]), few);
     // Two that started again with empty disks.
     assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.role = Role::Joining)), few);
-    assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.marked = true)), few);
+    assert_eq!(outage(|all| all[1..].iter_mut().for_each(|it| it.lost_data = true)), few);
 }
 
 #[test]

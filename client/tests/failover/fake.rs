@@ -2,13 +2,11 @@
 
 use std::sync::{Arc, Mutex};
 
-use quorate_client::{Revision, Token, Version};
-use quorate_protocol::command::{Answer, Got, OperationResult, Outcome};
+use quorate_client::{EntryId, Revision, Token};
+use quorate_protocol::command::{Answer, GetResult, OperationResult, TxnResult};
 use quorate_protocol::ids::{Epoch, Index, NodeId};
+use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
-use quorate_protocol::rpc::store::{
-    Change, ChangeReply, ReadReply, Refused, StoreRequest, StoreResponse,
-};
 use quorate_transport::{
     Accepted, KnownCluster, Listener, Message, Responder, Service, serve_channel,
 };
@@ -45,7 +43,7 @@ pub(crate) async fn server(answer: impl Fn() -> CoordinatorInfo + Send + Sync + 
 
 /// A node that reacts to requests with `answer`.
 pub(crate) async fn node(
-    answer: impl Fn(StoreRequest) -> Do<StoreResponse> + Send + Sync + 'static,
+    answer: impl Fn(KvRequest) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> Fake {
     start(Service::OF_NODE, answer).await
 }
@@ -147,28 +145,28 @@ pub(crate) fn electing(epoch: u64) -> CoordinatorInfo {
     CoordinatorInfo { coordinator: None, epoch: Epoch(epoch), electing: true, nodes: Vec::new() }
 }
 
-pub(crate) fn applied(index: u64) -> Do<StoreResponse> {
-    let version = Version::new(1, index);
+pub(crate) fn applied(index: u64) -> Do<KvResponse> {
+    let entry_id = EntryId::new(1, index);
     let results = vec![OperationResult::Put { previous: None }];
-    let answer = Answer::Txn(Outcome { revision: Revision(index), held: true, results });
-    Do::Answer(StoreResponse::Change(ChangeReply::Applied { version, answer }))
+    let answer = Answer::Txn(TxnResult { revision: Revision(index), succeeded: true, results });
+    Do::Answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }))
 }
 
-pub(crate) fn refused(refused: Refused) -> Do<StoreResponse> {
-    Do::Answer(StoreResponse::Change(ChangeReply::Refused(refused)))
+pub(crate) fn refused(refused: Refused) -> Do<KvResponse> {
+    Do::Answer(KvResponse::Change(ChangeReply::Refused(refused)))
 }
 
 /// The answer that a key does not exist.
-pub(crate) fn found(by: u32) -> Do<StoreResponse> {
-    page(by, Got::default())
+pub(crate) fn found(by: u32) -> Do<KvResponse> {
+    page(by, GetResult::default())
 }
 
 /// The answer to a read, at revision 3.
-pub(crate) fn page(by: u32, got: Got) -> Do<StoreResponse> {
-    let results = vec![OperationResult::Got(got)];
-    Do::Answer(StoreResponse::Read(ReadReply::Found {
-        answer: Answer::Txn(Outcome { revision: Revision(3), held: true, results }),
-        applied: Version::new(1, 3),
+pub(crate) fn page(by: u32, got: GetResult) -> Do<KvResponse> {
+    let results = vec![OperationResult::Get(got)];
+    Do::Answer(KvResponse::Read(ReadReply::Served {
+        answer: Answer::Txn(TxnResult { revision: Revision(3), succeeded: true, results }),
+        applied: EntryId::new(1, 3),
         by: NodeId(by),
         heard_ms_ago: None,
     }))
@@ -176,12 +174,12 @@ pub(crate) fn page(by: u32, got: Got) -> Do<StoreResponse> {
 
 /// The answers that every node gives: the newest committed index, and the coordinator.
 pub(crate) fn usual(
-    request: &StoreRequest,
+    request: &KvRequest,
     coordinator_info: &CoordinatorInfo,
-) -> Option<Do<StoreResponse>> {
+) -> Option<Do<KvResponse>> {
     Some(Do::Answer(match request {
-        StoreRequest::Committed {} => StoreResponse::Committed(Ok(Index(1))),
-        StoreRequest::Coordinator {} => StoreResponse::Coordinator(coordinator_info.clone()),
+        KvRequest::Committed {} => KvResponse::Committed(Ok(Index(1))),
+        KvRequest::Coordinator {} => KvResponse::Coordinator(coordinator_info.clone()),
         _ => return None,
     }))
 }

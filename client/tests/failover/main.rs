@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use fake::{Do, Seen, applied, coordinates, electing, found, page, refused, usual};
 use quorate_client::{
-    ChangeOptions, Client, ConnectError, Error, Level, ReadOptions, Refused, Version,
+    ChangeOptions, Client, ConnectError, EntryId, Error, Level, ReadOptions, Refused,
 };
-use quorate_protocol::command::{Answer, Get, Got, Operation, Range};
+use quorate_protocol::command::{Answer, Get, GetResult, Operation, Range};
 use quorate_protocol::ids::{Index, NodeId, Revision};
 use quorate_protocol::record::Key;
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
-use quorate_protocol::rpc::store::{ChangeReply, StoreRequest, StoreResponse};
 
 /// The coordinator and the nodes, as all processes of a test report them.
 type Known = Arc<Mutex<CoordinatorInfo>>;
@@ -37,7 +37,7 @@ async fn server(known: &Known) -> fake::Fake {
 async fn node(
     known: &Known,
     seen: &Seen,
-    change: impl Fn(usize) -> Do<StoreResponse> + Send + Sync + 'static,
+    change: impl Fn(usize) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> fake::Fake {
     let (known, seen) = (known.clone(), seen.clone());
     fake::node(move |request| {
@@ -45,8 +45,8 @@ async fn node(
             return usual;
         }
         match request {
-            StoreRequest::Change { change: asked } => change(seen.note(&asked)),
-            StoreRequest::Read { .. } => found(1),
+            KvRequest::Change { change: asked } => change(seen.note(&asked)),
+            KvRequest::Read { .. } => found(1),
             _ => Do::Hold,
         }
     })
@@ -62,7 +62,7 @@ async fn connect(known: &Known, said: CoordinatorInfo) -> (Client, fake::Fake) {
 
 /// A client of a server and a node. The node reacts to its n-th change with `change(n)`.
 async fn cluster(
-    change: impl Fn(usize) -> Do<StoreResponse> + Send + Sync + 'static,
+    change: impl Fn(usize) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> (Client, Seen, [fake::Fake; 2]) {
     let (known, seen) = (known(), Seen::default());
     let node = node(&known, &seen, change).await;
@@ -85,7 +85,7 @@ async fn a_write_follows_the_hint_to_the_coordinator() {
     .await;
     let (client, _server) = connect(&known, coordinates(1, &wrong.address, 1)).await;
     let changed = client.write("k", "v").await.unwrap();
-    assert_eq!((changed.version, changed.by), (Version::new(1, 7), NodeId(2)));
+    assert_eq!((changed.entry_id, changed.by), (EntryId::new(1, 7), NodeId(2)));
     assert_eq!(client.token(Duration::from_secs(1)).await.unwrap().born, Index(7));
 }
 
@@ -93,7 +93,7 @@ async fn a_write_follows_the_hint_to_the_coordinator() {
 async fn a_request_cut_off_is_sent_again_under_its_token() {
     let (client, seen, _fakes) = cluster(|n| match n {
         0 => Do::Cut,
-        1 => Do::Answer(StoreResponse::Change(ChangeReply::Unknown)),
+        1 => Do::Answer(KvResponse::Change(ChangeReply::Unknown)),
         2 => refused(Refused::NotServing),
         _ => applied(9),
     })
@@ -154,8 +154,8 @@ async fn a_refusal_of_a_request_sent_before_is_unknown() {
 async fn an_answer_of_the_wrong_type_leaves_the_outcome_unknown() {
     let (client, _, _fakes) = cluster(|n| match n {
         0 => {
-            let (version, answer) = (Version::new(1, 7), Answer::Done);
-            Do::Answer(StoreResponse::Change(ChangeReply::Applied { version, answer }))
+            let (entry_id, answer) = (EntryId::new(1, 7), Answer::Done);
+            Do::Answer(KvResponse::Change(ChangeReply::Applied { entry_id, answer }))
         }
         _ => applied(8),
     })
@@ -172,7 +172,7 @@ async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
     let fake = {
         let (known, seen) = (known.clone(), seen.clone());
         fake::node(move |request| {
-            if let StoreRequest::Change { change } = &request {
+            if let KvRequest::Change { change } = &request {
                 seen.note(change);
             }
             usual(&request, &known.lock().unwrap()).unwrap_or(Do::Hold)
@@ -244,7 +244,7 @@ async fn the_nodes_are_asked_when_the_server_is_away() {
 
 #[tokio::test]
 async fn expired_at_the_first_attempt_gets_a_new_token() {
-    let expired = || Do::Answer(StoreResponse::Change(ChangeReply::Expired { now: Index(3) }));
+    let expired = || Do::Answer(KvResponse::Change(ChangeReply::Expired { now: Index(3) }));
     let (client, seen, _fakes) = cluster(move |n| match n {
         0 | 2 => expired(),
         1 => applied(4),
@@ -280,15 +280,18 @@ async fn a_list_goes_on_after_an_empty_page_at_the_key_that_it_names() {
     let known = known();
     let said = known.clone();
     let node = fake::node(move |request| {
-        let StoreRequest::Read { read } = &request else {
+        let KvRequest::Read { read } = &request else {
             return usual(&request, &said.lock().unwrap()).unwrap();
         };
         let [Operation::Get(get)] = &read.txn.then[..] else { panic!("{read:?}") };
         let rest = Range::Span(Key::from("m"), None);
         match get.at {
-            None => page(1, Got { count: Some(2), next: Some(Key::from("m")), ..Got::default() }),
+            None => page(
+                1,
+                GetResult { count: Some(2), next: Some(Key::from("m")), ..GetResult::default() },
+            ),
             Some(Revision(3)) if get.range == rest => {
-                page(1, Got { count: Some(5), ..Got::default() })
+                page(1, GetResult { count: Some(5), ..GetResult::default() })
             }
             Some(_) => panic!("{get:?}"),
         }

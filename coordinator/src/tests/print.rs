@@ -5,11 +5,9 @@ use quorate_golden_scripts::print;
 use quorate_protocol::command::{Command, Operation, Put};
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{ChangeReply, KeepAliveReply, KvResponse, ReadReply, Refused};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::Append;
-use quorate_protocol::rpc::store::{
-    ChangeReply, KeepAliveReply, ReadReply, Refused, StoreResponse,
-};
 
 use crate::Core;
 use crate::effect::Effect;
@@ -82,7 +80,7 @@ fn entry(entry: &Entry) -> String {
         Command::Revoke { lease, .. } => format!("revoke {lease}"),
         Command::Compact { revision } => format!("compact r{revision}"),
     };
-    format!("{} {command}", entry.version)
+    format!("{} {command}", entry.id)
 }
 
 fn operation(operation: &Operation) -> String {
@@ -100,18 +98,18 @@ fn head(append: &Append) -> String {
     format!(" committed {}{round}", append.committed)
 }
 
-fn reply(reply: &StoreResponse) -> String {
+fn reply(reply: &KvResponse) -> String {
     match reply {
-        StoreResponse::Change(ChangeReply::Applied { version, answer }) => {
-            format!("applied {version} {}", print::answer(answer))
+        KvResponse::Change(ChangeReply::Applied { entry_id, answer }) => {
+            format!("applied {entry_id} {}", print::answer(answer))
         }
-        StoreResponse::Change(ChangeReply::Unknown) => "unknown".to_owned(),
-        StoreResponse::Change(ChangeReply::Expired { now }) => format!("expired at {now}"),
-        StoreResponse::Read(ReadReply::Found { answer, applied, .. }) => {
+        KvResponse::Change(ChangeReply::Unknown) => "unknown".to_owned(),
+        KvResponse::Change(ChangeReply::Expired { now }) => format!("expired at {now}"),
+        KvResponse::Read(ReadReply::Served { answer, applied, .. }) => {
             format!("{} applied {applied}", print::answer(answer))
         }
-        StoreResponse::KeepAlive(KeepAliveReply::Alive { ttl }) => format!("alive for {ttl}"),
-        StoreResponse::KeepAlive(KeepAliveReply::Gone) => "the lease is gone".to_owned(),
+        KvResponse::KeepAlive(KeepAliveReply::Alive { ttl }) => format!("alive for {ttl}"),
+        KvResponse::KeepAlive(KeepAliveReply::Gone) => "the lease is gone".to_owned(),
         other => refused(other.refused().unwrap()),
     }
 }

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
-use quorate_golden_scripts::{Args, Outcome, list};
+use quorate_golden_scripts::{Args, ScriptResult, list};
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, decode_frames};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
-use quorate_protocol::rpc::store::ChangeReply;
-use quorate_protocol::shape::Shape;
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::rpc::kv::ChangeReply;
 use quorate_store::Store;
 
 use crate::effect::Effect;
@@ -21,16 +21,16 @@ pub(super) struct Sent {
     pub(super) sequence: Sequence,
     pub(super) epoch: Epoch,
     /// Its last entry. Without entries, the one that it follows.
-    pub(super) last: Version,
-    pub(super) committed: Version,
+    pub(super) last: EntryId,
+    pub(super) committed: EntryId,
     pub(super) round: Option<u64>,
 }
 
 pub(super) struct World {
     pub(super) me: NodeId,
-    base: Version,
+    base: EntryId,
     log: Vec<Entry>,
-    committed: Version,
+    committed: EntryId,
     /// Our own state.
     pub(super) store: Store,
     pub(super) promised: Promise,
@@ -43,9 +43,9 @@ impl World {
     pub(super) fn new(me: NodeId) -> Self {
         Self {
             me,
-            base: Version::ZERO,
+            base: EntryId::ZERO,
             log: Vec::new(),
-            committed: Version::ZERO,
+            committed: EntryId::ZERO,
             store: Store::new(),
             promised: Promise::default(),
             state_bytes_max: u64::MAX,
@@ -54,17 +54,17 @@ impl World {
         }
     }
 
-    pub(super) fn with(me: NodeId, args: &mut Args<'_>) -> Outcome<Self> {
+    pub(super) fn with(me: NodeId, args: &mut Args<'_>) -> ScriptResult<Self> {
         let mut world = Self::new(me);
         world.base = args.key("base")?.unwrap_or_default();
         world.store = state_at(args.key("applied")?.unwrap_or(world.base));
-        let log: Vec<Version> = args.key_as("log", list)?.unwrap_or_default();
+        let log: Vec<EntryId> = args.key_as("log", list)?.unwrap_or_default();
         world.log = log.into_iter().map(Entry::barrier).collect();
         Ok(world)
     }
 
-    pub(super) fn last(&self) -> Version {
-        self.log.last().map_or(self.base, |entry| entry.version)
+    pub(super) fn last(&self) -> EntryId {
+        self.log.last().map_or(self.base, |entry| entry.id)
     }
 
     pub(super) fn oldest(&mut self, node: NodeId) -> Option<Sent> {
@@ -78,7 +78,7 @@ impl World {
     }
 
     /// What the coordinator reads of its own replica.
-    pub(super) fn replica<'a>(&'a self, log: &'a Shape) -> OwnReplica<'a> {
+    pub(super) fn replica<'a>(&'a self, log: &'a EpochIndex) -> OwnReplica<'a> {
         OwnReplica {
             store: Some(&self.store),
             applied: self.store.applied(),
@@ -90,10 +90,10 @@ impl World {
     }
 
     /// Which entries our own log has.
-    pub(super) fn shape(&self) -> Shape {
-        let mut shape = Shape::empty(self.base);
-        self.log.iter().for_each(|entry| shape.extend(entry.version));
-        shape
+    pub(super) fn epochs(&self) -> EpochIndex {
+        let mut epochs = EpochIndex::empty(self.base);
+        self.log.iter().for_each(|entry| epochs.extend(entry.id));
+        epochs
     }
 
     /// Does what our own replica does at once, and remembers what the script has to answer.
@@ -109,7 +109,7 @@ impl World {
         };
         if to == self.me {
             if !append.batch.is_empty() {
-                self.log.retain(|entry| entry.version.index <= append.prev.index);
+                self.log.retain(|entry| entry.id.index <= append.prev.index);
                 self.log.extend(decode_frames(&append.batch).map(|frame| frame.unwrap().entry));
             }
             self.committed = append.committed;
@@ -131,25 +131,25 @@ impl World {
     /// Applies the log up to `through`, by default as far as it is committed.
     pub(super) fn apply(
         &mut self,
-        through: Option<Version>,
-    ) -> (Version, Vec<(Version, ChangeReply)>) {
+        through: Option<EntryId>,
+    ) -> (EntryId, Vec<(EntryId, ChangeReply)>) {
         let through = through.unwrap_or(self.committed);
         let mut replies = Vec::new();
-        for Entry { version, token, command } in self.log.iter().cloned() {
-            if version.index > self.store.applied().index && version <= through {
-                let applied = self.store.apply(version, token, command).unwrap();
-                replies.push((version, applied.reply()));
+        for Entry { id: entry_id, token, command } in self.log.iter().cloned() {
+            if entry_id.index > self.store.applied().index && entry_id <= through {
+                let applied = self.store.apply(entry_id, token, command).unwrap();
+                replies.push((entry_id, applied.reply()));
             }
         }
         (self.store.applied(), replies)
     }
 
     /// Our own replica refused everything behind `last`.
-    pub(super) fn truncate(&mut self, last: Version) {
-        self.log.retain(|entry| entry.version <= last);
+    pub(super) fn truncate(&mut self, last: EntryId) {
+        self.log.retain(|entry| entry.id <= last);
     }
 
-    pub(super) fn copied(&mut self, snapshot: Version) {
+    pub(super) fn copied(&mut self, snapshot: EntryId) {
         self.log.clear();
         self.base = snapshot;
         self.store = state_at(snapshot);
@@ -157,21 +157,21 @@ impl World {
 }
 
 /// An empty state that has applied so many entries.
-fn state_at(version: Version) -> Store {
+fn state_at(entry_id: EntryId) -> Store {
     let mut store = Store::new();
-    for index in 1..=version.index.0 {
-        let version = Version { epoch: version.epoch, index: Index(index) };
-        store.apply(version, None, Command::Barrier(Box::default()));
+    for index in 1..=entry_id.index.0 {
+        let entry_id = EntryId { epoch: entry_id.epoch, index: Index(index) };
+        store.apply(entry_id, None, Command::Barrier(Box::default()));
     }
     store
 }
 
 /// Entries that change nothing.
-pub(super) fn batch(first: Version, last: Version) -> Bytes {
+pub(super) fn batch(first: EntryId, last: EntryId) -> Bytes {
     let mut bytes = BytesMut::new();
     for index in first.index.0..=last.index.0 {
-        let version = Version { epoch: last.epoch, index: Index(index) };
-        Entry::barrier(version).encode(&mut bytes);
+        let entry_id = EntryId { epoch: last.epoch, index: Index(index) };
+        Entry::barrier(entry_id).encode(&mut bytes);
     }
     bytes.freeze()
 }

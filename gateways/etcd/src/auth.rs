@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use quorate_client::command::{Command, Range, Txn};
-use quorate_protocol::access::{AUDIT, Access, Peer};
+use quorate_protocol::access::{AUDIT, Access, Principal};
 use quorate_transport::KnownCluster;
 use quorate_transport::password::{self, PasswordKey};
 
@@ -68,7 +68,7 @@ impl Auth {
     }
 
     /// The caller of a request, authenticated by its token or its connection.
-    pub(crate) fn caller(&self, peer: &Peer, token: Option<&str>) -> Result<Caller, Status> {
+    pub(crate) fn caller(&self, peer: &Principal, token: Option<&str>) -> Result<Caller, Status> {
         let rules = self.rules()?;
         let is_on = rules.is_on();
         let who = match token.filter(|_| is_on) {
@@ -78,7 +78,7 @@ impl Auth {
             })?,
             None => peer.clone(),
         };
-        if (is_on || self.needs_login) && who == Peer::Unknown {
+        if (is_on || self.needs_login) && who == Principal::Unknown {
             return Err(errors::no_user());
         }
         let caller = Caller { cluster: self.cluster.clone(), who };
@@ -88,13 +88,13 @@ impl Auth {
 }
 
 /// The user of a token, if the token is valid.
-fn user_of(rules: &Access, token: &str) -> Option<Peer> {
+fn user_of(rules: &Access, token: &str) -> Option<Principal> {
     let (user, rest) = token.split_once('.')?;
     let (until, mac) = rest.split_once('.')?;
     let password = rules.users.get(user)?.password?;
     let is_good = password::mac(&password, &format!("{user} {until}"))
         == u128::from_str_radix(mac, 16).ok()?;
-    (is_good && until.parse::<u64>().ok()? > now()).then(|| Peer::User(user.to_owned()))
+    (is_good && until.parse::<u64>().ok()? > now()).then(|| Principal::User(user.to_owned()))
 }
 
 /// The seconds since 1970.
@@ -106,13 +106,13 @@ fn now() -> u64 {
 #[derive(Clone)]
 pub(crate) struct Caller {
     cluster: KnownCluster,
-    who: Peer,
+    who: Principal,
 }
 
 impl Caller {
     /// Fails if the user was removed. The user's certificate is still valid then.
     pub(crate) fn may_call(&self) -> Result<(), Status> {
-        self.check(|rules| (!rules.knows_peer(&self.who)).then(|| (Range::all(), false)))
+        self.check(|rules| (!rules.knows(&self.who)).then(|| (Range::all(), false)))
     }
 
     pub(crate) fn may(&self, command: &Command) -> Result<(), Status> {
@@ -160,7 +160,7 @@ mod tests {
             settings.change_access(user).unwrap();
         }
         cluster.apply_settings(&settings);
-        let alice = Peer::User("alice".to_owned());
+        let alice = Principal::User("alice".to_owned());
         let caller = auth.caller(&alice, None).unwrap();
         settings.change_access(AccessChange::RemoveUser { user: "alice".to_owned() }).unwrap();
         cluster.apply_settings(&settings);

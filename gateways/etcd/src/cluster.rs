@@ -5,8 +5,8 @@ use std::sync::Arc;
 use quorate_client::command::{Get, Range};
 use quorate_client::{ClusterStatus, ReadOptions, Revision};
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::rpc::registry::AdminCommand;
-use quorate_protocol::rpc::store::Role;
 use quorate_protocol::view::Registration;
 use ring::digest::{Context, SHA256};
 

@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use quorate_client::command::{
-    Compare, Delete, Get, Got, Item, OPERATIONS_MAX, Operation, OperationResult, Put, Range,
+    Compare, Delete, Get, GetResult, Item, OPERATIONS_MAX, Operation, OperationResult, Put, Range,
     Relation, Target, Txn,
 };
 use quorate_client::{Key, LeaseId, Revision, Value};
@@ -73,7 +73,7 @@ pub(crate) fn get(request: &pb::RangeRequest) -> Result<Get, Status> {
 }
 
 /// The response to a range request: sorts and filters what was read.
-pub(crate) fn got(request: &pb::RangeRequest, got: Got) -> pb::RangeResponse {
+pub(crate) fn got(request: &pb::RangeRequest, got: GetResult) -> pb::RangeResponse {
     let count = got.count.unwrap_or(got.items.len() as u64);
     let (mut items, mut more) = (got.items, got.more);
     if request.count_only {
@@ -188,28 +188,31 @@ fn compare_of(request: pb::Compare) -> Result<Compare, Status> {
 }
 
 /// The response to a transaction. `request` says how to sort and filter its ranges.
-pub(crate) fn outcome(
+pub(crate) fn result(
     request: &pb::TxnRequest,
-    held: bool,
+    succeeded: bool,
     results: Vec<OperationResult>,
     header: &pb::ResponseHeader,
 ) -> pb::TxnResponse {
-    let asked = if held { &request.success } else { &request.failure };
+    let asked = if succeeded { &request.success } else { &request.failure };
     let asked = asked.iter().filter_map(|operation| operation.request.as_ref());
     let responses = asked.zip(results).map(|(asked, done)| {
         let (nested_header, header) = (header, Some(*header));
         let response = match (asked, done) {
-            (request_op::Request::RequestRange(request), OperationResult::Got(it)) => {
+            (request_op::Request::RequestRange(request), OperationResult::Get(it)) => {
                 response_op::Response::ResponseRange(pb::RangeResponse {
                     header,
                     ..got(request, it)
                 })
             }
-            (request_op::Request::RequestTxn(request), OperationResult::Txn { held, results }) => {
-                let nested = outcome(request, held, results, nested_header);
+            (
+                request_op::Request::RequestTxn(request),
+                OperationResult::Txn { succeeded, results },
+            ) => {
+                let nested = result(request, succeeded, results, nested_header);
                 response_op::Response::ResponseTxn(nested)
             }
-            (_, OperationResult::Deleted { count, previous }) => {
+            (_, OperationResult::Delete { count, previous }) => {
                 response_op::Response::ResponseDeleteRange(deleted(count, previous, header))
             }
             (_, OperationResult::Put { previous }) => {
@@ -217,13 +220,13 @@ pub(crate) fn outcome(
                 response_op::Response::ResponsePut(pb::PutResponse { header, prev_kv })
             }
             // Unreachable: each result is of the kind of its operation.
-            (_, OperationResult::Got(_) | OperationResult::Txn { .. }) => {
+            (_, OperationResult::Get(_) | OperationResult::Txn { .. }) => {
                 return pb::ResponseOp { response: None };
             }
         };
         pb::ResponseOp { response: Some(response) }
     });
-    pb::TxnResponse { header: Some(*header), succeeded: held, responses: responses.collect() }
+    pb::TxnResponse { header: Some(*header), succeeded, responses: responses.collect() }
 }
 
 pub(crate) fn deleted(

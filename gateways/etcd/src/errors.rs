@@ -1,6 +1,6 @@
 //! The errors of etcd. Its clients compare codes and texts.
 
-use quorate_client::command::Failure;
+use quorate_client::command::CommandError;
 use quorate_client::{Error, OperatorError, Refused};
 
 use crate::status::{Code, Status};
@@ -65,14 +65,14 @@ pub(crate) fn of_admin(error: OperatorError) -> Status {
     }
 }
 
-fn of_failure(failure: &Failure) -> Status {
+fn of_failure(failure: &CommandError) -> Status {
     match failure {
-        Failure::TooLarge => too_large(),
-        Failure::Compacted { .. } => compacted(),
-        Failure::Future { .. } => future(),
-        Failure::NoLease { .. } => lease_not_found(),
-        Failure::LeaseExists { .. } => lease_exists(),
-        Failure::NoKey { .. } => key_not_found(),
-        Failure::ChangedTwice { .. } => duplicate_key(),
+        CommandError::TooLarge => too_large(),
+        CommandError::Compacted { .. } => compacted(),
+        CommandError::Future { .. } => future(),
+        CommandError::NoLease { .. } => lease_not_found(),
+        CommandError::LeaseExists { .. } => lease_exists(),
+        CommandError::NoKey { .. } => key_not_found(),
+        CommandError::ChangedTwice { .. } => duplicate_key(),
     }
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use quorate_client::command::{
-    Answer, Command, Get, Got, Operation, OperationResult, Outcome, Range, Txn,
+    Answer, Command, Get, GetResult, Operation, OperationResult, Range, Txn, TxnResult,
 };
-use quorate_client::{ChangeOptions, Error, Level, ReadOptions, Revision, Version};
+use quorate_client::{ChangeOptions, EntryId, Error, Level, ReadOptions, Revision};
 use quorate_protocol::ids::NodeId;
 
 use crate::auth::Caller;
@@ -22,31 +22,31 @@ impl Backend {
         &self,
         txn: Txn,
         serializable: bool,
-    ) -> Result<(Outcome, pb::ResponseHeader), Status> {
+    ) -> Result<(TxnResult, pb::ResponseHeader), Status> {
         if txn.is_read() {
             let options = read_options(serializable);
             let found = self.client.query(txn, options).await.map_err(errors::of)?;
-            let header = self.header(found.outcome.revision, found.applied, found.by);
-            return Ok((found.outcome, header));
+            let header = self.header(found.result.revision, found.applied, found.by);
+            return Ok((found.result, header));
         }
         let (version, answer, by) = self.command(Command::Txn(txn)).await?;
-        let Answer::Txn(outcome) = answer else { return Err(errors::timed_out()) };
-        let header = self.header(outcome.revision, version, by);
-        Ok((outcome, header))
+        let Answer::Txn(result) = answer else { return Err(errors::timed_out()) };
+        let header = self.header(result.revision, version, by);
+        Ok((result, header))
     }
 
     pub(crate) async fn command(
         &self,
         command: Command,
-    ) -> Result<(Version, Answer, NodeId), Status> {
+    ) -> Result<(EntryId, Answer, NodeId), Status> {
         let options = ChangeOptions::default().timeout(TIMEOUT);
         self.client.command(command, options).await.map_err(errors::of)
     }
 
     /// The newest revision, confirmed by a majority.
     pub(crate) async fn newest(&self) -> Result<(Revision, pb::ResponseHeader), Status> {
-        let (outcome, header) = self.run(revision_only(None), false).await?;
-        Ok((outcome.revision, header))
+        let (result, header) = self.run(revision_only(None), false).await?;
+        Ok((result.revision, header))
     }
 
     /// The header of a response that does not depend on keys.
@@ -65,8 +65,8 @@ fn revision_only(at: Option<Revision>) -> Txn {
     Txn::of([Operation::Get(Get { at, limit: Some(0), ..Get::of(Range::Key("\0".into())) })])
 }
 
-fn single_result(outcome: Outcome) -> Result<OperationResult, Status> {
-    outcome.results.into_iter().next().ok_or_else(errors::timed_out)
+fn single_result(result: TxnResult) -> Result<OperationResult, Status> {
+    result.results.into_iter().next().ok_or_else(errors::timed_out)
 }
 
 pub(crate) async fn range(
@@ -94,8 +94,8 @@ pub(crate) async fn range(
         items.extend(page);
     }
     let first = listing.first().ok_or_else(errors::timed_out)?;
-    let header = Some(backend.header(first.outcome.revision, first.applied, first.by));
-    let got = Got { items, more: listing.more(), count: listing.count(), next: None };
+    let header = Some(backend.header(first.result.revision, first.applied, first.by));
+    let got = GetResult { items, more: listing.more(), count: listing.count(), next: None };
     Ok(pb::RangeResponse { header, ..convert::got(&request, got) })
 }
 
@@ -106,8 +106,8 @@ pub(crate) async fn put(
 ) -> Result<pb::PutResponse, Status> {
     let txn = Txn::of([Operation::Put(convert::put(request)?)]);
     caller.may_txn(&txn)?;
-    let (outcome, header) = backend.run(txn, false).await?;
-    let OperationResult::Put { previous } = single_result(outcome)? else {
+    let (result, header) = backend.run(txn, false).await?;
+    let OperationResult::Put { previous } = single_result(result)? else {
         return Err(errors::timed_out());
     };
     let prev_kv = previous.map(|item| convert::key_value(*item));
@@ -121,8 +121,8 @@ pub(crate) async fn delete_range(
 ) -> Result<pb::DeleteRangeResponse, Status> {
     let txn = Txn::of([Operation::Delete(convert::delete(&request)?)]);
     caller.may_txn(&txn)?;
-    let (outcome, header) = backend.run(txn, false).await?;
-    let OperationResult::Deleted { count, previous } = single_result(outcome)? else {
+    let (result, header) = backend.run(txn, false).await?;
+    let OperationResult::Delete { count, previous } = single_result(result)? else {
         return Err(errors::timed_out());
     };
     Ok(convert::deleted(count, previous, Some(header)))
@@ -135,8 +135,8 @@ pub(crate) async fn txn(
 ) -> Result<pb::TxnResponse, Status> {
     let txn = convert::txn(request.clone())?;
     caller.may_txn(&txn)?;
-    let (outcome, header) = backend.run(txn, false).await?;
-    Ok(convert::outcome(&request, outcome.held, outcome.results, &header))
+    let (result, header) = backend.run(txn, false).await?;
+    Ok(convert::result(&request, result.succeeded, result.results, &header))
 }
 
 pub(crate) async fn compact(

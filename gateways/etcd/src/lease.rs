@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_client::LeaseId;
 use quorate_client::command::{Command, Range};
-use quorate_protocol::rpc::store::{LEASE_KEYS_MAX, LeaseInfo};
+use quorate_protocol::rpc::kv::{LEASE_KEYS_MAX, LeaseInfo};
 use quorate_protocol::time::Millis;
 use tokio::time::Instant;
 

@@ -53,7 +53,7 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use quorate_client::{Client, Version};
+use quorate_client::{Client, EntryId};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::KnownCluster;
 use quorate_transport::port::serve_each;
@@ -147,13 +147,13 @@ pub async fn serve(
 }
 
 impl Backend {
-    /// The header of a response. `version` is the newest entry that it depends on: its epoch is etcd's term.
-    fn header(&self, revision: Revision, version: Version, by: NodeId) -> pb::ResponseHeader {
+    /// The header of a response. `entry_id` is the newest entry that it depends on: its epoch is etcd's term.
+    fn header(&self, revision: Revision, entry_id: EntryId, by: NodeId) -> pb::ResponseHeader {
         pb::ResponseHeader {
             cluster_id: self.auth.cluster(),
             member_id: u64::from(by.0),
             revision: convert::signed(revision.0),
-            raft_term: version.epoch.0,
+            raft_term: entry_id.epoch.0,
         }
     }
 }

@@ -73,19 +73,19 @@ async fn acquire(
         otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone()))), Operation::Put(put)],
     };
     caller.may_txn(&txn)?;
-    let (outcome, _) = backend.run(txn, false).await?;
-    let created = match outcome.results.first() {
-        Some(OperationResult::Got(got)) => got.items.first().map(|item| item.created),
+    let (result, _) = backend.run(txn, false).await?;
+    let created = match result.results.first() {
+        Some(OperationResult::Get(got)) => got.items.first().map(|item| item.created),
         _ => None,
     };
-    let created = created.unwrap_or(outcome.revision);
+    let created = created.unwrap_or(result.revision);
     let mut waiter =
         Waiter { backend: backend.clone(), key: key.clone(), created, acquired: false };
     backend.client.wait_for_turn(name, &key, created, None).await.map_err(errors::of)?;
     // The wait also ends if the key is gone.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
-    let (outcome, header) = backend.run(still, false).await?;
-    if !outcome.held {
+    let (result, header) = backend.run(still, false).await?;
+    if !result.succeeded {
         return Err(errors::lease_not_found());
     }
     waiter.acquired = true;
@@ -115,8 +115,8 @@ async fn as_leader(
     let key = Key::from(leader.key);
     let txn = if_held(key.clone(), Revision(unsigned(leader.rev)), operation(key));
     caller.may_txn(&txn)?;
-    let (outcome, header) = backend.run(txn, false).await?;
-    Ok((outcome.held, header))
+    let (result, header) = backend.run(txn, false).await?;
+    Ok((result.succeeded, header))
 }
 
 pub(crate) async fn lock(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, StatusCode};
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
 use serde_json::json;
 
 use crate::rpc::{
@@ -91,7 +91,7 @@ const METHODS: &[Method] = &[
 /// Answers a request, of gRPC or of the gateway.
 pub(crate) async fn answer(
     backend: Arc<Backend>,
-    who: Peer,
+    who: Principal,
     request: Request<Incoming>,
 ) -> HttpResponse {
     let kind = request.headers().get(CONTENT_TYPE);

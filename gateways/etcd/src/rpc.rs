@@ -18,7 +18,7 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVa
 use hyper::{Request, Response};
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -48,7 +48,7 @@ type Handler =
 /// A call that has arrived.
 pub(crate) struct Call {
     backend: Arc<Backend>,
-    peer: Peer,
+    peer: Principal,
     token: Option<String>,
     frames: Frames,
     encoding: Encoding,
@@ -65,7 +65,7 @@ pub(crate) enum Encoding {
 impl Call {
     pub(crate) fn new(
         backend: Arc<Backend>,
-        peer: Peer,
+        peer: Principal,
         request: Request<Incoming>,
         encoding: Encoding,
     ) -> Self {

@@ -68,7 +68,7 @@ impl Events {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::{Epoch, History, NodeId};
+    use quorate_protocol::ids::{Epoch, Incarnation, NodeId};
 
     use super::*;
 
@@ -77,7 +77,7 @@ mod tests {
         let view = |epoch, coordinator, members: &[u32]| {
             let members = members.iter().copied().map(NodeId).collect();
             let (epoch, coordinator) = (Epoch(epoch), NodeId(coordinator));
-            Some(View { history: History(0), epoch, coordinator, members })
+            Some(View { incarnation: Incarnation(0), epoch, coordinator, members })
         };
         let mut events = Events::default();
         events.observe(view(1, 1, &[1, 2, 3]));

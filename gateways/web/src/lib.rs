@@ -27,8 +27,8 @@ use quorate_client::ConnectError;
 use quorate_client::Health;
 use quorate_client::command::{Get, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
-use quorate_protocol::access::Peer;
-use quorate_protocol::rpc::store::{NodeStatus, Role};
+use quorate_protocol::access::Principal;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::KnownCluster;
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
@@ -71,7 +71,7 @@ const HTML: &str = include_str!("page/index.html");
 const CSS: &str = include_str!("page/dashboard.css");
 const SCRIPT: &str = include_str!("page/dashboard.js");
 
-type Answer = Response<Full<Bytes>>;
+type HttpResponse = Response<Full<Bytes>>;
 
 /// The machine that this port belongs to.
 #[derive(Clone, Debug)]
@@ -107,7 +107,7 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
     let serving =
         quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, who| {
             // Without TLS there are no certificates to ask for.
-            let is_trusted = !has_tls || who != Peer::Unknown;
+            let is_trusted = !has_tls || who != Principal::Unknown;
             let state = state.clone();
             let asked = Arc::new(Notify::new());
             let asks = asked.clone();
@@ -157,7 +157,7 @@ struct HttpState {
 }
 
 impl HttpState {
-    async fn answer<B>(&self, request: &Request<B>, is_trusted: bool) -> Answer {
+    async fn answer<B>(&self, request: &Request<B>, is_trusted: bool) -> HttpResponse {
         match request.uri().path() {
             "/healthz" => verdict(self.own_status().await.map(drop)),
             "/readyz" => verdict(self.check_ready().await),
@@ -235,7 +235,11 @@ impl HttpState {
     }
 
     /// The client for this request: that of the user, or that of this machine if the cluster has no users.
-    async fn client_of<B>(&self, request: &Request<B>, is_trusted: bool) -> Result<Client, Answer> {
+    async fn client_of<B>(
+        &self,
+        request: &Request<B>,
+        is_trusted: bool,
+    ) -> Result<Client, HttpResponse> {
         let unknown = |why: &str| {
             let mut answer = status(StatusCode::UNAUTHORIZED, why.to_owned());
             let basic = hyper::header::HeaderValue::from_static("Basic realm=\"Quorate\"");
@@ -297,7 +301,7 @@ async fn keys(client: &Client, prefix: &str) -> Result<Json, Error> {
 
 /// The last changes of a key, newest first.
 async fn history(client: &Client, key: &str) -> Result<Json, Error> {
-    let now = client.query(Txn::get(key), ReadOptions::default()).await?.outcome;
+    let now = client.query(Txn::get(key), ReadOptions::default()).await?.result;
     let mut last = VecDeque::new();
     client
         .history(key, &now, |changes| {
@@ -324,20 +328,20 @@ fn parameter(uri: &Uri, name: &str) -> String {
 }
 
 /// The response to a health check.
-fn verdict(checked: Result<(), String>) -> Answer {
+fn verdict(checked: Result<(), String>) -> HttpResponse {
     match checked {
         Ok(()) => page("ok\n", "text/plain"),
         Err(why) => status(StatusCode::SERVICE_UNAVAILABLE, why),
     }
 }
 
-fn page(text: impl Into<Bytes>, kind: &'static str) -> Answer {
+fn page(text: impl Into<Bytes>, kind: &'static str) -> HttpResponse {
     let mut answer = Response::new(Full::new(text.into()));
     answer.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
     answer
 }
 
-fn status(code: StatusCode, text: String) -> Answer {
+fn status(code: StatusCode, text: String) -> HttpResponse {
     let mut answer = page(text + "\n", "text/plain; charset=utf-8");
     *answer.status_mut() = code;
     answer

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use quorate_client::ClusterStatus;
 use quorate_client::Health;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
-use quorate_protocol::rpc::store::{NodeStatus, Role};
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use serde_json::{Value as Json, json};
 
 pub(super) fn render(
@@ -39,7 +39,8 @@ pub(super) fn render(
         let is = |role| u64::from(node.role == role);
         let counts = is(Role::Coordinator) + is(Role::Member);
         let all = cluster.nodes.iter().filter_map(|report| report.status.as_ref().ok());
-        let newest = all.filter(|it| it.history == node.history).map(|it| it.applied.index.0).max();
+        let newest =
+            all.filter(|it| it.incarnation == node.incarnation).map(|it| it.applied.index.0).max();
         let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
         gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
         gauge("counts", "Whether this node is a member of the active view.", counts);
@@ -79,8 +80,8 @@ pub(super) fn render(
         let _ = writeln!(text, "quorate_{name} {value}");
     }
     describe(&mut text, "requests_total", "Requests that this node answered.", "counter");
-    for (operation, outcome, count) in &counts.requests {
-        let labels = format!("operation={operation:?},outcome={outcome:?}");
+    for (operation, result, count) in &counts.requests {
+        let labels = format!("operation={operation:?},outcome={result:?}");
         let _ = writeln!(text, "quorate_requests_total{{{labels}}} {count}");
     }
     for (name, help, histogram) in [

@@ -1,11 +1,11 @@
 //! The outputs of a node's core.
 
 use quorate_protocol::entry::Frame;
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::rpc::replica::{CopyOrder, NodeReport, Pull, ReplicaResponse};
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::Directory;
 
 use super::event::{CallId, Ticket};
@@ -25,7 +25,7 @@ pub enum Effect {
         frames: Vec<Frame>,
     },
     /// Apply the log's entries up to here to the state. Answered by `Applied`.
-    Apply(Version),
+    Apply(EntryId),
     /// Never use our state again, nor the checkpoints on disk: they may have the same damage.
     DiscardState,
     /// Answer a call of a coordinator.
@@ -62,9 +62,9 @@ pub struct Round {
     pub promise: Promise,
     pub number: u64,
     /// The entry whose fingerprint is asked for. The state must have applied it first.
-    pub at: Version,
+    pub at: EntryId,
     /// The last entry that the answer acknowledges. It must be durable first.
-    pub last: Version,
+    pub last: EntryId,
     /// Whether our log has room for more.
     pub room: bool,
 }

@@ -2,13 +2,13 @@
 
 pub use quorate_coordinator::event::CallId;
 use quorate_protocol::entry::Frame;
-use quorate_protocol::ids::{History, NodeId};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::version::Version;
 use quorate_protocol::view::View;
 
 /// Identifies a durable step, which is one atomic write to the log. Tickets rise.
@@ -44,13 +44,13 @@ pub enum Event {
     /// The log has finished this step and every one before it.
     Persisted(Ticket),
     /// Our state has applied everything up to here.
-    Applied(Version),
+    Applied(EntryId),
     /// A checkpoint of our state as of this entry is on disk.
-    Checkpointed(Version),
+    Checkpointed(EntryId),
     /// Our state differs from the majority's, or a record in it is damaged.
     Damaged,
     /// The log's base moved up to here: old segments were dropped.
-    LogDropped(Version),
+    LogDropped(EntryId),
     /// A state copy ended. `None`: it was given up, and the coordinator will order another.
     Copied(Option<CopyDone>),
     /// A heartbeat of another node came, as a call or as an answer.
@@ -69,7 +69,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CopyDone {
     /// The last entry that is in it.
-    pub snapshot: Version,
-    /// The history of the source.
-    pub history: History,
+    pub snapshot: EntryId,
+    /// The incarnation of the source.
+    pub incarnation: Incarnation,
 }

@@ -1,15 +1,15 @@
-//! Failure detection: which nodes are silent, which of them to report, and the vote for a coordinator.
+//! CommandError detection: which nodes are silent, which of them to report, and the vote for a coordinator.
 
 use std::collections::BTreeMap;
 
 use quorate_coordinator::order::BATCH_ENTRIES_MAX;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryRequest, Report};
 use quorate_protocol::rpc::replica::NodeReport;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{Directory, Members, View};
 
 use super::effect::Effect;
@@ -19,7 +19,7 @@ pub const REPORT_INTERVAL_MIN: Millis = Millis(100);
 
 /// What is known of one other node.
 #[derive(Clone, Debug)]
-struct Peer {
+struct WatchedNode {
     /// When its last heartbeat came; at first, when this node learned of it.
     heard_at: Moment,
     /// Its address refused a connection after that.
@@ -32,7 +32,7 @@ struct Peer {
 /// The failure detector: what the heartbeats of the other nodes said, and when.
 #[derive(Clone, Debug, Default)]
 pub struct FailureDetector {
-    peers: BTreeMap<NodeId, Peer>,
+    peers: BTreeMap<NodeId, WatchedNode>,
 }
 
 impl FailureDetector {
@@ -42,7 +42,7 @@ impl FailureDetector {
         for node in nodes.keys().filter(|node| Some(**node) != me) {
             self.peers.entry(*node).or_insert_with(|| {
                 let beat = Beat { state_bytes_max: u64::MAX, ..Beat::default() };
-                Peer { heard_at: now, refused: false, beat, reported_at: None }
+                WatchedNode { heard_at: now, refused: false, beat, reported_at: None }
             });
         }
     }
@@ -122,11 +122,11 @@ impl FailureDetector {
         &self,
         now: Moment,
         me: NodeId,
-        position: Version,
+        position: EntryId,
         view: &View,
         settings: &Settings,
     ) -> NodeId {
-        let alive: BTreeMap<NodeId, Version> = view
+        let alive: BTreeMap<NodeId, EntryId> = view
             .members
             .iter()
             .filter(|node| *node != view.coordinator)
@@ -139,7 +139,7 @@ impl FailureDetector {
             })
             .collect();
         let best = alive.values().map(|position| position.index.0).max().unwrap_or_default();
-        let near = |position: &Version| position.index.0.saturating_add(BATCH_ENTRIES_MAX as u64);
+        let near = |position: &EntryId| position.index.0.saturating_add(BATCH_ENTRIES_MAX as u64);
         alive.iter().find(|(_, position)| near(position) >= best).map_or(me, |(node, _)| *node)
     }
 
@@ -148,7 +148,7 @@ impl FailureDetector {
         &mut self,
         now: Moment,
         me: NodeId,
-        position: Version,
+        position: EntryId,
         view: &View,
         settings: &Settings,
         effects: &mut Vec<Effect>,
@@ -188,7 +188,7 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::StoreId;
+    use quorate_protocol::ids::DiskId;
     use quorate_protocol::view::Registration;
 
     use super::*;
@@ -196,7 +196,7 @@ mod tests {
     fn directory(nodes: &[u32]) -> Directory {
         let registration = |node: &u32| Registration {
             address: format!("127.0.0.1:{node}"),
-            store: StoreId(u128::from(*node)),
+            disk_id: DiskId(u128::from(*node)),
             ..Registration::default()
         };
         nodes.iter().map(|node| (NodeId(*node), registration(node))).collect()

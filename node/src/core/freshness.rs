@@ -3,9 +3,9 @@
 //! Each append says what is committed. Once the node has applied that, its state was complete when the append came.
 //! Heartbeats cannot tell this: they also reach a node that lags, is still loading, or gets no entries any more.
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::rpc::replica::Append;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 
 /// When the state was last known to be complete.
 #[derive(Clone, Copy, Debug, Default)]
@@ -13,7 +13,7 @@ pub(super) struct Freshness {
     /// `None` until the node has caught up for the first time since it started.
     pub(super) complete_at: Option<Moment>,
     /// What was committed at a later time, and is not applied yet.
-    target: Option<(Moment, Version)>,
+    target: Option<(Moment, EntryId)>,
 }
 
 impl Freshness {
@@ -26,7 +26,7 @@ impl Freshness {
     }
 
     /// The state has applied everything up to here.
-    pub(super) fn applied(&mut self, applied: Version) {
+    pub(super) fn applied(&mut self, applied: EntryId) {
         if let Some((at, _)) = self.target.take_if(|(_, committed)| *committed <= applied) {
             self.complete_at = Some(at);
         }

@@ -19,7 +19,7 @@ mod freshness;
 #[cfg(test)]
 mod tests;
 
-use quorate_protocol::ids::{ClusterId, NodeId, ProcessId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::{Announcement, AppointRefused, Appointment, Survey};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{Identity, RegisterRequest, Registered, RegistryRequest};
@@ -47,7 +47,7 @@ pub struct NodeIdentity {
     /// The address that clients from outside use, if that is another one.
     pub public_address: Option<String>,
     /// The id of its data directory.
-    pub store: StoreId,
+    pub disk_id: DiskId,
     /// Its cluster and node id, once it has registered.
     pub identity: Option<(ClusterId, NodeId)>,
 }
@@ -101,7 +101,7 @@ impl Core {
                 let Announcement { active, nodes, .. } = *announcement;
                 // Each announcement has a connection of its own, so an older one may arrive last.
                 let is_old = active.as_ref().is_some_and(|view| {
-                    (view.history, view.epoch) < (self.view.history, self.view.epoch)
+                    (view.incarnation, view.epoch) < (self.view.incarnation, self.view.epoch)
                 });
                 if !is_old {
                     self.learn_nodes(now, nodes, effects);
@@ -113,7 +113,7 @@ impl Core {
             Event::Activated(view) => self.learn_view(now, view, effects),
             Event::Persisted(ticket) => self.replica.persisted(ticket, effects),
             Event::Applied(through) => self.replica.applied_through(through, effects),
-            Event::Checkpointed(version) => self.replica.checkpointed(version, effects),
+            Event::Checkpointed(entry_id) => self.replica.checkpointed(entry_id, effects),
             Event::Damaged => self.replica.damaged(effects),
             Event::LogDropped(base) => self.replica.log_dropped(base),
             Event::Copied(outcome) => self.replica.copied(outcome, effects),
@@ -168,7 +168,7 @@ impl Core {
     }
 
     fn registered(&mut self, now: Moment, registered: Registered, effects: &mut Vec<Effect>) {
-        let Registered { cluster, node, settings, nodes, history, active, newest, marked } =
+        let Registered { cluster, node, settings, nodes, incarnation, active, newest, lost_data } =
             registered;
         if self.myself.identity != Some((cluster, node)) {
             self.myself.identity = Some((cluster, node));
@@ -177,7 +177,7 @@ impl Core {
         self.registered = true;
         self.wanted_at = now;
         self.learn_settings(settings);
-        self.replica.registered(newest, marked, history, effects);
+        self.replica.registered(newest, lost_data, incarnation, effects);
         self.learn_nodes(now, nodes, effects);
         if let Some(view) = active {
             self.learn_view(now, view, effects);
@@ -190,15 +190,15 @@ impl Core {
         RegisterRequest {
             address: self.myself.address.clone(),
             public_address: self.myself.public_address.clone(),
-            store: self.myself.store,
+            disk_id: self.myself.disk_id,
             process,
             identity: self.myself.identity.map(|(cluster, node)| Identity {
                 node,
                 cluster,
-                history: self.replica.history(),
+                incarnation: self.replica.incarnation(),
                 promised: self.replica.promised(),
                 position: self.replica.position(),
-                marked: self.replica.marked(),
+                lost_data: self.replica.lost_data(),
             }),
             proof: 0,
         }
@@ -214,11 +214,11 @@ impl Core {
     pub(crate) fn survey(&self) -> Survey {
         Survey {
             node: self.node().filter(|_| self.registered),
-            store: self.myself.store,
-            history: self.replica.history(),
+            disk_id: self.myself.disk_id,
+            incarnation: self.replica.incarnation(),
             promised: self.replica.promised(),
             position: self.replica.position(),
-            marked: self.replica.marked(),
+            lost_data: self.replica.lost_data(),
             leaving: self.stopping,
         }
     }
@@ -232,7 +232,7 @@ impl Core {
     ) -> Result<(), AppointRefused> {
         let view = &appointment.view;
         let promised = self.replica.promised();
-        let mine = self.replica.history();
+        let mine = self.replica.incarnation();
         let ours = self.myself.identity.is_some_and(|(cluster, node)| {
             cluster == appointment.cluster && node == view.coordinator
         });
@@ -247,19 +247,19 @@ impl Core {
         if continued || !promised.admits(&view.promise()) {
             return Err(AppointRefused::Promised { promised });
         }
-        // The first view of a newer history starts with the data of the node appointed to it.
-        let starts = appointment.active.is_empty() && view.history > mine;
-        if view.history != mine && !starts {
-            return Err(AppointRefused::OtherHistory { mine });
+        // The first view of a newer incarnation starts with the data of the node appointed to it.
+        let starts = appointment.active.is_empty() && view.incarnation > mine;
+        if view.incarnation != mine && !starts {
+            return Err(AppointRefused::OtherIncarnation { mine });
         }
         if !self.replica.has_state() {
             return Err(AppointRefused::Copying);
         }
-        if self.replica.marked() && !starts {
-            return Err(AppointRefused::Marked);
+        if self.replica.lost_data() && !starts {
+            return Err(AppointRefused::LostData);
         }
         if starts {
-            self.replica.adopt_history(view.history, effects);
+            self.replica.adopt_incarnation(view.incarnation, effects);
         }
         self.learn_settings(appointment.settings.clone());
         self.learn_nodes(now, appointment.nodes.clone(), effects);
@@ -289,7 +289,7 @@ impl Core {
 
     /// Follows a newer active view.
     fn learn_view(&mut self, now: Moment, view: View, effects: &mut Vec<Effect>) {
-        let newer = (view.history, view.epoch) > (self.view.history, self.view.epoch);
+        let newer = (view.incarnation, view.epoch) > (self.view.incarnation, self.view.epoch);
         if newer {
             self.detector.view_changed(now, &self.view.members, &view.members);
             self.view = view;
@@ -309,20 +309,20 @@ impl Core {
             return;
         }
         if let Some(known) = self.nodes.get_mut(&beat.node) {
-            if known.store != beat.store && !known.is_expected() {
-                // Another store under this node id is not that node (INV-9).
+            if known.disk_id != beat.disk_id && !known.is_expected() {
+                // Another disk under this node id is not that node (INV-9).
                 return;
             }
-            if known.address != beat.address || known.store != beat.store {
-                known.store = beat.store;
+            if known.address != beat.address || known.disk_id != beat.disk_id {
+                known.disk_id = beat.disk_id;
                 known.address.clone_from(&beat.address);
                 effects.push(Effect::Peers(self.nodes.clone()));
             }
         } else {
             // A node that registered after us. The server has not announced it to us yet.
             let mut nodes = self.nodes.clone();
-            let (address, store) = (beat.address.clone(), beat.store);
-            nodes.insert(beat.node, Registration { address, store, ..Registration::default() });
+            let (address, disk_id) = (beat.address.clone(), beat.disk_id);
+            nodes.insert(beat.node, Registration { address, disk_id, ..Registration::default() });
             self.unannounced = self.unannounced.with(beat.node);
             self.set_nodes(now, nodes, effects);
         }
@@ -401,9 +401,9 @@ impl Core {
         let node = self.node().filter(|_| self.registered)?;
         Some(Beat {
             node,
-            store: self.myself.store,
+            disk_id: self.myself.disk_id,
             address: self.myself.address.clone(),
-            history: self.replica.history(),
+            incarnation: self.replica.incarnation(),
             promised: self.replica.promised(),
             view: self.view.clone(),
             position: self.replica.position(),

@@ -3,10 +3,10 @@
 //! The log has the promises; the newest checkpoint is where the state begins. If the log does not continue from
 //! there, the state is copied from another node.
 
-use quorate_protocol::ids::History;
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::Incarnation;
 
-use crate::log::shape::Shape;
+use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, Meta};
 
 /// What must be written to the log so that it agrees with the newest checkpoint; `None` if it lacks what follows the
@@ -14,18 +14,18 @@ use crate::log::{LogOp, Meta};
 #[must_use]
 pub fn reconcile(
     meta: &Meta,
-    shape: &Shape,
-    history: History,
-    applied: Version,
+    epochs: &EpochIndex,
+    incarnation: Incarnation,
+    applied: EntryId,
 ) -> Option<Vec<LogOp>> {
-    if history > meta.history && applied > Version::ZERO {
-        // A copy of a newer history was finished, but the process ended before it replaced the log.
-        return Some(vec![LogOp::History(history), LogOp::Rebase(applied)]);
+    if incarnation > meta.incarnation && applied > EntryId::ZERO {
+        // A copy of a newer incarnation was finished, but the process ended before it replaced the log.
+        return Some(vec![LogOp::Incarnation(incarnation), LogOp::Rebase(applied)]);
     }
-    if applied.index < shape.base().index {
+    if applied.index < epochs.base().index {
         return None;
     }
-    if !shape.holds(applied) {
+    if !epochs.holds(applied) {
         // The log ends before the checkpoint, or has entries of a dead coordinator there. An empty log after the
         // checkpoint replaces it.
         return Some(vec![LogOp::Rebase(applied)]);
@@ -40,17 +40,17 @@ mod tests {
     use super::*;
 
     /// A log with this base, that ends in entries of these epochs.
-    fn shape(base: Version, epochs: &[u64]) -> Shape {
-        let mut shape = Shape::empty(base);
+    fn log(base: EntryId, epochs: &[u64]) -> EpochIndex {
+        let mut log = EpochIndex::empty(base);
         for (epoch, index) in epochs.iter().zip(base.index.0 + 1..) {
-            shape.extend(Version::new(*epoch, index));
+            log.extend(EntryId::new(*epoch, index));
         }
-        shape
+        log
     }
 
     #[test]
     fn a_log_is_reconciled_with_its_checkpoint() {
-        let v = Version::new;
+        let v = EntryId::new;
         let known = vec![LogOp::DurableApplied(v(1, 2))];
         let rebase = |to| Some(vec![LogOp::Rebase(to)]);
         let table = [
@@ -62,10 +62,10 @@ mod tests {
             (v(1, 0), &[1, 1, 2, 2, 2], v(3, 4), rebase(v(3, 4)), "a dead coordinator's tail"),
         ];
         for (base, epochs, applied, expected, why) in table {
-            let found = reconcile(&Meta::default(), &shape(base, epochs), History(0), applied);
+            let found = reconcile(&Meta::default(), &log(base, epochs), Incarnation(0), applied);
             assert_eq!(found, expected, "{why}");
         }
-        let newer = reconcile(&Meta::default(), &shape(v(0, 0), &[1]), History(1), v(2, 3));
-        assert_eq!(newer, Some(vec![LogOp::History(History(1)), LogOp::Rebase(v(2, 3))]));
+        let newer = reconcile(&Meta::default(), &log(v(0, 0), &[1]), Incarnation(1), v(2, 3));
+        assert_eq!(newer, Some(vec![LogOp::Incarnation(Incarnation(1)), LogOp::Rebase(v(2, 3))]));
     }
 }

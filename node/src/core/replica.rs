@@ -4,25 +4,25 @@
 //! durable step and all steps before that.
 //!
 //! * `append`: entries, from a coordinator into the log and from the log into the state; read rounds.
-//! * `history`: registration, marks, histories and state copies.
+//! * `incarnation`: registration, marks, incarnations and state copies.
 //!
 //! This file holds what they share: durable steps, promises, and refusals.
 
 mod append;
-mod history;
+mod incarnation;
 
 use std::collections::VecDeque;
 
 use quorate_protocol::entry::Frame;
-use quorate_protocol::ids::{Epoch, History};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{Epoch, Incarnation};
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Prepare, Prepared, Pull, Pulled, ReplicaResponse};
-use quorate_protocol::version::{Promise, Version};
 
 use super::effect::{Effect, Round};
 use super::event::{CallId, Ticket};
-use crate::log::shape::Shape;
+use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogOp, LogState};
 
 /// How many rounds may wait for the state. Beyond that the answer is a gap, and the coordinator asks again.
@@ -31,10 +31,10 @@ pub const ROUNDS_WAITING_MAX: usize = 1_024;
 /// What a node finds in its data directory.
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {
-    /// The log's versions and metadata.
+    /// The log's entry ids and metadata.
     pub log: LogState,
     /// The last entry in the newest checkpoint, which is where the state begins.
-    pub applied: Version,
+    pub applied: EntryId,
     /// The log does not continue from the checkpoint, so the state must be copied.
     pub needs_copy: bool,
 }
@@ -46,18 +46,18 @@ pub struct Replica {
     /// that depends on it (INV-3).
     log: LogState,
     /// The last entry known durable.
-    durable: Version,
+    durable: EntryId,
     /// The epoch promised at startup. An earlier process may have coordinated it.
     epoch_at_start: Epoch,
     /// The last applied entry. A node that starts without a state begins at the log's base, which was committed.
-    applied: Version,
+    applied: EntryId,
     /// The last entry of the newest checkpoint. After a state copy, it may be older than the one that the log
     /// recorded.
-    durable_applied: Version,
+    durable_applied: EntryId,
     /// The last committed entry, according to the coordinator that we promised to follow.
-    committed: Version,
+    committed: EntryId,
     /// The last entry that this coordinator's appends proved to be equal to its own.
-    proven: Version,
+    proven: EntryId,
     /// Set once the node has registered. Replies still wait until the server's answer is durable.
     ready: bool,
     /// A state copy runs, ordered under this promise.
@@ -65,7 +65,7 @@ pub struct Replica {
     /// The state is missing or damaged, and no copy runs.
     needs_copy: bool,
     /// Steps in flight, each with the last entry that it makes durable.
-    steps: VecDeque<(Ticket, Version)>,
+    steps: VecDeque<(Ticket, EntryId)>,
     last_ticket: Ticket,
     /// The last step known done.
     done: Ticket,
@@ -82,9 +82,9 @@ impl Replica {
     #[must_use]
     pub fn new(found: Recovered) -> Self {
         let Recovered { log, applied: durable_applied, needs_copy } = found;
-        let applied = if needs_copy { log.shape.base() } else { durable_applied };
+        let applied = if needs_copy { log.epochs.base() } else { durable_applied };
         Self {
-            durable: log.shape.last(),
+            durable: log.epochs.last(),
             epoch_at_start: log.meta.promised.epoch,
             log,
             applied,
@@ -95,15 +95,15 @@ impl Replica {
         }
     }
 
-    /// The versions of the log, every submitted step included.
+    /// The ids of the log, every submitted step included.
     #[must_use]
-    pub fn shape(&self) -> &Shape {
-        &self.log.shape
+    pub fn epochs(&self) -> &EpochIndex {
+        &self.log.epochs
     }
 
     /// The last entry known durable.
     #[must_use]
-    pub fn position(&self) -> Version {
+    pub fn position(&self) -> EntryId {
         self.durable
     }
 
@@ -119,24 +119,24 @@ impl Replica {
     }
 
     #[must_use]
-    pub fn history(&self) -> History {
-        self.log.meta.history
+    pub fn incarnation(&self) -> Incarnation {
+        self.log.meta.incarnation
     }
 
     /// Whether it lost data that it had acknowledged.
     #[must_use]
-    pub fn marked(&self) -> bool {
-        self.log.meta.marked
+    pub fn lost_data(&self) -> bool {
+        self.log.meta.lost_data
     }
 
     #[must_use]
-    pub fn applied(&self) -> Version {
+    pub fn applied(&self) -> EntryId {
         self.applied
     }
 
     /// The last entry of the newest checkpoint.
     #[must_use]
-    pub fn durable_applied(&self) -> Version {
+    pub fn durable_applied(&self) -> EntryId {
         self.durable_applied
     }
 
@@ -152,7 +152,7 @@ impl Replica {
     }
 
     /// Asks for a durable step, if there are any `ops`. If they raise the promise, rounds of the last coordinator are
-    /// declined.
+    /// refused.
     fn submit(&mut self, ops: Vec<LogOp>, frames: Vec<Frame>, effects: &mut Vec<Effect>) {
         if ops.is_empty() {
             return;
@@ -164,7 +164,7 @@ impl Replica {
         }
         let ticket = Ticket(self.last_ticket.0 + 1);
         self.last_ticket = ticket;
-        self.steps.push_back((ticket, self.log.shape.last()));
+        self.steps.push_back((ticket, self.log.epochs.last()));
         effects.push(Effect::Persist { ticket, ops, frames });
         self.answer_rounds(effects);
     }
@@ -200,30 +200,30 @@ impl Replica {
         if promise != self.log.meta.promised && !skipped {
             assert!(self.log.meta.promised.admits(&promise), "promises rise only (INV-3)");
             self.promised_at = Ticket(self.last_ticket.0 + 1);
-            self.proven = Version::ZERO;
+            self.proven = EntryId::ZERO;
             self.committed = self.applied;
             ops.push(LogOp::Promise(promise));
         }
     }
 
-    /// Why this node declines what a coordinator asks under `promise`, if it does.
-    fn decline_reason(&self, history: History, promise: Promise) -> Option<Declined> {
+    /// Why this node refuses what a coordinator asks under `promise`, if it does.
+    fn refusal(&self, incarnation: Incarnation, promise: Promise) -> Option<ReplicaRefused> {
         if !self.ready {
-            Some(Declined::NotReady)
+            Some(ReplicaRefused::NotReady)
         } else if !self.log.meta.promised.admits(&promise) && !mutant::is_on(Mutant::SkipPromise) {
-            Some(Declined::Fenced { promised: self.log.meta.promised })
-        } else if history != self.log.meta.history {
-            Some(Declined::OtherHistory { mine: self.log.meta.history })
-        } else if self.log.meta.marked && !mutant::is_on(Mutant::CountAmnesiac) {
-            Some(Declined::Marked)
+            Some(ReplicaRefused::Fenced { promised: self.log.meta.promised })
+        } else if incarnation != self.log.meta.incarnation {
+            Some(ReplicaRefused::OtherIncarnation { mine: self.log.meta.incarnation })
+        } else if self.log.meta.lost_data && !mutant::is_on(Mutant::CountAmnesiac) {
+            Some(ReplicaRefused::LostData)
         } else {
             None
         }
     }
 
     pub(super) fn prepare(&mut self, call: CallId, prepare: Prepare, effects: &mut Vec<Effect>) {
-        if let Some(declined) = self.decline_reason(prepare.history, prepare.promise) {
-            let reply = ReplicaResponse::Prepare(Err(declined));
+        if let Some(refused) = self.refusal(prepare.incarnation, prepare.promise) {
+            let reply = ReplicaResponse::Prepare(Err(refused));
             return effects.push(Effect::Reply(call, reply));
         }
         self.abort_superseded_copy(prepare.promise, effects);
@@ -231,8 +231,8 @@ impl Replica {
         self.raise_promise(prepare.promise, &mut ops);
         self.submit(ops, Vec::new(), effects);
         let prepared = Prepared {
-            position: self.log.shape.last(),
-            log_base: self.log.shape.base(),
+            position: self.log.epochs.last(),
+            log_base: self.log.epochs.base(),
             applied: self.applied,
         };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
@@ -240,18 +240,18 @@ impl Replica {
 
     pub(super) fn pull(&mut self, call: CallId, pull: Pull, effects: &mut Vec<Effect>) {
         let answer = |answer| Effect::Reply(call, ReplicaResponse::Pull(answer));
-        effects.push(if let Some(declined) = self.decline_reason(pull.history, pull.promise) {
-            answer(Pulled::Declined(declined))
+        effects.push(if let Some(refused) = self.refusal(pull.incarnation, pull.promise) {
+            answer(Pulled::Refused(refused))
         } else if pull.promise != self.log.meta.promised {
             // Only the coordinator that we promised to may read entries that are not committed.
-            answer(Pulled::Declined(Declined::NotReady))
-        } else if pull.after.index < self.log.shape.base().index {
-            answer(Pulled::TooOld { base: self.log.shape.base() })
-        } else if !self.log.shape.holds(pull.after) {
-            let hint = self.log.shape.hint(pull.after);
+            answer(Pulled::Refused(ReplicaRefused::NotReady))
+        } else if pull.after.index < self.log.epochs.base().index {
+            answer(Pulled::TooOld { base: self.log.epochs.base() })
+        } else if !self.log.epochs.holds(pull.after) {
+            let hint = self.log.epochs.hint(pull.after);
             // Our base is of a later epoch than their last entry, so our log has no common entry any more.
             answer(if hint.epoch > pull.after.epoch {
-                Pulled::TooOld { base: self.log.shape.base() }
+                Pulled::TooOld { base: self.log.epochs.base() }
             } else {
                 Pulled::Gap { hint }
             })

@@ -5,29 +5,29 @@
 //! `3.6..3.8`. Times are in milliseconds. A list with a comma is in quotes.
 //!
 //! ```text
-//! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1] [history=h1]
+//! new [node=n2] [base=1.3] [log="1.4..1.5,2.6"] [applied=] [promised=e1/n1] [incarnation=inc1]
 //!     [remembered=] [needs-copy=] [marked=] [unknown=]
 //!                                 what it found; `remembered`: the checkpoint that the log has
 //!                                 recorded; `unknown`: it never registered
-//! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [history=h1] [marked=]
-//! prepare CALL e4/n3 [history=]
-//! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=] [history=]
+//! registered [newest=e3/n1] [active="e3/n1 n1,n2,n3"] [nodes="n1,n2"] [incarnation=inc1] [marked=]
+//! prepare CALL e4/n3 [incarnation=]
+//! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=] [incarnation=]
 //!     [full=]                     `full`: our log has no room
-//! pull CALL e4/n1 after=3.5 [history=]
-//! copy-from CALL e3/n1 source=n3 [differs=] [history=]
-//! copied VERSION [history=] | failed
+//! pull CALL e4/n1 after=3.5 [incarnation=]
+//! copy-from CALL e3/n1 source=n3 [differs=] [incarnation=]
+//! copied VERSION [incarnation=] | failed
 //! persisted [STEP], applied [VERSION], checkpoint VERSION, dropped VERSION, damaged
-//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [store=]
+//! beat NODE [position=] [view="e3/n1 n1,n2"] [settings=2] [leaving=] [lost=] [address=] [disk=]
 //! refused NODE
-//! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [history=] [cluster=]
-//! announce e4/n1 MEMBER..., activated e4/n1 MEMBER... [history=], survey CALL
+//! appoint CALL e4/n2 MEMBER... [active="n1,n2"] [incarnation=] [cluster=]
+//! announce e4/n1 MEMBER..., activated e4/n1 MEMBER... [incarnation=], survey CALL
 //! set NAME VALUE                  a setting, by the server
 //! wait MS                         ticks every 10 ms
 //! stop, state
 //! ```
 //!
-//! Without an argument, `persisted` and `applied` complete everything asked for. `history` is by default the node's
-//! own. Views print their history unless it is 0.
+//! Without an argument, `persisted` and `applied` complete everything asked for. `incarnation` is by default the node's
+//! own. Views print their incarnation unless it is 0.
 
 mod print;
 
@@ -36,24 +36,24 @@ use std::fmt::Write as _;
 use bytes::{Bytes, BytesMut};
 use goldenscript::{Command, Context};
 use quorate_golden_scripts::{
-    Args, Outcome, directory, list, members, parse, promise, run_all, view,
+    Args, ScriptResult, directory, list, members, parse, promise, run_all, view,
 };
 use quorate_protocol::entry::{Entry, Frame, decode_batch};
-use quorate_protocol::ids::{ClusterId, History, Index, NodeId, StoreId};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{ClusterId, DiskId, Incarnation, Index, NodeId};
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, CopyOrder, Prepare, Pull};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::View;
 
 use super::effect::Effect;
 use super::event::{CallId, CopyDone, Event, Ticket};
 use super::replica::Recovered;
 use super::{Core, NodeIdentity};
-use crate::log::shape::Shape;
+use crate::log::epoch_index::EpochIndex;
 use crate::log::{LogState, Meta};
 
 const TICK_MS: u64 = 10;
@@ -67,7 +67,7 @@ struct Runner {
     rounds: u64,
     /// The newest `Persist` and `Apply` that the core asked for.
     step: Ticket,
-    apply: Version,
+    apply: EntryId,
 }
 
 impl Runner {
@@ -79,7 +79,7 @@ impl Runner {
             settings,
             rounds: 0,
             step: Ticket(0),
-            apply: Version::ZERO,
+            apply: EntryId::ZERO,
         }
     }
 
@@ -100,51 +100,51 @@ impl Runner {
     }
 
     /// Starts another node with what it found on disk.
-    fn start(&mut self, args: &mut Args<'_>) -> Outcome<()> {
+    fn start(&mut self, args: &mut Args<'_>) -> ScriptResult<()> {
         let me = args.key("node")?.unwrap_or(ME);
         let base = args.key("base")?.unwrap_or_default();
         let applied = args.key("applied")?.unwrap_or(base);
-        let mut shape = Shape::empty(base);
-        for version in args.key_as("log", versions)?.unwrap_or_default() {
-            shape.extend(version);
+        let mut epochs = EpochIndex::empty(base);
+        for entry_id in args.key_as("log", entry_ids)?.unwrap_or_default() {
+            epochs.extend(entry_id);
         }
         let meta = Meta {
-            history: args.key("history")?.unwrap_or_default(),
+            incarnation: args.key("incarnation")?.unwrap_or_default(),
             promised: args.key_as("promised", promise)?.unwrap_or_default(),
             durable_applied: args.key("remembered")?.unwrap_or(applied),
-            marked: args.flag("marked"),
+            lost_data: args.flag("marked"),
         };
-        let log = LogState { meta, shape };
+        let log = LogState { meta, epochs };
         let found = Recovered { log, applied, needs_copy: args.flag("needs-copy") };
         let known = !args.flag("unknown");
         self.core = Core::new(myself(me, known), self.settings.clone(), found);
         Ok(())
     }
 
-    fn history(&self, args: &mut Args<'_>) -> Outcome<History> {
-        Ok(args.key("history")?.unwrap_or(self.core.replica().history()))
+    fn incarnation(&self, args: &mut Args<'_>) -> ScriptResult<Incarnation> {
+        Ok(args.key("incarnation")?.unwrap_or(self.core.replica().incarnation()))
     }
 
-    fn registered(&self, args: &mut Args<'_>) -> Outcome<Event> {
-        let history = self.history(args)?;
+    fn registered(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
+        let incarnation = self.incarnation(args)?;
         let node = self.core.node().unwrap_or(ME);
-        let active = args.key_as("active", |text| one_view(history, text))?;
+        let active = args.key_as("active", |text| one_view(incarnation, text))?;
         let of_view = active.as_ref().map(|view| view.members.with(node)).unwrap_or_default();
         Ok(Event::Registered(Box::new(Registered {
             cluster: ClusterId(CLUSTER),
             node,
             settings: self.settings.clone(),
             nodes: directory(&args.key_as("nodes", members)?.unwrap_or(of_view)),
-            history,
+            incarnation,
             newest: args.key_as("newest", promise)?.unwrap_or(self.core.replica().promised()),
             active,
-            marked: args.flag("marked"),
+            lost_data: args.flag("marked"),
         })))
     }
 
-    fn append(&mut self, args: &mut Args<'_>) -> Outcome<Event> {
+    fn append(&mut self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let (call, promise) = (call(args)?, args.take_as(promise)?);
-        let history = self.history(args)?;
+        let incarnation = self.incarnation(args)?;
         let prev = args.key("prev")?.ok_or("after what?")?;
         let round = args.flag("round").then(|| {
             self.rounds += 1;
@@ -154,22 +154,22 @@ impl Runner {
         let room = !args.flag("full");
         let mut entries = Vec::new();
         while let Some(text) = args.word() {
-            entries.extend(versions(text)?);
+            entries.extend(entry_ids(text)?);
         }
         let (batch, frames) = batch(prev, &entries)?;
-        let append = Append { history, promise, prev, batch, committed, round };
+        let append = Append { incarnation, promise, prev, batch, committed, round };
         Ok(Event::Append { call, append, frames, room })
     }
 
-    fn beat(&self, args: &mut Args<'_>) -> Outcome<Event> {
+    fn beat(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let node: NodeId = args.take()?;
-        let history = self.history(args)?;
-        let view = args.key_as("view", |text| one_view(history, text))?.unwrap_or_default();
+        let incarnation = self.incarnation(args)?;
+        let view = args.key_as("view", |text| one_view(incarnation, text))?.unwrap_or_default();
         Ok(Event::Heard(Box::new(Beat {
             node,
-            store: StoreId(args.key("store")?.unwrap_or(u128::from(node.0))),
+            disk_id: DiskId(args.key("disk")?.unwrap_or(u128::from(node.0))),
             address: args.text("address").map_or(format!("host{}", node.0), str::to_owned),
-            history,
+            incarnation,
             promised: view.promise(),
             view,
             position: args.key("position")?.unwrap_or_default(),
@@ -180,7 +180,7 @@ impl Runner {
         })))
     }
 
-    fn appoint(&self, args: &mut Args<'_>) -> Outcome<Event> {
+    fn appoint(&self, args: &mut Args<'_>) -> ScriptResult<Event> {
         let call = call(args)?;
         let active = args.key_as("active", members)?.unwrap_or_default();
         let cluster = ClusterId(args.key("cluster")?.unwrap_or(CLUSTER));
@@ -192,32 +192,32 @@ impl Runner {
     }
 
     /// `e4/n1 n1 n2`, as words of the command.
-    fn view(&self, args: &mut Args<'_>) -> Outcome<View> {
-        Ok(view(self.history(args)?, args.take_as(promise)?, args.rest()?))
+    fn view(&self, args: &mut Args<'_>) -> ScriptResult<View> {
+        Ok(view(self.incarnation(args)?, args.take_as(promise)?, args.rest()?))
     }
 
     /// What coordinators ask, as events.
-    fn call(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<Event> {
+    fn call(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<Event> {
         if name == "append" {
             return self.append(args);
         }
         let (call, promise): (_, Promise) = (call(args)?, args.take_as(promise)?);
-        let history = self.history(args)?;
+        let incarnation = self.incarnation(args)?;
         Ok(match name {
-            "prepare" => Event::Prepare(call, Prepare { history, promise }),
+            "prepare" => Event::Prepare(call, Prepare { incarnation, promise }),
             "pull" => {
                 let after = args.key("after")?.ok_or("after what?")?;
-                Event::Pull(call, Pull { history, promise, after, bytes_max: 1 })
+                Event::Pull(call, Pull { incarnation, promise, after, bytes_max: 1 })
             }
             _ => {
                 let source = args.key("source")?.ok_or("from whom?")?;
                 let (address, differs) = (String::new(), args.flag("differs"));
-                Event::CopyFrom(call, CopyOrder { history, promise, source, address, differs })
+                Event::CopyFrom(call, CopyOrder { incarnation, promise, source, address, differs })
             }
         })
     }
 
-    fn event(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<Event> {
+    fn event(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<Event> {
         Ok(match name {
             "registered" => self.registered(args)?,
             "prepare" | "append" | "pull" | "copy-from" => self.call(name, args)?,
@@ -229,10 +229,10 @@ impl Runner {
             "damaged" => Event::Damaged,
             "dropped" => Event::LogDropped(args.take()?),
             "copied" => {
-                let history = self.history(args)?;
+                let incarnation = self.incarnation(args)?;
                 Event::Copied(match args.word().ok_or("up to where?")? {
                     "failed" => None,
-                    snapshot => Some(CopyDone { snapshot: parse(snapshot)?, history }),
+                    snapshot => Some(CopyDone { snapshot: parse(snapshot)?, incarnation }),
                 })
             }
             "beat" => self.beat(args)?,
@@ -269,7 +269,7 @@ impl Runner {
 impl goldenscript::Runner for Runner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let mut args = Args::of(command);
         let output = match command.name.as_str() {
             "new" => {
@@ -295,38 +295,38 @@ fn myself(node: NodeId, known: bool) -> NodeIdentity {
     NodeIdentity {
         public_address: None,
         address: format!("host{}", node.0),
-        store: StoreId(node.0.into()),
+        disk_id: DiskId(node.0.into()),
         identity: known.then_some((ClusterId(CLUSTER), node)),
     }
 }
 
-fn call(args: &mut Args<'_>) -> Outcome<CallId> {
+fn call(args: &mut Args<'_>) -> ScriptResult<CallId> {
     args.take_as(|text| Ok(CallId(parse(text.trim_start_matches('c'))?)))
 }
 
 /// `e3/n1 n1,n2,n3`, as one argument.
-fn one_view(history: History, text: &str) -> Outcome<View> {
+fn one_view(incarnation: Incarnation, text: &str) -> ScriptResult<View> {
     let (by, of) = text.split_once(' ').ok_or("a view is EPOCH/NODE MEMBERS")?;
-    Ok(view(history, promise(by)?, members(of)?))
+    Ok(view(incarnation, promise(by)?, members(of)?))
 }
 
 /// `3.6`, `3.6..3.8`, or several of them.
-fn versions(text: &str) -> Outcome<Vec<Version>> {
-    let mut versions = Vec::new();
+fn entry_ids(text: &str) -> ScriptResult<Vec<EntryId>> {
+    let mut entry_ids = Vec::new();
     for run in list::<String, Vec<_>>(text)? {
         let (first, last) = run.split_once("..").unwrap_or((&run, &run));
-        let (first, last): (Version, Version) = (parse(first)?, parse(last)?);
-        let entry = |index| Version { index: Index(index), ..first };
-        versions.extend((first.index.0..=last.index.0).map(entry));
+        let (first, last): (EntryId, EntryId) = (parse(first)?, parse(last)?);
+        let entry = |index| EntryId { index: Index(index), ..first };
+        entry_ids.extend((first.index.0..=last.index.0).map(entry));
     }
-    Ok(versions)
+    Ok(entry_ids)
 }
 
 /// Entries that mutate nothing.
-fn batch(prev: Version, versions: &[Version]) -> Outcome<(Bytes, Vec<Frame>)> {
+fn batch(prev: EntryId, entry_ids: &[EntryId]) -> ScriptResult<(Bytes, Vec<Frame>)> {
     let mut bytes = BytesMut::new();
-    for version in versions {
-        Entry::barrier(*version).encode(&mut bytes);
+    for entry_id in entry_ids {
+        Entry::barrier(*entry_id).encode(&mut bytes);
     }
     let bytes = bytes.freeze();
     let frames = decode_batch(prev, &bytes)?;

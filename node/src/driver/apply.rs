@@ -10,10 +10,10 @@ use bytes::{Buf, Bytes};
 use quorate_coordinator::event::OwnReplica;
 use quorate_protocol::command::{Command, RULES};
 use quorate_protocol::entry::{Entry, Frame, decode_frames};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::store::ChangeReply;
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::ChangeReply;
 use quorate_store::{ApplyResult, Store};
 
 use super::message::CoordinatorEvent;
@@ -23,14 +23,14 @@ use crate::core::event::Event;
 /// How much of the log is read at once to be applied.
 const READ_BYTES: usize = 8 << 20;
 
-/// Applying pauses after this much effort for each byte of [`part_bytes`](super::InitialState::part_bytes).
-const EFFORT_PER_PART_BYTE: u64 = 256;
+/// Applying pauses after this much cost for each byte of [`part_bytes`](super::InitialState::part_bytes).
+const COST_PER_PART_BYTE: u64 = 256;
 
 /// Where applying stands.
 #[derive(Debug, Default)]
 pub(super) struct Applying {
     /// The last entry that may be applied.
-    pub(super) through: Version,
+    pub(super) through: EntryId,
     /// Frames that were read from the log. Each is decoded just before it is applied, so that it is still in the
     /// processor's cache then.
     read: Bytes,
@@ -39,13 +39,13 @@ pub(super) struct Applying {
     /// The last entries that were given to the log.
     pub(super) written: VecDeque<Entry>,
     /// The log is being read for the entries after this one.
-    waits_for_log: Option<Version>,
+    waits_for_log: Option<EntryId>,
     /// The entry that is not finished.
-    unfinished: Option<Version>,
+    unfinished: Option<EntryId>,
     /// Applying goes on at the next `ApplyMore`, after other work.
     pub(super) is_paused: bool,
-    /// The [effort](Store::effort) of applying since the last [`rest`](Driver::rest).
-    effort: u64,
+    /// The [cost](Store::cost) of applying since the last [`rest`](Driver::rest).
+    cost: u64,
     /// Something was applied since the process started, or since the state was copied.
     has_begun: bool,
 }
@@ -57,7 +57,7 @@ impl Driver {
         OwnReplica {
             store: self.store.as_ref(),
             applied: self.store.as_ref().map_or(replica.applied(), Store::applied),
-            log: replica.shape(),
+            log: replica.epochs(),
             promised: replica.promised(),
             has_room: self.has_room(),
             state_bytes_max: self.state_room(),
@@ -89,9 +89,9 @@ impl Driver {
         (has_more || unfinished.is_some()) && !is_paused
     }
 
-    /// Gives reading and applying their full share of effort again.
+    /// Gives reading and applying their full share of cost again.
     pub(super) fn begin_turn(&mut self) {
-        self.applying.effort = 0;
+        self.applying.cost = 0;
         if let Some(store) = &mut self.store {
             store.begin_turn();
         }
@@ -106,24 +106,24 @@ impl Driver {
     pub(super) fn apply(&mut self, observer: &mut impl Observer) {
         let Some(mut store) = self.store.take() else { return };
         let mut replies = Vec::new();
-        let (before, effort_before) = (store.applied(), store.effort());
-        if let Some(version) = self.applying.unfinished.take() {
+        let (before, cost_before) = (store.applied(), store.cost());
+        if let Some(entry_id) = self.applying.unfinished.take() {
             let result = store.apply_more();
-            self.entry_applied(version, result, &store, &mut replies, observer);
+            self.entry_applied(entry_id, result, &store, &mut replies, observer);
         } else {
             observer.before_batch(before);
         }
         let through = self.applying.through;
-        let effort_max = self.part_bytes as u64 * EFFORT_PER_PART_BYTE;
+        let cost_max = self.part_bytes as u64 * COST_PER_PART_BYTE;
         while !self.applying.is_paused && store.applied().index < through.index {
-            if self.applying.effort + (store.effort() - effort_before) > effort_max {
+            if self.applying.cost + (store.cost() - cost_before) > cost_max {
                 self.pause();
                 break;
             }
             let Some(mut entry) = self.next_entry(store.applied()) else { break };
             if mutant::is_on(Mutant::ApplyOutOfOrder)
                 && let Some(next) = self.applying.written.front_mut()
-                && next.version <= through
+                && next.id <= through
                 && matches!((&entry.command, &next.command), (Command::Txn(_), Command::Txn(_)))
             {
                 std::mem::swap(&mut entry.command, &mut next.command);
@@ -135,16 +135,16 @@ impl Driver {
                 return self.out.push(Output::Fail(format!(
                     "entry {} follows rules of version {}, and this program knows {RULES}; \
                      upgrade it",
-                    entry.version, barrier.rules
+                    entry.id, barrier.rules
                 )));
             }
             observer.applies(&store, &entry);
-            let Entry { version, token, command } = entry;
-            let result = store.apply(version, token, command);
-            self.entry_applied(version, result, &store, &mut replies, observer);
+            let Entry { id: entry_id, token, command } = entry;
+            let result = store.apply(entry_id, token, command);
+            self.entry_applied(entry_id, result, &store, &mut replies, observer);
         }
         let applied = store.applied();
-        self.applying.effort += store.effort() - effort_before;
+        self.applying.cost += store.cost() - cost_before;
         if store.is_damaged() {
             // The answers may be wrong.
             replies.iter_mut().for_each(|(_, reply)| *reply = ChangeReply::Unknown);
@@ -167,21 +167,21 @@ impl Driver {
     /// An entry was applied, or one slice of it.
     fn entry_applied(
         &mut self,
-        version: Version,
+        entry_id: EntryId,
         result: Option<ApplyResult>,
         store: &Store,
-        replies: &mut Vec<(Version, ChangeReply)>,
+        replies: &mut Vec<(EntryId, ChangeReply)>,
         observer: &mut impl Observer,
     ) {
         match result {
             None => {
-                self.applying.unfinished = Some(version);
+                self.applying.unfinished = Some(entry_id);
                 self.pause();
             }
             Some(result) => {
                 observer.applied(store, &result);
-                if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(version)) {
-                    replies.push((version, result.reply()));
+                if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
+                    replies.push((entry_id, result.reply()));
                 }
             }
         }
@@ -194,24 +194,24 @@ impl Driver {
         if self.store.is_none() {
             return written.clear();
         }
-        let Some(first) = frames.first().map(|frame| frame.entry.version.index) else { return };
+        let Some(first) = frames.first().map(|frame| frame.entry.id.index) else { return };
         // These are cut from the log.
-        while written.pop_back_if(|entry| entry.version.index >= first).is_some() {}
+        while written.pop_back_if(|entry| entry.id.index >= first).is_some() {}
         written.extend(frames.into_iter().map(|frame| frame.entry));
     }
 
     /// The entry after `after`. `None`: the log is being read.
-    fn next_entry(&mut self, after: Version) -> Option<Entry> {
+    fn next_entry(&mut self, after: EntryId) -> Option<Entry> {
         let Applying { read, read_through, written, .. } = &mut self.applying;
-        while written.pop_front_if(|entry| entry.version.index <= after.index).is_some() {}
+        while written.pop_front_if(|entry| entry.id.index <= after.index).is_some() {}
         if let Some(Frame { entry, end, .. }) = first_frame(read, after) {
             read.advance(end);
-            if read.is_empty() || entry.version.index >= *read_through {
+            if read.is_empty() || entry.id.index >= *read_through {
                 *read = Bytes::new();
             }
             return Some(entry);
         }
-        let entry = written.pop_front_if(|entry| entry.version.index.follows(after.index));
+        let entry = written.pop_front_if(|entry| entry.id.index.follows(after.index));
         if entry.is_none() {
             self.applying.waits_for_log = Some(after);
             let then = ReadPurpose::Apply { after, through: self.applying.through.index };
@@ -221,7 +221,7 @@ impl Driver {
     }
 
     /// The log was read for entries that are not in memory.
-    pub(super) fn read_to_apply(&mut self, after: Version, through: Index, batch: Option<Bytes>) {
+    pub(super) fn read_to_apply(&mut self, after: EntryId, through: Index, batch: Option<Bytes>) {
         if self.applying.waits_for_log.take_if(|waits_for| *waits_for == after).is_none() {
             // Requested before a state copy.
             return;
@@ -236,8 +236,8 @@ impl Driver {
 }
 
 /// The first frame of a batch, if it is intact and follows `after`.
-fn first_frame(batch: &[u8], after: Version) -> Option<Frame> {
+fn first_frame(batch: &[u8], after: EntryId) -> Option<Frame> {
     let frame = decode_frames(batch).next()?.ok()?;
-    let Version { epoch, index } = frame.entry.version;
+    let EntryId { epoch, index } = frame.entry.id;
     (index.follows(after.index) && epoch >= after.epoch).then_some(frame)
 }

@@ -4,11 +4,11 @@
 //! so that a start never takes much longer than reading the state. The log keeps whatever the newest checkpoint lacks,
 //! and a tail for members that lag.
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_store::SnapshotId;
 
-use super::{CheckpointOutcome, CheckpointStep, Driver, LogJob, Output, Work};
+use super::{CheckpointReply, CheckpointStep, Driver, LogJob, Output, Work};
 use crate::core::event::Event;
 use crate::log::Keep;
 
@@ -21,7 +21,7 @@ const CHECK_INTERVAL: Millis = Millis(500);
 #[derive(Debug, Default)]
 pub(super) struct Checkpoints {
     /// The checkpoint being written.
-    saving: Option<(SnapshotId, Version)>,
+    saving: Option<(SnapshotId, EntryId)>,
     /// Incremented when a checkpoint begins or is given up. Replies for older numbers are ignored.
     number: u64,
     /// How much was written to the log since the last one began.
@@ -45,7 +45,7 @@ impl Driver {
         let durable = self.node.replica().durable_applied().index;
         // Nodes that copy our state need the log after it. Keep that, up to half of the log's limit.
         let pinned = self.copies.pinned().filter(|_| self.log_bytes <= keep.bytes_max / 2);
-        let through = pinned.map_or(durable, |version| version.index.min(durable));
+        let through = pinned.map_or(durable, |entry_id| entry_id.index.min(durable));
         self.out.push(Output::Log(LogJob::Shorten { through, keep }));
     }
 
@@ -76,25 +76,25 @@ impl Driver {
         self.out.push(Output::CheckpointStep(self.checkpoints.number, step));
     }
 
-    pub(super) fn checkpoint_answered(&mut self, number: u64, outcome: CheckpointOutcome) {
+    pub(super) fn checkpoint_answered(&mut self, number: u64, outcome: CheckpointReply) {
         match outcome {
             _ if number != self.checkpoints.number => {}
-            CheckpointOutcome::More => self.continue_checkpoint(),
-            CheckpointOutcome::Done { at, copied: Some(store) } => {
+            CheckpointReply::More => self.continue_checkpoint(),
+            CheckpointReply::Done { at, copied: Some(store) } => {
                 self.copy_saved(Some((at, *store)));
             }
-            CheckpointOutcome::Done { at, copied: None } => {
+            CheckpointReply::Done { at, copied: None } => {
                 if let Some((snapshot, _)) = self.checkpoints.saving.take() {
                     self.close(snapshot);
                     tracing::info!(%at, "a checkpoint is on disk");
                     self.work.push_back(Work::Node(Event::Checkpointed(at)));
                 }
             }
-            CheckpointOutcome::Failed(why) if self.copies.is_copying() => {
+            CheckpointReply::Failed(why) if self.copies.is_copying() => {
                 tracing::warn!(why, "the copy cannot be used; the coordinator orders another");
                 self.copy_saved(None);
             }
-            CheckpointOutcome::Failed(why) => {
+            CheckpointReply::Failed(why) => {
                 tracing::error!(
                     why,
                     "no checkpoint could be made; the log grows until there is room"

@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::ids::{History, NodeId, StoreId};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
 };
 use quorate_protocol::rpc::replica::CopyOrder;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_store::{Part, SnapshotId, Store};
 
 use super::message::CoordinatorEvent;
@@ -27,7 +27,7 @@ const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 struct OutgoingCopy {
     node: NodeId,
     snapshot: SnapshotId,
-    applied: Version,
+    applied: EntryId,
     used_at: Moment,
     /// The page that was sent last, with its number.
     last: Option<(u64, Page)>,
@@ -39,11 +39,11 @@ struct IncomingCopy {
     /// Incremented with each copy. Replies for older numbers are ignored.
     number: u64,
     address: String,
-    store: StoreId,
-    history: History,
+    store: DiskId,
+    incarnation: Incarnation,
     /// Zero until the source has opened the copy.
     session: u64,
-    snapshot: Version,
+    snapshot: EntryId,
     /// The number of the next page.
     page: u64,
     /// The last page has arrived.
@@ -56,14 +56,14 @@ pub(super) struct Copies {
     sessions: BTreeMap<u64, OutgoingCopy>,
     next_session: u64,
     /// The last entries of copies that ended recently, and when. Their receivers need the log from there.
-    ended: VecDeque<(Version, Moment)>,
+    ended: VecDeque<(EntryId, Moment)>,
     copying: Option<IncomingCopy>,
     count: u64,
 }
 
 impl Copies {
     /// The log after this entry must stay for nodes that copy from here.
-    pub(super) fn pinned(&self) -> Option<Version> {
+    pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);
         open.chain(self.ended.iter().map(|(applied, _)| *applied)).min()
     }
@@ -103,12 +103,12 @@ impl Driver {
     }
 
     fn open_copy(&mut self, open: OpenCopy) -> Result<CopyOpened, CopyError> {
-        let mine = self.node.replica().history();
+        let mine = self.node.replica().incarnation();
         if !self.node.is_registered() {
-            return Err(CopyError::Declined(Declined::NotReady));
+            return Err(CopyError::Refused(ReplicaRefused::NotReady));
         }
-        if open.history != mine {
-            return Err(CopyError::Declined(Declined::OtherHistory { mine }));
+        if open.incarnation != mine {
+            return Err(CopyError::Refused(ReplicaRefused::OtherIncarnation { mine }));
         }
         if self.copies.sessions.len() >= OUTGOING_MAX {
             return Err(CopyError::Busy);
@@ -174,16 +174,17 @@ impl Driver {
         self.copies.count += 1;
         let number = self.copies.count;
         let Some(known) = self.node.nodes().get(&order.source) else {
-            // We do not know the source's store yet. The coordinator orders the copy again.
+            // We do not know the source's disk yet. The coordinator orders the copy again.
             return self.copy_ended(None);
         };
-        // The order has the newest address, the directory has the store.
+        // The order has the newest address, the directory has the disk.
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
-        let (store, history) = (known.store, order.history);
-        let copying = IncomingCopy { number, address, store, history, ..IncomingCopy::default() };
+        let (store, incarnation) = (known.disk_id, order.incarnation);
+        let copying =
+            IncomingCopy { number, address, store, incarnation, ..IncomingCopy::default() };
         self.copies.copying = Some(copying);
-        let open = OpenCopy { node: self.me(), history };
+        let open = OpenCopy { node: self.me(), incarnation };
         self.ask_source(BulkRequest::Open { open }, CallPurpose::Copy(number));
     }
 
@@ -245,12 +246,12 @@ impl Driver {
     }
 
     /// The copy is on disk and loaded, or it failed (`None`).
-    pub(super) fn copy_saved(&mut self, made: Option<(Version, Store)>) {
+    pub(super) fn copy_saved(&mut self, made: Option<(EntryId, Store)>) {
         let Some(copying) = self.copies.copying.take() else { return };
         let outcome = made.map(|(snapshot, store)| {
             self.store = Some(store);
             self.applying = super::apply::Applying::default();
-            CopyDone { snapshot, history: copying.history }
+            CopyDone { snapshot, incarnation: copying.incarnation }
         });
         self.copy_ended(outcome);
     }

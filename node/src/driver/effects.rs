@@ -8,7 +8,7 @@ use quorate_coordinator::takeover::PULL_BYTES_MAX;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::replica::{
-    Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundAnswer,
+    Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
 };
 
 use super::message::CoordinatorEvent;
@@ -111,7 +111,7 @@ impl Driver {
             Some(None) => Holds::Unknown,
             Some(Some(fingerprint)) => Holds::State(fingerprint),
         };
-        let round = Some(RoundAnswer { epoch: promise.epoch, number, holds });
+        let round = Some(RoundReply { epoch: promise.epoch, number, holds });
         let held = Appended::Held { last, round, room };
         self.answer(call, Response::Replica(ReplicaResponse::Append(held)));
     }
@@ -189,7 +189,7 @@ impl Driver {
             }
             CoordinatorEffect::AskServer(request) => self.out.push(Output::AskServer(request)),
             CoordinatorEffect::Reply { call, reply } => {
-                self.answer(call, Response::Store(reply));
+                self.answer(call, Response::Kv(reply));
             }
             CoordinatorEffect::Confirm { call, reply } => {
                 let reply = ReplicaResponse::Confirm(reply);

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use quorate_coordinator::event::{self as coordination, Sequence};
-use quorate_protocol::ids::{ClusterId, Epoch, Index, NodeId, StoreId};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{Registered, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 use quorate_protocol::view::Directory;
 use quorate_store::{Part, Store};
 
@@ -24,7 +24,7 @@ pub enum Request {
     /// From the server.
     Appoint(Box<AppointeeRequest>),
     /// From a client.
-    Store(StoreRequest),
+    Kv(KvRequest),
     /// From a node that copies our state.
     Bulk(BulkRequest),
 }
@@ -37,7 +37,7 @@ pub enum Response {
     /// To the server.
     Appoint(AppointeeResponse),
     /// To a client.
-    Store(StoreResponse),
+    Kv(KvResponse),
     /// To a node that copies our state.
     Bulk(BulkResponse),
 }
@@ -58,14 +58,14 @@ pub enum Input {
         /// It has finished this step and every one before it.
         persisted: Option<Ticket>,
         /// It begins here now.
-        dropped: Option<Version>,
+        dropped: Option<EntryId>,
         /// Its size now.
         bytes: u64,
     },
     /// The log was read. Without a batch, it cannot be read.
     LogRead { then: ReadPurpose, batch: Option<Bytes> },
     /// The outcome of a step of the checkpoint with this number.
-    CheckpointOutcome(u64, CheckpointOutcome),
+    CheckpointReply(u64, CheckpointReply),
     /// A heartbeat of another node came, or its address refuses connections.
     Heard(Event),
     /// The answer to [`Output::ApplyMore`].
@@ -83,8 +83,8 @@ pub enum Output {
     Forget(CallId),
     /// Call another node. Calls to one node arrive in the order they were made. Answered by `Answered`.
     Call { to: NodeId, request: ReplicaRequest, then: CallPurpose },
-    /// Ask the node with this store for part of its state. Answered by `Answered`.
-    CallBulk { address: String, store: StoreId, request: BulkRequest, then: CallPurpose },
+    /// Ask the node with this disk for part of its state. Answered by `Answered`.
+    CallBulk { address: String, store: DiskId, request: BulkRequest, then: CallPurpose },
     /// Ask the server. Only a resignation is repeated until a server answers. Answered by `ServerAnswered`.
     AskServer(RegistryRequest),
     /// Use the log, after the jobs before this one.
@@ -117,11 +117,11 @@ pub enum LogJob {
 
 /// The outcome of a step of a checkpoint.
 #[derive(Debug)]
-pub enum CheckpointOutcome {
+pub enum CheckpointReply {
     /// The step is done, and the next one may follow.
     More,
     /// It is on disk, up to this entry. If it was a copy, this is the loaded state.
-    Done { at: Version, copied: Option<Box<Store>> },
+    Done { at: EntryId, copied: Option<Box<Store>> },
     /// It was given up, for this reason.
     Failed(String),
 }
@@ -137,7 +137,7 @@ pub enum CheckpointStep {
     /// Write these parts of another node's state, and load them.
     Copied(Bytes),
     /// Complete it, and replace the old one. Answered by `Done` or `Failed`.
-    End(Version),
+    End(EntryId),
     /// Give it up. Not answered.
     GiveUp,
     /// Set the old one aside, so that it is never used again. Not answered.
@@ -169,7 +169,7 @@ pub enum ReadPurpose {
     /// To send entries to a node that lags, with this append, which has none yet.
     Feed { to: NodeId, sequence: Sequence, epoch: Epoch, append: Box<Append> },
     /// To apply the entries between these two.
-    Apply { after: Version, through: Index },
+    Apply { after: EntryId, through: Index },
 }
 
 /// The coordinator's events, under another name than the node's.

@@ -31,13 +31,13 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_protocol::entry::Entry;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::ReplicaResponse;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 use quorate_store::{ApplyResult, Store};
 
 use crate::core::Core;
@@ -50,7 +50,7 @@ use reads::Reads;
 
 pub use crate::core::event::CallId;
 pub use message::{
-    CallPurpose, CheckpointOutcome, CheckpointStep, Input, LogJob, Output, ReadPurpose, Request,
+    CallPurpose, CheckpointReply, CheckpointStep, Input, LogJob, Output, ReadPurpose, Request,
     Response,
 };
 
@@ -75,10 +75,10 @@ pub trait Observer {
     fn coordinator_effect(&mut self, _core: &Coordinator, _effect: &CoordinatorEffect) {}
 
     /// The entries after this one are about to be applied. Not repeated for each slice of a long entry.
-    fn before_batch(&mut self, _after: Version) {}
+    fn before_batch(&mut self, _after: EntryId) {}
 
     /// The entries after `after` were applied, up to `through`.
-    fn after_batch(&mut self, _after: Version, _through: Version) {}
+    fn after_batch(&mut self, _after: EntryId, _through: EntryId) {}
 
     /// An entry is about to be applied.
     fn applies(&mut self, _store: &Store, _entry: &Entry) {}
@@ -177,7 +177,7 @@ impl Driver {
                 self.work.extend(dropped.map(|base| Work::Node(Event::LogDropped(base))));
             }
             Input::LogRead { then, batch } => self.log_read(then, batch),
-            Input::CheckpointOutcome(number, outcome) => self.checkpoint_answered(number, outcome),
+            Input::CheckpointReply(number, outcome) => self.checkpoint_answered(number, outcome),
             Input::Heard(event) => self.work.push_back(Work::Node(event)),
             Input::ApplyMore => self.applying.is_paused = false,
             Input::Tick => self.tick(),

@@ -12,10 +12,8 @@ use std::mem;
 use quorate_coordinator::event::Query;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::rpc::kv::{KvResponse, Level, Read, ReadReply, Refused, Watch, WatchReply};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{
-    Level, Read, ReadReply, Refused, StoreResponse, Watch, WatchReply,
-};
 use quorate_protocol::time::{Millis, Moment};
 
 use super::{CallId, CallPurpose, Driver, Response};
@@ -94,7 +92,7 @@ impl Driver {
     }
 
     pub(super) fn refuse_read(&mut self, call: CallId, refused: Refused) {
-        self.answer(call, Response::Store(StoreResponse::Read(ReadReply::Refused(refused))));
+        self.answer(call, Response::Kv(KvResponse::Read(ReadReply::Refused(refused))));
     }
 
     fn read_weakly(&mut self, call: CallId, read: Read, deadline: Moment) {
@@ -124,8 +122,8 @@ impl Driver {
         let (applied, by) = (store.applied(), self.me());
         let heard_ms_ago =
             if is_weak { self.node.staleness(self.now).map(|ago| ago.0) } else { None };
-        let found = ReadReply::Found { answer, applied, by, heard_ms_ago };
-        self.answer(call, Response::Store(StoreResponse::Read(found)));
+        let found = ReadReply::Served { answer, applied, by, heard_ms_ago };
+        self.answer(call, Response::Kv(KvResponse::Read(found)));
     }
 
     /// Asks the coordinator for a confirmation, if reads wait for one and no call is in flight.
@@ -208,7 +206,7 @@ impl Driver {
     }
 
     fn answer_watch(&mut self, call: CallId, reply: WatchReply) {
-        self.answer(call, Response::Store(StoreResponse::Watch(reply)));
+        self.answer(call, Response::Kv(KvResponse::Watch(reply)));
     }
 
     /// Answers the watches from this position on, if there is anything new for them.

@@ -4,12 +4,12 @@ use quorate_coordinator::event::Query;
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
+use quorate_protocol::rpc::kv::{
+    ChangeReply, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo,
+    LeasesReply, NodeStatus, Refused, Role,
+};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{
-    ChangeReply, KeepAliveReply, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo, LeasesReply, NodeStatus,
-    Refused, Role, StoreRequest, StoreResponse,
-};
 use quorate_protocol::time::Moment;
 use quorate_store::Store;
 
@@ -22,7 +22,7 @@ impl Driver {
         match request {
             Request::Replica(request) => self.take_replica(call, request, deadline),
             Request::Appoint(request) => self.take_appoint(call, *request),
-            Request::Store(request) => self.take_store(call, request, deadline),
+            Request::Kv(request) => self.take_store(call, request, deadline),
             Request::Bulk(request) => self.take_bulk(call, &request),
         }
     }
@@ -73,29 +73,29 @@ impl Driver {
         self.work.push_back(Work::Node(event));
     }
 
-    fn take_store(&mut self, call: CallId, request: StoreRequest, deadline: Moment) {
+    fn take_store(&mut self, call: CallId, request: KvRequest, deadline: Moment) {
         let response = match request {
-            StoreRequest::Read { read } => return self.read(call, read, deadline),
-            StoreRequest::Watch { watch } => return self.watch(call, watch, deadline),
-            StoreRequest::Change { change } => match self.redirect() {
-                Some(refused) => StoreResponse::Change(ChangeReply::Refused(refused)),
+            KvRequest::Read { read } => return self.read(call, read, deadline),
+            KvRequest::Watch { watch } => return self.watch(call, watch, deadline),
+            KvRequest::Change { change } => match self.redirect() {
+                Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                 None => {
                     let event = CoordinatorEvent::Change { call, change, deadline };
                     return self.work.push_back(Work::Coordinator(event));
                 }
             },
-            StoreRequest::KeepAlive { lease, renew } => match self.redirect() {
-                Some(refused) => StoreResponse::KeepAlive(KeepAliveReply::Refused(refused)),
+            KvRequest::KeepAlive { lease, renew } => match self.redirect() {
+                Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
                 None => return self.query(call, Query::KeepAlive { lease, renew }, deadline),
             },
-            StoreRequest::Leases { lease } => StoreResponse::Leases(self.leases(lease)),
-            StoreRequest::Committed {} => StoreResponse::Committed(self.committed()),
-            StoreRequest::Coordinator {} => StoreResponse::Coordinator(self.coordinator_info()),
-            StoreRequest::Status {} => StoreResponse::Status(Box::new(self.status())),
+            KvRequest::Leases { lease } => KvResponse::Leases(self.leases(lease)),
+            KvRequest::Committed {} => KvResponse::Committed(self.committed()),
+            KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
+            KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
             // The shell fills them in.
-            StoreRequest::Metrics {} => StoreResponse::Metrics(Box::default()),
+            KvRequest::Metrics {} => KvResponse::Metrics(Box::default()),
         };
-        self.answer(call, Response::Store(response));
+        self.answer(call, Response::Kv(response));
     }
 
     fn leases(&self, lease: Option<LeaseId>) -> LeasesReply {
@@ -179,8 +179,8 @@ impl Driver {
         NodeStatus {
             cluster: myself.identity.map(|(cluster, _)| cluster),
             node: self.node.node(),
-            store: myself.store,
-            history: replica.history(),
+            disk_id: myself.disk_id,
+            incarnation: replica.incarnation(),
             role: self.role(),
             view: self.node.view().cloned(),
             promised: replica.promised(),
@@ -188,7 +188,7 @@ impl Driver {
             applied: replica.applied(),
             revision: store.map(Store::revision).unwrap_or_default(),
             durable_applied: replica.durable_applied(),
-            marked: replica.marked(),
+            lost_data: replica.lost_data(),
             needs_copy: !replica.has_state(),
             suspects: self.node.detector().suspected(self.now, self.node.settings()),
             keys: store.map_or(0, Store::keys) as u64,

@@ -1,10 +1,10 @@
 //! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
 
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
-use quorate_protocol::ids::{ClusterId, Fingerprint, Revision, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
+use quorate_protocol::rpc::kv::{Read, Watch};
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, Confirmed, ReplicaRequest};
-use quorate_protocol::rpc::store::{Read, Watch};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::View;
@@ -15,21 +15,21 @@ use crate::core::replica::Recovered;
 
 /// When applying begins and ends.
 #[derive(Default)]
-struct Times(Vec<(&'static str, Version)>);
+struct Times(Vec<(&'static str, EntryId)>);
 
 impl Observer for Times {
-    fn before_batch(&mut self, after: Version) {
+    fn before_batch(&mut self, after: EntryId) {
         self.0.push(("begins after", after));
     }
 
-    fn after_batch(&mut self, _after: Version, through: Version) {
+    fn after_batch(&mut self, _after: EntryId, through: EntryId) {
         self.0.push(("ends with", through));
     }
 }
 
 fn driver() -> Driver {
     let (address, public_address) = ("a:1".to_owned(), None);
-    let myself = NodeIdentity { address, public_address, store: StoreId(1), identity: None };
+    let myself = NodeIdentity { address, public_address, disk_id: DiskId(1), identity: None };
     let found = InitialState {
         node: Core::new(myself, Settings::default(), Recovered::default()),
         store: Store::new(),
@@ -43,7 +43,7 @@ fn driver() -> Driver {
 #[test]
 fn a_confirmation_is_dropped_with_its_last_read() {
     let mut driver = driver();
-    let confirmed = Confirmed { applied: Version::new(1, 9), fingerprint: Fingerprint::default() };
+    let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint: Fingerprint::default() };
     driver.reads.confirmed.push((confirmed, vec![(CallId(1), Txn::get("a"), Moment(5))]));
     driver.take(Moment(5), Input::Tick, &mut Times::default());
     assert!(driver.reads.confirmed.is_empty());
@@ -52,10 +52,10 @@ fn a_confirmation_is_dropped_with_its_last_read() {
 #[test]
 fn an_entry_that_takes_many_slices_begins_once() {
     let mut driver = driver();
-    let (short, long) = (Version::new(1, 1), Version::new(1, 2));
+    let (short, long) = (EntryId::new(1, 1), EntryId::new(1, 2));
     let delete = Operation::Delete(Delete::of(Range::Key("a".into())));
     let command = Command::Txn(Txn::of(vec![delete; 20_000]));
-    let entries = [Entry::barrier(short), Entry { version: long, token: None, command }];
+    let entries = [Entry::barrier(short), Entry { id: long, token: None, command }];
     driver.applying.written.extend(entries);
     driver.applying.through = long;
     let mut times = Times::default();
@@ -63,7 +63,7 @@ fn an_entry_that_takes_many_slices_begins_once() {
         driver.take(Moment(0), Input::ApplyMore, &mut times);
     }
     let expected = [
-        ("begins after", Version::ZERO),
+        ("begins after", EntryId::ZERO),
         ("ends with", short),
         ("begins after", short),
         ("ends with", long),
@@ -74,7 +74,7 @@ fn an_entry_that_takes_many_slices_begins_once() {
 #[test]
 fn an_entry_that_was_read_before_its_commit_is_not_used() {
     let (mut driver, mut times) = (driver(), Times::default());
-    let [first, replaced, second] = [(1, 1), (1, 2), (2, 2)].map(|(e, i)| Version::new(e, i));
+    let [first, replaced, second] = [(1, 1), (1, 2), (2, 2)].map(|(e, i)| EntryId::new(e, i));
     driver.applying.through = first;
     driver.take(Moment(0), Input::ApplyMore, &mut times);
     let Some(Output::Log(LogJob::Read { then, .. })) = driver.outputs().pop() else {
@@ -93,7 +93,7 @@ fn an_entry_that_was_read_before_its_commit_is_not_used() {
 fn one_turn_answers_only_so_many_watches() {
     let mut driver = driver();
     let put = Command::Txn(Txn::put("a", vec![0; 1 << 20]));
-    driver.store.as_mut().unwrap().apply(Version::new(1, 1), None, put);
+    driver.store.as_mut().unwrap().apply(EntryId::new(1, 1), None, put);
     let after = WatchPosition { revision: Revision(1), changes: 0 };
     for _turn in 0..2 {
         for call in (0..135).map(CallId) {
@@ -114,10 +114,10 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
         node: NodeId(1),
         settings: Settings::default(),
         nodes: quorate_golden_scripts::directory(&view.members),
-        history: view.history,
+        incarnation: view.incarnation,
         active: Some(view.clone()),
         newest: view.promise(),
-        marked: false,
+        lost_data: false,
     };
     driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut times);
     let mut refusals_at = |driver: &mut Driver, now: Moment| {
@@ -131,12 +131,12 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
     };
     assert_eq!(refusals_at(&mut driver, Moment(0)), 2, "its state is that of the last checkpoint");
 
-    let (barrier, mut batch) = (Version::new(1, 1), bytes::BytesMut::new());
+    let (barrier, mut batch) = (EntryId::new(1, 1), bytes::BytesMut::new());
     Entry::barrier(barrier).encode(&mut batch);
     let append = Append {
-        history: view.history,
+        incarnation: view.incarnation,
         promise: view.promise(),
-        prev: Version::ZERO,
+        prev: EntryId::ZERO,
         batch: batch.freeze(),
         committed: barrier,
         round: None,

@@ -6,14 +6,14 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::{Bytes, BytesMut};
-use quorate_protocol::ids::{Index, StoreId};
+use quorate_protocol::ids::{DiskId, Index};
 
+use super::epoch_index::EpochIndex;
 use super::error::OpenError;
 use super::files::{Files, LogFile};
 use super::offset_index::{Extent, OffsetIndex};
 use super::recover::{self, OpenReport, RecoveredLog, Segment};
 use super::segment::{self, FileName, SegmentHeader};
-use super::shape::Shape;
 use super::{Keep, LogOp, Meta, ReadError, frame, group, state};
 
 /// How many dropped segments are kept to be overwritten; others are removed. Reuse saves writing the blocks of a new
@@ -43,8 +43,8 @@ const ROUND_BYTES: u64 = 4096;
 /// How a log is kept on disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskOptions {
-    /// The store the log belongs to.
-    pub store: StoreId,
+    /// The disk the log belongs to.
+    pub disk_id: DiskId,
     /// The length of a segment, from [`SEGMENT_BYTES_MIN`] to [`SEGMENT_BYTES_MAX`]. A group that
     /// is longer gets a longer segment. May differ from the last time.
     pub segment_bytes: u64,
@@ -55,14 +55,14 @@ pub struct DiskOptions {
 impl DiskOptions {
     /// The default options, for a directory that may never have had a log.
     #[must_use]
-    pub const fn new(store: StoreId) -> Self {
-        Self { store, segment_bytes: SEGMENT_BYTES_DEFAULT, begun: false }
+    pub const fn new(disk_id: DiskId) -> Self {
+        Self { disk_id, segment_bytes: SEGMENT_BYTES_DEFAULT, begun: false }
     }
 }
 
 /// A node's log, in a directory that no other process uses.
 ///
-/// After an error from any call but `read`, the log refuses every further call, and `shape` and `meta` are no longer
+/// After an error from any call but `read`, the log refuses every further call, and `epoch_index` and `meta` are no longer
 /// valid. The caller must end the process, because a failed fsync must not be retried.
 #[derive(Debug)]
 pub struct DiskLog<F: Files> {
@@ -95,7 +95,7 @@ impl<F: Files> DiskLog<F> {
         let bounds = SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX;
         assert!(bounds.contains(&options.segment_bytes), "segments of {bounds:?} bytes");
         let (place, found) =
-            (files.place(), recover::recover(&files, options.store, options.begun)?);
+            (files.place(), recover::recover(&files, options.disk_id, options.begun)?);
         Self::finish_open(files, options, found)
             .map_err(|source| OpenError::Io { file: place, source })
     }
@@ -132,10 +132,10 @@ impl<F: Files> DiskLog<F> {
         Ok((log, report))
     }
 
-    /// Which versions it holds.
+    /// Which ids it holds.
     #[must_use]
-    pub fn shape(&self) -> &Shape {
-        &self.index.state.shape
+    pub fn epochs(&self) -> &EpochIndex {
+        &self.index.state.epochs
     }
 
     /// Its metadata.
@@ -174,7 +174,7 @@ impl<F: Files> DiskLog<F> {
     /// the log.
     pub fn read(&self, after: Index, bytes_max: usize) -> Result<Bytes, ReadError> {
         self.check_usable()?;
-        let base = self.shape().base();
+        let base = self.epochs().base();
         if after < base.index {
             return Err(ReadError::Dropped(base));
         }
@@ -213,8 +213,8 @@ impl<F: Files> DiskLog<F> {
             if !frames.is_empty() && frames.len().saturating_add(frame.len()) > bytes_max {
                 return Ok(false);
             }
-            let version = self.shape().version_at(index).expect("extents are within the shape");
-            if !frame::is_whole(frame, version) {
+            let entry_id = self.epochs().id_at(index).expect("extents are within the log");
+            if !frame::is_whole(frame, entry_id) {
                 return Err(damaged());
             }
             frames.extend_from_slice(frame);
@@ -306,7 +306,7 @@ impl<F: Files> DiskLog<F> {
             self.start_segment(bytes)?;
         }
         let segment = self.segments.back_mut().expect("one was started if there was none");
-        let salt = segment::salt(self.options.store, segment.number);
+        let salt = segment::salt(self.options.disk_id, segment.number);
         group::seal(&mut group, salt, self.sequence);
         let mut batches_at = segment.used + batches_at as u64;
         for op in ops {
@@ -332,13 +332,13 @@ impl<F: Files> DiskLog<F> {
         let needed = (segment::HEADER_BYTES as u64 + group_bytes).next_multiple_of(ROUND_BYTES);
         let number = self.highest_number.checked_add(1).ok_or_else(no_number_left)?;
         let header = SegmentHeader {
-            store: self.options.store,
+            disk_id: self.options.disk_id,
             number,
             previous: self.segments.back().map_or(0, |segment| segment.number),
             bytes: needed.max(self.options.segment_bytes),
             sequence: self.sequence,
             meta: self.index.state.meta,
-            last: self.index.state.shape.last(),
+            last: self.index.state.epochs.last(),
         };
         let name = FileName::Segment(number);
         let (file, is_new) = self.make_segment(&header).map_err(|error| at(name, &error))?;

@@ -7,7 +7,7 @@ use std::io;
 pub enum OpenError {
     /// A file is missing, or it does not belong there.
     #[error("{0}")]
-    Refused(String),
+    Foreign(String),
     /// A checkpoint is damaged.
     #[error("{0}")]
     Damaged(String),

@@ -1,7 +1,7 @@
-//! Reads the length and the version of frames without decoding entries.
+//! Reads the length and the id of frames without decoding entries.
 
 use quorate_protocol::entry::{FRAME_BODY_BYTES_MAX, FRAME_HEADER_BYTES, split_header};
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
 
 /// The length of the frame that begins here, header included; `None` if none does.
 pub(super) fn length(bytes: &[u8]) -> Option<usize> {
@@ -9,16 +9,16 @@ pub(super) fn length(bytes: &[u8]) -> Option<usize> {
     (body <= FRAME_BODY_BYTES_MAX).then_some(FRAME_HEADER_BYTES + body)
 }
 
-/// The version of the entry in this frame. An entry's encoding begins with it.
-pub(super) fn version(frame: &[u8]) -> Option<Version> {
+/// The id of the entry in this frame. An entry's encoding begins with it.
+pub(super) fn entry_id(frame: &[u8]) -> Option<EntryId> {
     let body = frame.get(FRAME_HEADER_BYTES..)?;
-    postcard::take_from_bytes(body).ok().map(|(version, _)| version)
+    postcard::take_from_bytes(body).ok().map(|(entry_id, _)| entry_id)
 }
 
-/// Whether this is exactly one frame, undamaged, of the entry with this version.
-pub(super) fn is_whole(frame: &[u8], expected: Version) -> bool {
+/// Whether this is exactly one frame, undamaged, of the entry with this id.
+pub(super) fn is_whole(frame: &[u8], expected: EntryId) -> bool {
     let Some((header, body)) = frame.split_first_chunk::<FRAME_HEADER_BYTES>() else {
         return false;
     };
-    split_header(*header) == (body.len(), crc32c::crc32c(body)) && version(frame) == Some(expected)
+    split_header(*header) == (body.len(), crc32c::crc32c(body)) && entry_id(frame) == Some(expected)
 }

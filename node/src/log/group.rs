@@ -31,8 +31,8 @@ impl<Batch> LogOp<Batch> {
             Self::Append { prev, last, batch } => LogOp::Append { prev, last, batch: new(batch)? },
             Self::Rebase(base) => LogOp::Rebase(base),
             Self::DurableApplied(applied) => LogOp::DurableApplied(applied),
-            Self::Mark(marked) => LogOp::Mark(marked),
-            Self::History(history) => LogOp::History(history),
+            Self::Mark(lost_data) => LogOp::Mark(lost_data),
+            Self::Incarnation(incarnation) => LogOp::Incarnation(incarnation),
         })
     }
 }

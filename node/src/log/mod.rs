@@ -18,8 +18,8 @@
 //!
 //! Segments have their full length from the beginning and never change it. Dropped ones are overwritten, and new ones
 //! are filled with zeros a little ahead. So the sync of a group rarely has metadata to write. A segment's header has
-//! everything needed to start reading there: the store, the segment's number and length, the number of the segment
-//! before it, the sequence number of its first group, `Meta`, and the log's last version at that point. It is synced
+//! everything needed to start reading there: the disk, the segment's number and length, the number of the segment
+//! before it, the sequence number of its first group, `Meta`, and the log's last id at that point. It is synced
 //! before the file gets its `log-` name, so a `log-` file without a good header was damaged later. The encodings are in
 //! `segment.rs` and `group.rs`.
 //!
@@ -42,7 +42,7 @@
 //!
 //! # Why stale bytes are never taken for a group
 //!
-//! Segment numbers only rise, and the salt is a hash of store and number. So groups that an overwritten file held
+//! Segment numbers only rise, and the salt is a hash of disk and number. So groups that an overwritten file held
 //! before have the wrong salt.
 //!
 //! Within a segment, a group is written only when the one before it is durable, and directly after it. So if a valid
@@ -67,7 +67,7 @@
 //!
 //! # Modules
 //!
-//! * [`shape`], `state`: which versions the log holds; what an op does to them and to the metadata.
+//! * [`epoch_index`], `state`: which ids the log holds; what an op does to them and to the metadata.
 //! * [`files`]: the directory. `testing/faulty-disk` simulates one for tests.
 //! * [`error`]: why a log cannot be opened.
 //! * `frame`, `group`, `segment`: the encodings.
@@ -78,8 +78,8 @@
 use std::io;
 
 use bytes::Bytes;
-use quorate_protocol::ids::{History, Index};
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{Incarnation, Index};
 use serde::{Deserialize, Serialize};
 
 mod state;
@@ -94,19 +94,19 @@ pub mod disk;
 
 pub use self::group::GROUP_BYTES_MAX;
 pub use self::state::LogState;
-pub use quorate_protocol::shape;
+pub use quorate_protocol::epoch_index;
 
 /// The log's metadata, as durable as the entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// The history of the entries.
-    pub history: History,
+    /// The incarnation of the entries.
+    pub incarnation: Incarnation,
     /// The newest promise (INV-3).
     pub promised: Promise,
     /// The last entry of the newest checkpoint that was recorded here.
-    pub durable_applied: Version,
+    pub durable_applied: EntryId,
     /// The node lost data that it had acknowledged: it counts in no quorum.
-    pub marked: bool,
+    pub lost_data: bool,
 }
 
 /// One change of the log. On disk it has the length of a batch in place of the batch, and the order of the variants and
@@ -121,22 +121,22 @@ pub enum LogOp<Batch = Bytes> {
     /// if the batch is empty (then `last` is `prev`).
     Append {
         /// The entry they follow.
-        prev: Version,
+        prev: EntryId,
         /// The last of them.
-        last: Version,
+        last: EntryId,
         /// Their frames, checked by the caller (`decode_batch`) and kept verbatim.
         batch: Batch,
     },
     /// A copied state is on disk up to exactly here. The log becomes empty with this base, and durable applied moves to
     /// it, even downward.
-    Rebase(Version),
+    Rebase(EntryId),
     /// The state is on disk up to here; only ever upward, and not beyond the log's last entry.
-    DurableApplied(Version),
+    DurableApplied(EntryId),
     /// The mark is set or lifted.
     Mark(bool),
-    /// A higher history begins, and everything else stays. A node that copied the history also writes a `Rebase`; one
+    /// A higher incarnation begins, and everything else stays. A node that copied the incarnation also writes a `Rebase`; one
     /// that begins it keeps its entries.
-    History(History),
+    Incarnation(Incarnation),
 }
 
 /// Why entries cannot be read.
@@ -144,7 +144,7 @@ pub enum LogOp<Batch = Bytes> {
 pub enum ReadError {
     /// They were dropped.
     #[error("the log starts after {0}; older entries need a state copy")]
-    Dropped(Version),
+    Dropped(EntryId),
     /// An entry was damaged since it was written. Nothing of it was returned.
     #[error("entry {index} is damaged: byte {offset} of {file}; copy it from a peer")]
     Damaged {

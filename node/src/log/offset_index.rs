@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
-use quorate_protocol::version::Version;
 
 use super::LogOp;
-use super::shape::Shape;
+use super::epoch_index::EpochIndex;
 use super::state::{BrokenRule, LogState};
 
 /// Consecutive entries in one segment: those of one append, or what later cuts left of them.
@@ -43,8 +43,8 @@ pub(super) struct OffsetIndex {
 
 impl OffsetIndex {
     /// Drops all entries and begins after `base`. The metadata stays.
-    pub(super) fn restart(&mut self, base: Version) {
-        self.state.shape = Shape::empty(base);
+    pub(super) fn restart(&mut self, base: EntryId) {
+        self.state.epochs = EpochIndex::empty(base);
         self.extents.clear();
     }
 
@@ -84,7 +84,7 @@ impl OffsetIndex {
     /// Forgets what is in this segment or an earlier one.
     pub(super) fn drop_segments(&mut self, segment: u64) {
         if let Some(index) = self.last_within(segment) {
-            self.state.shape.drop_through(index);
+            self.state.epochs.drop_through(index);
             let end = self.extents.partition_point(|extent| extent.segment <= segment);
             self.extents.drain(..end);
         }
@@ -109,15 +109,15 @@ impl OffsetIndex {
         if batch.is_empty() {
             return;
         }
-        let shape = &self.state.shape;
-        let first = self.extents.back().map_or(shape.base().index, Extent::last).next();
+        let epochs = &self.state.epochs;
+        let first = self.extents.back().map_or(epochs.base().index, Extent::last).next();
         let small = |number: u64| u32::try_from(number).expect("bounded by the segment");
         self.extents.push_back(Extent {
             first,
             segment,
             offset: small(at),
             bytes: small(batch.len() as u64),
-            count: small(shape.last().index.0 - first.0 + 1),
+            count: small(epochs.last().index.0 - first.0 + 1),
         });
     }
 }

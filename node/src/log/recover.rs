@@ -5,13 +5,13 @@
 use std::io;
 
 use bytes::Bytes;
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 
+use super::epoch_index::EpochIndex;
 use super::error::OpenError;
 use super::files::{Files, LogFile};
 use super::offset_index::OffsetIndex;
 use super::segment::{self, FileName, SegmentHeader};
-use super::shape::Shape;
 use super::state::{BrokenRule, LogState};
 use super::{LogOp, group};
 
@@ -71,7 +71,7 @@ pub(super) struct RecoveredLog<File> {
 /// Reads everything in the directory.
 pub(super) fn recover<F: Files>(
     files: &F,
-    store: StoreId,
+    disk_id: DiskId,
     begun: bool,
 ) -> Result<RecoveredLog<F::File>, OpenError> {
     let place = files.place();
@@ -92,7 +92,7 @@ pub(super) fn recover<F: Files>(
     for name in names {
         if let FileName::Segment(number) = name {
             numbers.push(number);
-            found.push(open_segment(files, number, store)?);
+            found.push(open_segment(files, number, disk_id)?);
         } else {
             log.others.push(name);
         }
@@ -119,11 +119,11 @@ pub(super) fn recover<F: Files>(
         log.read_segment(segment, &header, end)?;
     }
 
-    let LogState { meta, shape } = &mut log.index.state;
+    let LogState { meta, epochs } = &mut log.index.state;
     let lost = match log.segments.first() {
         // A log never begins after durable applied. This one lost the acknowledged group that recorded it, or its
         // oldest segments.
-        Some(oldest) if shape.base() > meta.durable_applied => {
+        Some(oldest) if epochs.base() > meta.durable_applied => {
             let file = FileName::Segment(oldest.number).to_string();
             let what = format!("the log's end is damaged, or a file older than {file} is missing");
             Some(Rot { file, offset: 0, what })
@@ -137,9 +137,9 @@ pub(super) fn recover<F: Files>(
     log.report.rot = log.report.rot.take().or(bad_header).or(lost);
     if log.report.rot.is_some() {
         // The next segment's header carries the mark, so it is as durable as the loss.
-        meta.marked = true;
+        meta.lost_data = true;
         // The base never passes durable applied, so the group that recorded the higher value was lost.
-        meta.durable_applied = meta.durable_applied.max(shape.base());
+        meta.durable_applied = meta.durable_applied.max(epochs.base());
     }
     numbers.retain(|it| log.segments.binary_search_by_key(it, |valid| valid.number).is_err());
     log.report.set_aside = numbers.iter().map(|it| FileName::Lost(*it).to_string()).collect();
@@ -153,7 +153,7 @@ type FoundSegment<File> = (Segment<File>, Result<SegmentHeader, Rot>);
 fn open_segment<F: Files>(
     files: &F,
     number: u64,
-    store: StoreId,
+    disk_id: DiskId,
 ) -> Result<FoundSegment<F::File>, OpenError> {
     let name = FileName::Segment(number).to_string();
     let failed = |source| io_error(&name, source);
@@ -168,11 +168,11 @@ fn open_segment<F: Files>(
     let header = match SegmentHeader::decode(&header, &name)? {
         None => rot(0, "its header".to_owned()),
         Some(header) => {
-            check_store(&name, header.store, store)?;
+            check_store(&name, header.disk_id, disk_id)?;
             if header.number != number {
                 let written = FileName::Segment(header.number);
                 let why = format!("{name} was written as {written}; give it that name back");
-                return Err(OpenError::Refused(why));
+                return Err(OpenError::Foreign(why));
             }
             if header.bytes == bytes {
                 Ok(header)
@@ -204,7 +204,7 @@ fn check_start(
         }
         _ => return Ok(()),
     };
-    Err(OpenError::Refused(format!(
+    Err(OpenError::Foreign(format!(
         "{} is missing; put it back, or start the node in an empty directory: \
          it then joins as a new node",
         FileName::Segment(missing)
@@ -222,16 +222,16 @@ impl<File: LogFile> RecoveredLog<File> {
     ) -> Result<(), OpenError> {
         let name = FileName::Segment(segment.number).to_string();
         let broken = |offset: usize, rule: BrokenRule| {
-            OpenError::Refused(format!(
+            OpenError::Foreign(format!(
                 "{name} holds what does not belong there, at byte {offset} ({rule}); \
-                 put the store's own files back, or start the node in an empty directory"
+                 put the disk's own files back, or start the node in an empty directory"
             ))
         };
         let state = &mut self.index.state;
         if self.segments.is_empty() {
             self.sequence = header.sequence;
-            state.shape = Shape::empty(header.last);
-        } else if header.sequence != self.sequence || header.last != state.shape.last() {
+            state.epochs = EpochIndex::empty(header.last);
+        } else if header.sequence != self.sequence || header.last != state.epochs.last() {
             return Err(broken(0, "a segment goes on where the one before it ends"));
         }
         state.meta = header.meta;
@@ -245,7 +245,7 @@ impl<File: LogFile> RecoveredLog<File> {
         let mut content = vec![0; bytes];
         segment.file.read_at(0, &mut content).map_err(failed)?;
         let content = Bytes::from(content);
-        let salt = segment::salt(header.store, header.number);
+        let salt = segment::salt(header.disk_id, header.number);
         let (mut at, mut last_group) = (segment::HEADER_BYTES, None);
         while end.is_none_or(|end| self.sequence < end) {
             let rest = &content[at..];
@@ -282,7 +282,7 @@ impl<File: LogFile> RecoveredLog<File> {
         let mut at = at as u64 + header.batches_at();
         for op in &header.ops(group).ok_or("a group consists of ops")? {
             if let LogOp::Append { prev, .. } = op
-                && prev.index < self.index.state.shape.base().index
+                && prev.index < self.index.state.epochs.base().index
             {
                 // It cuts the log back to an entry of a segment that was dropped later. Then the log begins at the cut.
                 // `recover` finds out whether it begins too late.
@@ -295,14 +295,14 @@ impl<File: LogFile> RecoveredLog<File> {
     }
 }
 
-/// Fails if a file belongs to another store.
-pub(crate) fn check_store(file: &str, found: StoreId, expected: StoreId) -> Result<(), OpenError> {
+/// Fails if a file belongs to another disk.
+pub(crate) fn check_store(file: &str, found: DiskId, expected: DiskId) -> Result<(), OpenError> {
     if found == expected {
         return Ok(());
     }
-    Err(OpenError::Refused(format!(
-        "{file} belongs to store {found}, and this is store {expected}; \
-         put the store's own files back, or start the node in an empty directory"
+    Err(OpenError::Foreign(format!(
+        "{file} belongs to disk {found}, and this is disk {expected}; \
+         put the disk's own files back, or start the node in an empty directory"
     )))
 }
 

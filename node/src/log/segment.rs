@@ -14,9 +14,9 @@
 
 use std::fmt;
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::exact;
-use quorate_protocol::ids::StoreId;
-use quorate_protocol::version::Version;
+use quorate_protocol::ids::DiskId;
 use serde::{Deserialize, Serialize};
 
 use super::Meta;
@@ -34,8 +34,8 @@ const BODY_AT: usize = 20;
 /// Everything needed to start at a segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SegmentHeader {
-    /// The store the log belongs to.
-    pub(super) store: StoreId,
+    /// The disk the log belongs to.
+    pub(super) disk_id: DiskId,
     /// The segment's number, also in its name.
     pub(super) number: u64,
     /// The segment before it in the chain; zero is none.
@@ -47,7 +47,7 @@ pub(super) struct SegmentHeader {
     /// The metadata at its beginning.
     pub(super) meta: Meta,
     /// The log's last entry at its beginning.
-    pub(super) last: Version,
+    pub(super) last: EntryId,
 }
 
 impl SegmentHeader {
@@ -78,7 +78,7 @@ impl SegmentHeader {
             return Ok(None);
         }
         if format != FORMAT {
-            return Err(OpenError::Refused(format!(
+            return Err(OpenError::Foreign(format!(
                 "{file} is of log format {format}, and this program knows format {FORMAT} only; \
                  run the version of quorate that wrote it"
             )));
@@ -93,9 +93,9 @@ fn checksum(header: &[u8]) -> u32 {
 }
 
 /// The value that marks the groups of a segment; every segment has its own.
-pub(super) fn salt(store: StoreId, number: u64) -> u64 {
+pub(super) fn salt(disk_id: DiskId, number: u64) -> u64 {
     let mut name = [0; 24];
-    name[..16].copy_from_slice(&store.0.to_le_bytes());
+    name[..16].copy_from_slice(&disk_id.0.to_le_bytes());
     name[16..].copy_from_slice(&number.to_le_bytes());
     xxhash_rust::xxh3::xxh3_64(&name)
 }

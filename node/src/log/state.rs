@@ -1,20 +1,20 @@
-//! Applies ops to a log's shape and metadata, and checks the rules of the log.
+//! Applies ops to a log's epochs and metadata, and checks the rules of the log.
 
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, decode_batch};
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
 
-use super::shape::Shape;
+use super::epoch_index::EpochIndex;
 use super::{LogOp, Meta, frame};
 
-/// The shape and the metadata of a log.
+/// The epochs and the metadata of a log.
 ///
 /// Between ops, the base is at or below durable applied, and that is at or below the last entry.
 #[derive(Clone, Debug, Default)]
 pub struct LogState {
     /// The metadata.
     pub meta: Meta,
-    /// The versions of the entries.
-    pub shape: Shape,
+    /// The ids of the entries.
+    pub epochs: EpochIndex,
 }
 
 /// The rule that an op breaks. In a write that is a bug; in a file it means that no log wrote it.
@@ -30,7 +30,7 @@ impl LogState {
             }
             LogOp::Append { prev, batch, last } => self.append(*prev, batch, *last)?,
             LogOp::Rebase(base) => {
-                self.shape = Shape::empty(*base);
+                self.epochs = EpochIndex::empty(*base);
                 self.meta.durable_applied = *base;
             }
             LogOp::DurableApplied(applied) => {
@@ -38,10 +38,13 @@ impl LogState {
                 self.meta.durable_applied = *applied;
                 self.check()?;
             }
-            LogOp::Mark(marked) => self.meta.marked = *marked,
-            LogOp::History(history) => {
-                ensure(*history > self.meta.history, "a new history is higher than the old")?;
-                self.meta.history = *history;
+            LogOp::Mark(lost_data) => self.meta.lost_data = *lost_data,
+            LogOp::Incarnation(incarnation) => {
+                ensure(
+                    *incarnation > self.meta.incarnation,
+                    "a new incarnation is higher than the old",
+                )?;
+                self.meta.incarnation = *incarnation;
             }
         }
         Ok(())
@@ -50,19 +53,19 @@ impl LogState {
     /// Checks that durable applied is at or below the last entry. Whether the base is below it can only be checked when
     /// the whole log is read.
     pub(super) fn check(&self) -> Result<(), BrokenRule> {
-        let (applied, last) = (self.meta.durable_applied, self.shape.last());
+        let (applied, last) = (self.meta.durable_applied, self.epochs.last());
         let within = applied <= last && applied.index <= last.index;
         ensure(within, "what is applied is in the log or below it")
     }
 
-    fn append(&mut self, prev: Version, batch: &[u8], last: Version) -> Result<(), BrokenRule> {
-        ensure(self.shape.holds(prev), "an append follows an entry that the log holds")?;
+    fn append(&mut self, prev: EntryId, batch: &[u8], last: EntryId) -> Result<(), BrokenRule> {
+        ensure(self.epochs.holds(prev), "an append follows an entry that the log holds")?;
         ensure(
             prev.index >= self.meta.durable_applied.index,
             "what is durably applied is never cut off",
         )?;
         ensure(batch.is_empty() == (last == prev), "an append says where it ends")?;
-        self.shape.cut_after(prev.index);
+        self.epochs.cut_after(prev.index);
         if batch.is_empty() {
             return Ok(());
         }
@@ -73,24 +76,24 @@ impl LogState {
         let count = last.index.0.saturating_sub(prev.index.0);
         let frames_max = (batch.len() / FRAME_HEADER_BYTES) as u64;
         ensure((1..=frames_max).contains(&count), "an append says where it ends")?;
-        self.shape.extend(last);
+        self.epochs.extend(last);
         Ok(())
     }
 
     /// Adds the entries of a batch in which the epoch changes.
-    fn extend_by_frames(&mut self, batch: &[u8], last: Version) -> Result<(), BrokenRule> {
+    fn extend_by_frames(&mut self, batch: &[u8], last: EntryId) -> Result<(), BrokenRule> {
         let mut rest = batch;
         while !rest.is_empty() {
             let length = frame::length(rest).filter(|length| *length <= rest.len());
             let (this, behind) = rest.split_at(length.ok_or("a batch consists of frames")?);
-            let version = frame::version(this).ok_or("a frame holds an entry")?;
-            let before = self.shape.last();
-            let follows = version.index.follows(before.index) && version.epoch >= before.epoch;
+            let entry_id = frame::entry_id(this).ok_or("a frame holds an entry")?;
+            let before = self.epochs.last();
+            let follows = entry_id.index.follows(before.index) && entry_id.epoch >= before.epoch;
             ensure(follows, "entries follow one another")?;
-            self.shape.extend(version);
+            self.epochs.extend(entry_id);
             rest = behind;
         }
-        ensure(self.shape.last() == last, "an append says where it ends")
+        ensure(self.epochs.last() == last, "an append says where it ends")
     }
 }
 
@@ -100,7 +103,7 @@ pub(super) fn debug_check(ops: &[LogOp]) {
         for op in ops {
             let LogOp::Append { prev, batch, last } = op else { continue };
             let frames = decode_batch(*prev, batch).expect("batches are checked by the caller");
-            let end = frames.last().map_or(*prev, |frame| frame.entry.version);
+            let end = frames.last().map_or(*prev, |frame| frame.entry.id);
             assert_eq!(end, *last, "an append says where it ends");
         }
     }
@@ -114,21 +117,21 @@ fn ensure(holds: bool, rule: BrokenRule) -> Result<(), BrokenRule> {
 mod tests {
     use bytes::{Bytes, BytesMut};
     use quorate_protocol::entry::Entry;
-    use quorate_protocol::ids::{Epoch, History, NodeId};
-    use quorate_protocol::version::Promise;
+    use quorate_protocol::entry_id::Promise;
+    use quorate_protocol::ids::{Epoch, Incarnation, NodeId};
 
     use super::*;
 
     fn append(prev: (u64, u64), entries: &[(u64, u64)]) -> LogOp {
         let mut batch = BytesMut::new();
         for (epoch, index) in entries {
-            Entry::barrier(Version::new(*epoch, *index)).encode(&mut batch);
+            Entry::barrier(EntryId::new(*epoch, *index)).encode(&mut batch);
         }
         let last = entries.last().unwrap_or(&prev);
         LogOp::Append {
-            prev: Version::new(prev.0, prev.1),
+            prev: EntryId::new(prev.0, prev.1),
             batch: batch.freeze(),
-            last: Version::new(last.0, last.1),
+            last: EntryId::new(last.0, last.1),
         }
     }
 
@@ -146,14 +149,14 @@ mod tests {
     fn broken_rules_are_reported() {
         let cut = append((1, 1), &[]);
         let entries = append((0, 0), &[(1, 1), (1, 2)]);
-        let applied = LogOp::DurableApplied(Version::new(1, 2));
+        let applied = LogOp::DurableApplied(EntryId::new(1, 2));
         let LogOp::Append { batch, .. } = &entries else { unreachable!() };
         let wrong_end =
-            LogOp::Append { prev: Version::ZERO, batch: batch.clone(), last: Version::new(1, 3) };
+            LogOp::Append { prev: EntryId::ZERO, batch: batch.clone(), last: EntryId::new(1, 3) };
         let garbage = LogOp::Append {
-            prev: Version::ZERO,
+            prev: EntryId::ZERO,
             batch: Bytes::from_static(b"no frames"),
-            last: Version::new(1, 1),
+            last: EntryId::new(1, 1),
         };
         let table: &[(&[LogOp], &str)] = &[
             (&[promise(2, 1), promise(1, 1)], "never taken back"),
@@ -161,8 +164,8 @@ mod tests {
             (&[append((1, 1), &[(1, 2)])], "the log holds"),
             (&[entries.clone(), applied.clone(), cut], "never cut off"),
             (std::slice::from_ref(&applied), "in the log or below"),
-            (&[entries, applied.clone(), LogOp::DurableApplied(Version::new(1, 1))], "never falls"),
-            (&[LogOp::History(History(0))], "higher than the old"),
+            (&[entries, applied.clone(), LogOp::DurableApplied(EntryId::new(1, 1))], "never falls"),
+            (&[LogOp::Incarnation(Incarnation(0))], "higher than the old"),
             (&[wrong_end], "where it ends"),
             (&[garbage], "consists of frames"),
         ];

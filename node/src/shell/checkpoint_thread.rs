@@ -5,12 +5,12 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 
 use super::Error;
 use super::inbox::{Inbox, Input};
 use crate::checkpoint::{self, Replaced, Writer};
-use crate::driver::{self, CheckpointOutcome, CheckpointStep};
+use crate::driver::{self, CheckpointReply, CheckpointStep};
 
 /// After writing a part of our own state, the thread pauses this many times as long, unless it is urgent. That leaves
 /// the disk to the log.
@@ -23,12 +23,12 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) fn run(
     steps: &Receiver<(u64, CheckpointStep)>,
     dir: &Path,
-    store: StoreId,
+    store: DiskId,
     inbox: &Inbox,
 ) {
     let mut writer: Option<Writer> = None;
     let mut replaced = None;
-    let more = |()| CheckpointOutcome::More;
+    let more = |()| CheckpointReply::More;
     while let Some((number, step)) = next_step(steps, replaced.take()) {
         // Without a writer, the checkpoint has failed. Ignore the parts that were still on their way.
         let result = match step {
@@ -50,7 +50,7 @@ pub(super) fn run(
                 let Some(writer) = writer.take() else { continue };
                 writer.end().map(|(copied, old)| {
                     replaced = old;
-                    CheckpointOutcome::Done { at, copied: copied.map(Box::new) }
+                    CheckpointReply::Done { at, copied: copied.map(Box::new) }
                 })
             }
             CheckpointStep::GiveUp => {
@@ -69,9 +69,9 @@ pub(super) fn run(
         };
         let outcome = result.unwrap_or_else(|error| {
             writer = None;
-            CheckpointOutcome::Failed(error.to_string())
+            CheckpointReply::Failed(error.to_string())
         });
-        inbox.drive(driver::Input::CheckpointOutcome(number, outcome));
+        inbox.drive(driver::Input::CheckpointReply(number, outcome));
     }
 }
 

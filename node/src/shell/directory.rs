@@ -12,7 +12,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, Owner};
-use quorate_protocol::ids::{ClusterId, NodeId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 
 use super::identity::{parse, print};
 
@@ -37,27 +37,27 @@ const OWNER: Owner = Owner { role: "node", file: "node", lock: "lock" };
 pub(crate) struct Directory {
     dir: PathBuf,
     _lock: File,
-    pub(crate) store: StoreId,
+    pub(crate) disk_id: DiskId,
     pub(crate) identity: Option<(ClusterId, NodeId)>,
 }
 
 impl Directory {
-    /// Opens a node's directory, or creates one for the store `new_store` if there is none.
-    pub(crate) fn open(dir: &Path, new_store: StoreId) -> Result<Self, DirectoryError> {
+    /// Opens a node's directory, or creates one for the disk `new_disk` if there is none.
+    pub(crate) fn open(dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
         let lock = quorate_disk::claim(dir, OWNER)?;
         let file = dir.join(OWNER.file);
         let text = match fs::read_to_string(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
-                let (store, identity) = (new_store, None);
-                let made = Self { dir: dir.to_owned(), _lock: lock, store, identity };
+                let (disk_id, identity) = (new_disk, None);
+                let made = Self { dir: dir.to_owned(), _lock: lock, disk_id, identity };
                 made.write()?;
                 return Ok(made);
             }
             read => read.map_err(DirError::at(&file))?,
         };
-        let (store, identity) =
+        let (disk_id, identity) =
             parse(&text).map_err(|why| DirectoryError::Unreadable { file, why })?;
-        Ok(Self { dir: dir.to_owned(), _lock: lock, store, identity })
+        Ok(Self { dir: dir.to_owned(), _lock: lock, disk_id, identity })
     }
 
     /// Persists the identity of the node.
@@ -72,7 +72,7 @@ impl Directory {
 
     /// Replaces the identity file as a whole, durably.
     fn write(&self) -> Result<(), DirectoryError> {
-        let text = print(self.store, self.identity);
+        let text = print(self.disk_id, self.identity);
         let replaced = quorate_disk::replace(&self.dir, OWNER.file, text.as_bytes());
         Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
     }
@@ -93,14 +93,14 @@ mod tests {
     #[test]
     fn every_flipped_byte_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Directory::open(dir.path(), StoreId(7)).unwrap());
+        drop(Directory::open(dir.path(), DiskId(7)).unwrap());
         let file = dir.path().join("node");
         let good = fs::read(&file).unwrap();
         for at in 0..good.len() - 1 {
             let mut bad = good.clone();
             bad[at] ^= 1;
             fs::write(&file, &bad).unwrap();
-            let error = Directory::open(dir.path(), StoreId(8)).unwrap_err();
+            let error = Directory::open(dir.path(), DiskId(8)).unwrap_err();
             assert!(matches!(error, DirectoryError::Unreadable { .. }), "byte {at}: {error}");
             assert_eq!(fs::read(&file).unwrap(), bad);
         }

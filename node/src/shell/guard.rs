@@ -1,20 +1,19 @@
 //! Access control: refuses what a client may not do, before the driver sees it.
 
-use quorate_protocol::access::{AUDIT, Access, Peer};
+use quorate_protocol::access::{AUDIT, Access, Principal};
 use quorate_protocol::command::{Command, Range};
-use quorate_protocol::rpc::store::{
-    ChangeReply, KeepAliveReply, LeasesReply, ReadReply, Refused, StoreRequest, StoreResponse,
-    WatchReply,
+use quorate_protocol::rpc::kv::{
+    ChangeReply, KeepAliveReply, KvRequest, KvResponse, LeasesReply, ReadReply, Refused, WatchReply,
 };
 
 use super::Shell;
 
 impl Shell {
     /// The refusal of a request that this client may not make.
-    pub(super) fn guard(&self, who: &Peer, request: &StoreRequest) -> Option<StoreResponse> {
+    pub(super) fn guard(&self, who: &Principal, request: &KvRequest) -> Option<KvResponse> {
         let node = self.driver.node();
         let access = &node.settings().access;
-        let is_machine = *who == Peer::Machine;
+        let is_machine = *who == Principal::Machine;
         if !is_machine && !node.is_registered() && self.cluster.credentials().tls.is_some() {
             // The access rules are not known yet.
             return refuse(request, Refused::NotServing);
@@ -28,18 +27,18 @@ impl Shell {
     }
 
     /// Which part of a request is not allowed, if any.
-    fn denied(&self, access: &Access, who: &Peer, request: &StoreRequest) -> Option<String> {
+    fn denied(&self, access: &Access, who: &Principal, request: &KvRequest) -> Option<String> {
         let keys = |(keys, writes): (Range, bool)| {
             format!("{} {keys}", if writes { "write" } else { "read" })
         };
-        let unknown = || (!access.knows_peer(who)).then(|| "use leases".to_owned());
+        let unknown = || (!access.knows(who)).then(|| "use leases".to_owned());
         match request {
-            StoreRequest::Read { read } => access.denies_txn(who, &read.txn).map(keys),
-            StoreRequest::Watch { watch } => {
+            KvRequest::Read { read } => access.denies_txn(who, &read.txn).map(keys),
+            KvRequest::Watch { watch } => {
                 let may = access.allows(who, &watch.range, false);
                 (!may).then(|| keys((watch.range.clone(), false)))
             }
-            StoreRequest::Change { change } => match &change.command {
+            KvRequest::Change { change } => match &change.command {
                 Command::Revoke { lease, .. } => {
                     // The keys of the lease are deleted with it. This misses keys whose write is not applied yet.
                     let held = self.driver.store().and_then(|store| store.lease(*lease));
@@ -51,26 +50,24 @@ impl Shell {
                 Command::Grant { .. } => unknown(),
                 command => access.denies(who, command).map(keys),
             },
-            StoreRequest::KeepAlive { .. } => unknown(),
-            StoreRequest::Leases { .. } => Some("list leases".to_owned()),
-            StoreRequest::Metrics {} => Some("read metrics".to_owned()),
-            StoreRequest::Committed {} | StoreRequest::Coordinator {} | StoreRequest::Status {} => {
-                None
-            }
+            KvRequest::KeepAlive { .. } => unknown(),
+            KvRequest::Leases { .. } => Some("list leases".to_owned()),
+            KvRequest::Metrics {} => Some("read metrics".to_owned()),
+            KvRequest::Committed {} | KvRequest::Coordinator {} | KvRequest::Status {} => None,
         }
     }
 }
 
 /// The refusal of a request; `None` for requests that are always allowed.
-fn refuse(request: &StoreRequest, why: Refused) -> Option<StoreResponse> {
+fn refuse(request: &KvRequest, why: Refused) -> Option<KvResponse> {
     Some(match request {
-        StoreRequest::Read { .. } => StoreResponse::Read(ReadReply::Refused(why)),
-        StoreRequest::Change { .. } => StoreResponse::Change(ChangeReply::Refused(why)),
-        StoreRequest::Watch { .. } => StoreResponse::Watch(WatchReply::Refused(why)),
-        StoreRequest::KeepAlive { .. } => StoreResponse::KeepAlive(KeepAliveReply::Refused(why)),
-        StoreRequest::Leases { .. } => StoreResponse::Leases(LeasesReply::Refused(why)),
-        StoreRequest::Metrics {} => StoreResponse::Metrics(Box::default()),
-        StoreRequest::Committed {} | StoreRequest::Coordinator {} | StoreRequest::Status {} => {
+        KvRequest::Read { .. } => KvResponse::Read(ReadReply::Refused(why)),
+        KvRequest::Change { .. } => KvResponse::Change(ChangeReply::Refused(why)),
+        KvRequest::Watch { .. } => KvResponse::Watch(WatchReply::Refused(why)),
+        KvRequest::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(why)),
+        KvRequest::Leases { .. } => KvResponse::Leases(LeasesReply::Refused(why)),
+        KvRequest::Metrics {} => KvResponse::Metrics(Box::default()),
+        KvRequest::Committed {} | KvRequest::Coordinator {} | KvRequest::Status {} => {
             return None;
         }
     })

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem, thread};
 
 use dashmap::DashMap;
-use quorate_protocol::ids::{NodeId, StoreId};
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Directory;
@@ -118,8 +118,8 @@ impl SharedBeats {
     }
 }
 
-/// Where a node listens, and the store that must answer there.
-type Place = (String, StoreId);
+/// Where a node listens, and the disk that must answer there.
+type Place = (String, DiskId);
 
 /// The core's end of the heartbeat thread. The thread ends when this is dropped.
 pub(crate) struct HeartbeatThread {
@@ -151,7 +151,7 @@ impl HeartbeatThread {
     pub(crate) fn set_peers(&mut self, me: Option<NodeId>, nodes: &Directory) {
         let others = nodes.iter().filter(|(node, _)| Some(**node) != me);
         let peers: BTreeMap<NodeId, Place> =
-            others.map(|(node, known)| (*node, (known.address.clone(), known.store))).collect();
+            others.map(|(node, known)| (*node, (known.address.clone(), known.disk_id))).collect();
         self.callers.retain(|node, (place, caller)| {
             let keep = peers.get(node) == Some(place);
             if !keep {
@@ -161,8 +161,9 @@ impl HeartbeatThread {
         });
         for (node, place) in peers {
             self.callers.entry(node).or_insert_with(|| {
-                let (address, store) = place.clone();
-                let link = Link::to_store(store, address, Service::Heartbeat, self.cluster.clone());
+                let (address, disk_id) = place.clone();
+                let link =
+                    Link::to_disk(disk_id, address, Service::Heartbeat, self.cluster.clone());
                 let calls = call(node, link, Arc::clone(&self.beats), self.inbox.clone());
                 (place, self.runtime.spawn(calls))
             });
@@ -217,7 +218,7 @@ async fn call(
                 answered = true;
                 beats.hear(theirs);
             }
-            Ok(Err(CallError::NotSent(ConnectError::Refused { .. }))) => {
+            Ok(Err(CallError::NotSent(ConnectError::NoListener { .. }))) => {
                 inbox.drive(Input::Heard(Event::RefusedBy(node)));
             }
             // The connection broke. Call again at once, to see whether the address refuses another one.
@@ -249,10 +250,10 @@ mod tests {
     use super::*;
     use crate::shell::inbox;
 
-    const PEER: StoreId = StoreId(7);
+    const PEER: DiskId = DiskId(7);
 
     fn beat() -> Beat {
-        Beat { node: NodeId(1), store: PEER, ..Beat::default() }
+        Beat { node: NodeId(1), disk_id: PEER, ..Beat::default() }
     }
 
     #[test]
@@ -282,7 +283,7 @@ mod tests {
         ours.publish(Some(beat()));
         ours.set_pace(Duration::from_secs(60), Duration::from_secs(60));
         let (inbox, mut inputs) = Inbox::new();
-        let link = Link::to_store(PEER, address, Service::Heartbeat, cluster);
+        let link = Link::to_disk(PEER, address, Service::Heartbeat, cluster);
         let calling = tokio::spawn(call(NodeId(2), link, Arc::clone(&ours), inbox));
 
         let accepted = listener.accept().await.unwrap();

@@ -1,29 +1,29 @@
 //! The text of a node's identity file, `DIR/node`.
 //!
 //! ```text
-//! quorate-node-2 STORE CLUSTER NODE CRC32C     all but NODE in hexadecimal; "- -" before it registers
+//! quorate-node-2 DISK_ID CLUSTER NODE CRC32C     all but NODE in hexadecimal; "- -" before it registers
 //! ```
 //!
 //! Public only for `testing/fuzz/`.
 
-use quorate_protocol::ids::{ClusterId, NodeId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 
 /// The format of the directory. Any other is refused.
 const FORMAT: &str = "quorate-node-2";
 
 /// The text of the file. A node has a cluster and an id once it has registered.
 #[must_use]
-pub fn print(store: StoreId, identity: Option<(ClusterId, NodeId)>) -> String {
+pub fn print(disk_id: DiskId, identity: Option<(ClusterId, NodeId)>) -> String {
     let line = match identity {
-        Some((cluster, node)) => format!("{FORMAT} {store} {cluster} {}", node.0),
-        None => format!("{FORMAT} {store} - -"),
+        Some((cluster, node)) => format!("{FORMAT} {disk_id} {cluster} {}", node.0),
+        None => format!("{FORMAT} {disk_id} - -"),
     };
     let checksum = crc32c::crc32c(line.as_bytes());
     format!("{line} {checksum:08x}\n")
 }
 
 /// Reads the text of the file, or says what is wrong with it.
-pub fn parse(text: &str) -> Result<(StoreId, Option<(ClusterId, NodeId)>), String> {
+pub fn parse(text: &str) -> Result<(DiskId, Option<(ClusterId, NodeId)>), String> {
     let line = text.trim_end_matches('\n');
     let (rest, checksum) = line.rsplit_once(' ').ok_or("it is empty or cut short")?;
     match rest.split(' ').next() {
@@ -40,10 +40,10 @@ pub fn parse(text: &str) -> Result<(StoreId, Option<(ClusterId, NodeId)>), Strin
         return Err("its checksum is wrong".to_owned());
     }
     let fields: Vec<_> = rest.split(' ').collect();
-    let [_, store, cluster, node] = fields[..] else {
+    let [_, disk_id, cluster, node] = fields[..] else {
         return Err("it has too few or too many fields".to_owned());
     };
-    let store = store.parse().map_err(|_| "its store id is not a number")?;
+    let disk_id = disk_id.parse().map_err(|_| "its disk id is not a number")?;
     let identity = match (cluster, node) {
         ("-", "-") => None,
         (cluster, node) => Some((
@@ -51,10 +51,10 @@ pub fn parse(text: &str) -> Result<(StoreId, Option<(ClusterId, NodeId)>), Strin
             node.parse().map_err(|_| "its node id is not a number")?,
         )),
     };
-    if print(store, identity).trim_end_matches('\n') != line {
+    if print(disk_id, identity).trim_end_matches('\n') != line {
         return Err("its numbers are not written as a node writes them".to_owned());
     }
-    Ok((store, identity))
+    Ok((disk_id, identity))
 }
 
 #[cfg(test)]
@@ -67,9 +67,9 @@ mod tests {
 
     #[test]
     fn an_identity_that_no_node_writes_is_refused() {
-        let (store, identity) = (StoreId(7), Some((ClusterId(9), NodeId(3))));
-        let good = print(store, identity);
-        assert_eq!(parse(&good), Ok((store, identity)));
+        let (disk_id, identity) = (DiskId(7), Some((ClusterId(9), NodeId(3))));
+        let good = print(disk_id, identity);
+        assert_eq!(parse(&good), Ok((disk_id, identity)));
         let line = good.trim_end().rsplit_once(' ').unwrap().0;
         assert_eq!(checked(line), good);
         let [of_ten, of_name, plus] = [("node-2 ", "node-20 "), (" 3", " n3"), (" 3", " +3")]

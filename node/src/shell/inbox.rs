@@ -6,8 +6,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_protocol::access::Peer;
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
+use quorate_protocol::access::Principal;
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::Responder;
 use tokio::sync::mpsc;
 
@@ -17,7 +17,7 @@ use crate::driver;
 /// One thing for the core thread.
 pub(super) enum Input {
     /// From a client.
-    Store(Arc<Peer>, StoreRequest, Responder<StoreResponse>),
+    Store(Arc<Principal>, KvRequest, Responder<KvResponse>),
     /// From the server or another node, with the time until which it waits.
     Call(driver::Request, Instant, PendingCall),
     /// From our own threads and calls.

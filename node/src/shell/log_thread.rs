@@ -26,7 +26,7 @@ const _: () = assert!(
 
 /// Does the jobs until there are no more, or the log fails.
 pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Receiver<LogJob>, inbox: &Inbox) {
-    let mut base = log.shape().base();
+    let mut base = log.epochs().base();
     let mut held_back = None;
     while let Some(job) = held_back.take().or_else(|| jobs.recv().ok()) {
         let done = match job {
@@ -58,7 +58,7 @@ pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Receiver<LogJob>, inbox: 
                 ))));
             }
         };
-        let was = mem::replace(&mut base, log.shape().base());
+        let was = mem::replace(&mut base, log.epochs().base());
         let dropped = (base != was).then_some(base);
         inbox.drive(driver::Input::LogChanged { persisted, dropped, bytes: log.bytes() });
     }
@@ -73,8 +73,8 @@ fn write(log: &mut DiskLog<impl Files>, ops: &[LogOp]) -> io::Result<()> {
         _ => None,
     });
     if let Some((prev, first)) = appends.next() {
-        let version = appends.last().map_or(first, |(_, last)| last);
-        tracing::debug!(%prev, %version, "fsync");
+        let entry_id = appends.last().map_or(first, |(_, last)| last);
+        tracing::debug!(%prev, version = %entry_id, "fsync");
     }
     Ok(())
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::command::Answer;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{Counts, Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::store::{ChangeReply, ReadReply, Refused, StoreRequest, StoreResponse};
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
 use quorate_transport::Traced as _;
 
 use crate::core::event::Ticket;
@@ -32,14 +32,14 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    pub(super) fn new(request: &StoreRequest) -> Self {
+    pub(super) fn new(request: &KvRequest) -> Self {
         Self { at: Instant::now(), what: request.rpc(), key: request.key() }
     }
 }
 
 /// A batch that this node ordered.
 struct Batch {
-    last: Version,
+    last: EntryId,
     ordered: Instant,
     committed: Option<Instant>,
 }
@@ -71,7 +71,7 @@ impl Meter {
         }
     }
 
-    pub(super) fn ordered(&mut self, last: Version) {
+    pub(super) fn ordered(&mut self, last: EntryId) {
         if self.batches.len() == TRACKED_MAX {
             self.batches.pop_front();
         }
@@ -79,7 +79,7 @@ impl Meter {
     }
 
     /// Everything up to here is committed.
-    pub(super) fn committed(&mut self, through: Version) {
+    pub(super) fn committed(&mut self, through: EntryId) {
         let last_committed = self.batches.iter().rposition(|batch| batch.committed.is_some());
         for batch in self.batches.range_mut(last_committed.map_or(0, |at| at + 1)..) {
             if batch.last > through {
@@ -138,7 +138,7 @@ impl Meter {
     }
 
     /// A request is answered.
-    pub(super) fn answered(&mut self, asked: PendingRequest, response: &StoreResponse) {
+    pub(super) fn answered(&mut self, asked: PendingRequest, response: &KvResponse) {
         *self.requests.entry((asked.what, outcome(response))).or_default() += 1;
         if let Some(why) = response.refused() {
             self.meters.refused += 1;
@@ -146,15 +146,15 @@ impl Meter {
             return;
         }
         let histogram = match response {
-            StoreResponse::Read(_) => &mut self.meters.reads,
-            StoreResponse::Change(_) => &mut self.meters.changes,
+            KvResponse::Read(_) => &mut self.meters.reads,
+            KvResponse::Change(_) => &mut self.meters.changes,
             // A watch is slow on purpose.
             _ => return,
         };
         let total = asked.at.elapsed();
         record(histogram, total);
         let (mut queue, mut commit) = (Duration::ZERO, Duration::ZERO);
-        if let StoreResponse::Change(ChangeReply::Applied { version, .. }) = response {
+        if let KvResponse::Change(ChangeReply::Applied { entry_id: version, .. }) = response {
             // Changes are answered in order. A retry names the entry of its first attempt, so its phases are rough.
             while self.batches.pop_front_if(|batch| batch.last < *version).is_some() {}
             if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.front() {
@@ -194,12 +194,12 @@ impl Meter {
 }
 
 /// How a request ended, in one word. A transaction whose condition is not met has run, so it is "ok".
-fn outcome(response: &StoreResponse) -> &'static str {
+fn outcome(response: &KvResponse) -> &'static str {
     match response {
-        StoreResponse::Read(ReadReply::Found { answer: Answer::Failed(_), .. })
-        | StoreResponse::Change(ChangeReply::Applied { answer: Answer::Failed(_), .. }) => "failed",
-        StoreResponse::Change(ChangeReply::Unknown) => "unknown",
-        StoreResponse::Change(ChangeReply::Expired { .. }) => "expired",
+        KvResponse::Read(ReadReply::Served { answer: Answer::Failed(_), .. })
+        | KvResponse::Change(ChangeReply::Applied { answer: Answer::Failed(_), .. }) => "failed",
+        KvResponse::Change(ChangeReply::Unknown) => "unknown",
+        KvResponse::Change(ChangeReply::Expired { .. }) => "expired",
         _ => match response.refused() {
             Some(Refused::Denied { .. }) => "denied",
             Some(_) => "refused",
@@ -223,11 +223,11 @@ mod tests {
     #[test]
     fn what_another_coordinator_commits_is_not_measured() {
         let mut meter = Meter::default();
-        meter.ordered(Version::new(1, 1));
-        meter.committed(Version::new(1, 1));
-        meter.ordered(Version::new(1, 2));
+        meter.ordered(EntryId::new(1, 1));
+        meter.committed(EntryId::new(1, 1));
+        meter.ordered(EntryId::new(1, 2));
         meter.stepped_down();
-        meter.committed(Version::new(3, 4));
+        meter.committed(EntryId::new(3, 4));
         assert_eq!(meter.meters.commit.counts.iter().sum::<u64>(), 1);
     }
 }

@@ -38,13 +38,13 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::Peer;
-use quorate_protocol::ids::{NodeId, ProcessId, StoreId};
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::{Directory as Nodes, Registration};
@@ -149,7 +149,7 @@ async fn run_once(
     listener: TcpListener,
     stop: Pin<&mut impl Future<Output = ()>>,
 ) -> Result<(), Error> {
-    let directory = Directory::open(&config.data, StoreId(random_u128()));
+    let directory = Directory::open(&config.data, DiskId(random_u128()));
     let directory = directory.map_err(OpenFailed::from)?;
     let cluster = config.cluster.clone();
     let server = Servers::new(&config.servers, &cluster);
@@ -160,11 +160,11 @@ async fn run_once(
     }
     let Opened { directory, log, state, found } = open::open(directory, config.log_segment_bytes)?;
     let (inbox, inputs) = Inbox::new();
-    let (store, dir) = (directory.store, directory.path().to_owned());
+    let (store, dir) = (directory.disk_id, directory.path().to_owned());
     let myself = NodeIdentity {
         address: config.advertise.clone(),
         public_address: config.public_address.clone(),
-        store,
+        disk_id: store,
         identity: directory.identity,
     };
     let found = InitialState {
@@ -219,7 +219,7 @@ enum PendingCall {
     Replica(Responder<ReplicaResponse>),
     Appoint(Responder<AppointeeResponse>),
     /// The flag says whether the client is a machine of the cluster.
-    Store(Responder<StoreResponse>, PendingRequest, bool),
+    Store(Responder<KvResponse>, PendingRequest, bool),
     Bulk(Responder<BulkResponse>),
 }
 
@@ -335,12 +335,11 @@ impl Shell {
                     return responder.send(refusal);
                 }
                 // Answers may be long. Drop the request if the client does not read its earlier ones.
-                let is_long =
-                    matches!(request, StoreRequest::Read { .. } | StoreRequest::Watch { .. });
+                let is_long = matches!(request, KvRequest::Read { .. } | KvRequest::Watch { .. });
                 if !is_long || responder.has_room() {
                     let deadline = responder.deadline();
-                    let caller = PendingCall::Store(responder, asked, *who == Peer::Machine);
-                    self.request(Request::Store(request), deadline, caller);
+                    let caller = PendingCall::Store(responder, asked, *who == Principal::Machine);
+                    self.request(Request::Kv(request), deadline, caller);
                 }
             }
             Input::Driver(input) => self.drive(input),
@@ -360,17 +359,17 @@ impl Shell {
         match (self.pending_calls.remove(&call), response) {
             (Some(PendingCall::Replica(to)), Response::Replica(response)) => to.send(response),
             (Some(PendingCall::Appoint(to)), Response::Appoint(response)) => to.send(response),
-            (Some(PendingCall::Store(to, asked, is_machine)), Response::Store(mut response)) => {
+            (Some(PendingCall::Store(to, asked, is_machine)), Response::Kv(mut response)) => {
                 if !is_machine {
                     response.use_public_addresses(self.driver.node().nodes());
                 }
                 match &mut response {
-                    StoreResponse::Status(status) => {
+                    KvResponse::Status(status) => {
                         let tls = self.cluster.credentials().tls.as_ref();
                         status.certificate_valid_s = tls.and_then(|tls| tls.valid_s());
                         status.etcd_port = self.etcd_port;
                     }
-                    StoreResponse::Metrics(meters) => {
+                    KvResponse::Metrics(meters) => {
                         **meters = self.timeline.meter.results(&self.driver, self.directory.path());
                     }
                     _ => {}
@@ -420,19 +419,20 @@ impl Shell {
     fn follow_peers(&mut self, nodes: &Nodes) {
         self.heartbeats.set_peers(self.driver.node().node(), nodes);
         self.links.retain(|node, link| {
-            nodes
-                .get(node)
-                .is_some_and(|known| known.address == link.address() && known.store == link.store())
+            nodes.get(node).is_some_and(|known| {
+                known.address == link.address() && known.disk_id == link.disk_id()
+            })
         });
     }
 
-    /// The connection to a node; `None` if its address is unknown. It only reaches the store that the directory binds
+    /// The connection to a node; `None` if its address is unknown. It only reaches the disk that the directory binds
     /// to the node, never another one at that address.
     fn link(&mut self, to: NodeId) -> Option<&Link<ReplicaRequest, ReplicaResponse>> {
         if !self.links.contains_key(&to) {
-            let Registration { address, store, .. } = self.driver.node().nodes().get(&to)?;
+            let Registration { address, disk_id: store, .. } =
+                self.driver.node().nodes().get(&to)?;
             let cluster = self.cluster.clone();
-            let link = Link::to_store(*store, address.clone(), Service::Replica, cluster);
+            let link = Link::to_disk(*store, address.clone(), Service::Replica, cluster);
             self.links.insert(to, link);
         }
         self.links.get(&to)
@@ -469,14 +469,14 @@ impl Shell {
     fn call_bulk(
         &mut self,
         address: String,
-        store: StoreId,
+        store: DiskId,
         request: BulkRequest,
         then: CallPurpose,
     ) {
         let open = self.source.take();
-        let open = open.filter(|link| link.store() == store && link.address() == address);
+        let open = open.filter(|link| link.disk_id() == store && link.address() == address);
         let link = open
-            .unwrap_or_else(|| Link::to_store(store, address, Service::Bulk, self.cluster.clone()));
+            .unwrap_or_else(|| Link::to_disk(store, address, Service::Bulk, self.cluster.clone()));
         self.source = Some(link.clone());
         let inbox = self.inbox.clone();
         tokio::spawn(async move {

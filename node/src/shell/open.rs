@@ -35,7 +35,7 @@ pub(super) struct Opened {
 
 /// Opens what is in a data directory.
 pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
-    let (store, identity) = (directory.store, directory.identity);
+    let (store, identity) = (directory.disk_id, directory.identity);
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
     let state = match checkpoint::load(directory.path(), store) {
         Ok(state) => state.unwrap_or_default(),
@@ -48,7 +48,7 @@ pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opene
     };
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
-        store,
+        disk_id: store,
         segment_bytes: log_segment_bytes,
         // A node begins its log before it gets an id, so one with an id must have a log.
         begun: identity.is_some(),
@@ -68,7 +68,7 @@ pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opene
     let Recovered { applied, needs_copy, .. } = found;
     tracing::info!(
         checkpoint = %applied,
-        log_end = %log.shape().last(),
+        log_end = %log.epochs().last(),
         needs_copy,
         "opened; entries after the checkpoint are applied once the coordinator confirms them"
     );

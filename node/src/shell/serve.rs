@@ -39,7 +39,7 @@ fn route(
             let request = |request| Request::Appoint(Box::new(request));
             serve(accepted, inbox, connections, call(request, PendingCall::Appoint));
         }
-        Service::Store => {
+        Service::Kv => {
             let who = Arc::new(accepted.peer().clone());
             let input = move |request, responder| Input::Store(who.clone(), request, responder);
             serve(accepted, inbox, connections, input);

@@ -14,11 +14,11 @@ use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_coordinator::event::{CallId, Event as CoordinatorEvent};
 use quorate_protocol::entry::{Frame, TokenId, decode_frames};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
+use quorate_protocol::rpc::kv::{Change, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
-use quorate_protocol::rpc::store::{Change, StoreResponse};
-use quorate_protocol::version::Version;
 use quorate_transport::trace_context;
 use tracing::Span;
 
@@ -39,7 +39,7 @@ pub(super) struct Timeline {
     /// Changes that are not answered yet.
     unanswered: BTreeMap<CallId, TokenId>,
     /// From when a batch is ordered until its last entry is committed.
-    committing: VecDeque<(Version, Span)>,
+    committing: VecDeque<(EntryId, Span)>,
     /// The nodes reported as silent in an epoch; `None` is the coordinator.
     silent: BTreeSet<(Epoch, Option<NodeId>)>,
     takeover: Option<Span>,
@@ -115,7 +115,7 @@ impl Observer for Timeline {
             }
         }
         match effect {
-            CoordinatorEffect::Reply { call, reply: StoreResponse::Change(_) } if self.on => {
+            CoordinatorEffect::Reply { call, reply: KvResponse::Change(_) } if self.on => {
                 self.answered(*call);
             }
             CoordinatorEffect::CopyFrom { to, order } if order.differs => {
@@ -139,14 +139,14 @@ impl Observer for Timeline {
         }
     }
 
-    fn before_batch(&mut self, after: Version) {
+    fn before_batch(&mut self, after: EntryId) {
         self.meter.apply_begins();
         if self.on {
             self.apply = Some(tracing::debug_span!(parent: None, "apply", prev = %after));
         }
     }
 
-    fn after_batch(&mut self, after: Version, through: Version) {
+    fn after_batch(&mut self, after: EntryId, through: EntryId) {
         self.meter.is_applied();
         self.apply = None;
         tracing::debug!(prev = %after, version = %through, "apply");
@@ -184,15 +184,15 @@ impl Timeline {
     }
 
     /// A batch was ordered: our own replica is about to take it.
-    fn ordered(&mut self, batch: &Bytes, last: Version) {
+    fn ordered(&mut self, batch: &Bytes, last: EntryId) {
         let mut entries = 0;
         for Frame { entry, .. } in decode_frames(batch).flatten() {
             entries += 1;
             let Some(id) = entry.token.map(|token| token.id()) else { continue };
             self.ordering.remove(&id);
-            let (key, version) = (entry.command.first_key(), entry.version);
+            let (key, entry_id) = (entry.command.first_key(), entry.id);
             let key = key.as_ref().map(Key::to_string).unwrap_or_default();
-            tracing::debug!(request = %id, key, %version, "order");
+            tracing::debug!(request = %id, key, version = %entry_id, "order");
         }
         if self.committing.len() < OPEN_SPANS_MAX {
             let span = tracing::debug_span!(parent: None, "commit", version = %last, entries);
@@ -201,7 +201,7 @@ impl Timeline {
     }
 
     /// Everything up to here is committed.
-    fn committed(&mut self, through: Version) {
+    fn committed(&mut self, through: EntryId) {
         let done = self.committing.iter().take_while(|(last, _)| *last <= through).count();
         if done > 0 {
             self.committing.drain(..done);

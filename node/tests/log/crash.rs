@@ -304,9 +304,9 @@ fn the_tail_for_peers_is_kept() {
         }
         let applied = subject.acknowledged.meta.durable_applied.index;
         subject.log().shorten(applied, Keep { tail_bytes, ..NO_TAIL }).unwrap();
-        let base = subject.log().shape().base().index;
+        let base = subject.log().epochs().base().index;
         let entries = subject.acknowledged.entries.iter();
-        let behind = entries.clone().filter(|(version, _)| version.index > base);
+        let behind = entries.clone().filter(|(entry_id, _)| entry_id.index > base);
         let behind: u64 = behind.map(|(_, frame)| frame.len() as u64).sum();
         let all: u64 = entries.map(|(_, frame)| frame.len() as u64).sum();
         assert!(behind + 4096 >= tail_bytes.min(all), "{behind} of {tail_bytes}");

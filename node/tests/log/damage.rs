@@ -8,9 +8,9 @@ use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::recover::OpenReport;
 use quorate_node::log::{LogOp, Meta, ReadError};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::version::Version;
 
 use super::model::{Model, NO_TAIL, OPTIONS, Op, open, ops, plain_writes};
 
@@ -58,32 +58,32 @@ impl Closed {
 
     /// Checks that a log with rot holds what it once held, and that it is marked.
     fn check_rotten(&self, log: &DiskLog<TornFiles>) {
-        assert!(log.shape().base() <= log.meta().durable_applied);
-        assert!(log.meta().durable_applied <= log.shape().last());
+        assert!(log.epochs().base() <= log.meta().durable_applied);
+        assert!(log.meta().durable_applied <= log.epochs().last());
         let is_known = self.states.iter().any(|state| {
             let meta =
-                Meta { marked: true, durable_applied: log.meta().durable_applied, ..state.meta };
-            let raised = log.meta().durable_applied == log.shape().base();
+                Meta { lost_data: true, durable_applied: log.meta().durable_applied, ..state.meta };
+            let raised = log.meta().durable_applied == log.epochs().base();
             (state.meta.durable_applied == log.meta().durable_applied || raised)
                 && meta == *log.meta()
                 && state.entries_differ(log).is_none()
         });
-        assert!(is_known, "the log holds what it never held: {:?}", log.shape());
+        assert!(is_known, "the log holds what it never held: {:?}", log.epochs());
     }
 
     /// Flips bits of one byte of the closed log, and checks what the next open finds.
-    fn flip(&self, name: &str, at: usize, bits: u8) -> Outcome {
+    fn flip(&self, name: &str, at: usize, bits: u8) -> TxnResult {
         let disk = self.disk();
         assert!(disk.flip(name, at, bits));
         let (mut log, report) = open(&disk);
         let outcome = self.outcome(&log, &report, name, at);
         // The log must take writes, and hold the same after a crash.
-        log.write(&[LogOp::Mark(true), LogOp::DurableApplied(log.shape().last())]).unwrap();
-        let (meta, shape) = (*log.meta(), log.shape().clone());
+        log.write(&[LogOp::Mark(true), LogOp::DurableApplied(log.epochs().last())]).unwrap();
+        let (meta, epochs) = (*log.meta(), log.epochs().clone());
         drop(log);
         disk.crash(&mut SeededRng::new(7));
         let (log, report) = open(&disk);
-        assert_eq!((&meta, &shape), (log.meta(), log.shape()));
+        assert_eq!((&meta, &epochs), (log.meta(), log.epochs()));
         assert_eq!((report.rot, report.torn_bytes), (None, 0));
         outcome
     }
@@ -94,26 +94,26 @@ impl Closed {
         report: &OpenReport,
         name: &str,
         at: usize,
-    ) -> Outcome {
+    ) -> TxnResult {
         if let Some(rot) = &report.rot {
             self.check_rotten(log);
             if rot.what.contains("older than") {
                 // The damaged last group had recorded the durable applied up to which the log was dropped.
                 assert!(self.last.0 == name && self.last.1.contains(&at));
-                return Outcome::Rot;
+                return TxnResult::Rot;
             }
             assert_eq!(rot.file, name, "the damage was at {at}");
             assert!(rot.offset <= at as u64, "the damage was at {at}, not after {}", rot.offset);
-            return Outcome::Rot;
+            return TxnResult::Rot;
         }
         if self.end().differs(log).is_none() {
             // A torn last group may have changed nothing.
             assert!(report.torn_bytes == 0 || self.last.0 == name);
-            return Outcome::Harmless;
+            return TxnResult::Harmless;
         }
         assert!(self.last.0 == name && self.last.1.contains(&at), "lost silently: {name} {at}");
         assert!(holds(&self.states[self.states.len() - 2], log));
-        Outcome::Torn
+        TxnResult::Torn
     }
 }
 
@@ -123,7 +123,7 @@ fn holds(state: &Model, log: &DiskLog<TornFiles>) -> bool {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Outcome {
+enum TxnResult {
     Rot,
     Torn,
     Harmless,
@@ -174,7 +174,7 @@ fn rot_is_reported_with_its_place_and_the_rest_is_set_aside() {
     let rot = report.rot.unwrap();
     assert_eq!((rot.file.as_str(), rot.offset), (second, 4096));
     assert_eq!(rot.to_string(), "log-000000000002.seg is damaged at byte 4096");
-    assert!(log.meta().marked);
+    assert!(log.meta().lost_data);
     let names: Vec<String> = disk.contents().into_keys().collect();
     let behind = closed.contents.keys().skip(2).map(|name| name.replace("log", "lost"));
     assert_eq!(report.set_aside, behind.collect::<Vec<_>>());
@@ -203,7 +203,7 @@ fn rot_marks_whenever_the_power_fails() {
         let done = DiskLog::open(disk.files(), OPTIONS).is_ok();
         disk.crash(&mut SeededRng::new(after));
         let (log, _) = open(&disk);
-        assert!(log.meta().marked, "after {after} changes");
+        assert!(log.meta().lost_data, "after {after} changes");
         closed.check_rotten(&log);
         if done {
             assert!(after > 5);
@@ -231,12 +231,12 @@ fn a_log_that_is_gone_is_marked_from_its_first_byte_on() {
     let begun = DiskOptions { begun: true, ..OPTIONS };
     let (log, report) = DiskLog::open(disk.files(), begun).unwrap();
     assert_eq!(report.rot.unwrap().what, "the log is gone: every file of it is missing");
-    assert!(log.meta().marked);
+    assert!(log.meta().lost_data);
     drop(log);
     // The mark is in the header of its first segment.
     let (log, report) = DiskLog::open(disk.files(), begun).unwrap();
     assert_eq!(report.rot, None);
-    assert!(log.meta().marked && log.shape().last() == Version::ZERO);
+    assert!(log.meta().lost_data && log.epochs().last() == EntryId::ZERO);
 }
 
 /// A missing oldest file is noticed if the next one begins after durable applied.
@@ -263,7 +263,7 @@ fn damage_while_the_log_is_open_is_noticed_by_the_read() {
     for at in (4096..bytes.len()).step_by(29) {
         assert!(disk.flip(name, at, 16));
         let mut after = Index(0);
-        while after < log.shape().last().index {
+        while after < log.epochs().last().index {
             match log.read(after, 1) {
                 Ok(frame) => {
                     let (_, right) = &closed.end().entries[usize::try_from(after.0).unwrap()];

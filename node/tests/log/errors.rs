@@ -4,11 +4,11 @@ use quorate_faulty_disk::TornDisk;
 use quorate_node::log::LogOp;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::error::OpenError;
-use quorate_protocol::ids::{Index, StoreId};
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{DiskId, Index};
 
 use super::damage::Closed;
-use super::model::{NO_TAIL, OPTIONS, Op, STORE, open, plain_writes};
+use super::model::{DISK_ID, NO_TAIL, OPTIONS, Op, open, plain_writes};
 
 /// A closed log of five segments.
 fn closed(value_bytes: u16) -> Closed {
@@ -20,37 +20,37 @@ fn name(number: u64) -> String {
 }
 
 /// Checks that a directory is refused for this reason, and that nothing in it changes.
-pub(crate) fn refused(disk: &TornDisk, store: StoreId, why: &str) {
+pub(crate) fn refused(disk: &TornDisk, disk_id: DiskId, why: &str) {
     let before = disk.contents();
-    let error = DiskLog::open(disk.files(), DiskOptions { store, ..OPTIONS }).unwrap_err();
-    assert!(matches!(&error, OpenError::Refused(text) if text.contains(why)), "{error}");
+    let error = DiskLog::open(disk.files(), DiskOptions { disk_id, ..OPTIONS }).unwrap_err();
+    assert!(matches!(&error, OpenError::Foreign(text) if text.contains(why)), "{error}");
     assert_eq!(disk.contents(), before, "nothing is changed");
 }
 
 #[test]
 fn foreign_files_are_refused() {
     let closed = closed(900);
-    refused(&closed.disk(), StoreId(5), "log-000000000001.seg belongs to store");
+    refused(&closed.disk(), DiskId(5), "log-000000000001.seg belongs to disk");
 
     let disk = closed.disk();
     assert!(disk.remove(&name(3)));
-    refused(&disk, STORE, "log-000000000003.seg is missing");
+    refused(&disk, DISK_ID, "log-000000000003.seg is missing");
 
     let disk = TornDisk::default();
     disk.put("spare-000000000004.seg", &[0; 8192]);
-    refused(&disk, STORE, "log-000000000005.seg is missing");
+    refused(&disk, DISK_ID, "log-000000000005.seg is missing");
 
     let mut second = closed.contents[&name(2)].clone();
     let disk = closed.disk();
     assert!(disk.remove(&name(2)));
     disk.put(&name(9), &second);
-    refused(&disk, STORE, "log-000000000009.seg was written as log-000000000002.seg");
+    refused(&disk, DISK_ID, "log-000000000009.seg was written as log-000000000002.seg");
 
     second[8] = 3;
     seal_header(&mut second);
     let disk = closed.disk();
     disk.put(&name(2), &second);
-    refused(&disk, STORE, "log-000000000002.seg is of log format 3");
+    refused(&disk, DISK_ID, "log-000000000002.seg is of log format 3");
 }
 
 #[test]
@@ -71,7 +71,7 @@ fn files_of_others_are_left_alone() {
     disk.put("log-7.seg", b"mine");
     let (log, report) = open(&disk);
     assert_eq!(report.rot, None);
-    assert_eq!(log.shape().last().index, Index(36));
+    assert_eq!(log.epochs().last().index, Index(36));
     assert_eq!(disk.contents()["notes.txt"], b"mine");
     assert_eq!(disk.contents()["log-7.seg"], b"mine");
 }
@@ -97,7 +97,7 @@ fn another_segment_length_is_taken_up() {
 #[should_panic(expected = "in the log or below it")]
 fn a_write_that_breaks_a_rule_panics() {
     let (mut log, _) = open(&TornDisk::default());
-    let _ = log.write(&[LogOp::DurableApplied(Version::new(1, 1))]);
+    let _ = log.write(&[LogOp::DurableApplied(EntryId::new(1, 1))]);
 }
 
 /// Corrects the checksum of a segment's header.

@@ -9,14 +9,14 @@ use quorate_node::log::recover::OpenReport;
 use quorate_node::log::{Keep, LogOp, Meta, ReadError};
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::{Entry, Token, decode_batch};
-use quorate_protocol::ids::{ClientId, Epoch, Index, NodeId, RequestNumber, StoreId};
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{ClientId, DiskId, Epoch, Index, NodeId, RequestNumber};
 
-pub(crate) const STORE: StoreId = StoreId(0xfeed);
+pub(crate) const DISK_ID: DiskId = DiskId(0xfeed);
 
 /// Short segments, so that a log has many.
 pub(crate) const OPTIONS: DiskOptions =
-    DiskOptions { segment_bytes: 8192, ..DiskOptions::new(STORE) };
+    DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DISK_ID) };
 
 /// Drops everything that may be dropped.
 pub(crate) const NO_TAIL: Keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
@@ -29,8 +29,8 @@ pub(crate) fn open(disk: &TornDisk) -> (DiskLog<TornFiles>, OpenReport) {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Model {
     pub(crate) meta: Meta,
-    pub(crate) base: Version,
-    pub(crate) entries: Vec<(Version, Bytes)>,
+    pub(crate) base: EntryId,
+    pub(crate) entries: Vec<(EntryId, Bytes)>,
     /// A log may have dropped entries up to here.
     pub(crate) dropped: Index,
     /// The highest epoch used so far.
@@ -38,15 +38,15 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn last(&self) -> Version {
-        self.entries.last().map_or(self.base, |(version, _)| *version)
+    pub(crate) fn last(&self) -> EntryId {
+        self.entries.last().map_or(self.base, |(entry_id, _)| *entry_id)
     }
 
-    pub(crate) fn version_at(&self, index: u64) -> Version {
+    pub(crate) fn id_at(&self, index: u64) -> EntryId {
         self.entries
             .iter()
-            .map(|(version, _)| *version)
-            .find(|version| version.index.0 == index)
+            .map(|(entry_id, _)| *entry_id)
+            .find(|entry_id| entry_id.index.0 == index)
             .unwrap_or(self.base)
     }
 
@@ -54,20 +54,20 @@ impl Model {
         match op {
             LogOp::Promise(promise) => self.meta.promised = *promise,
             LogOp::Append { prev, batch, .. } => {
-                self.entries.retain(|(version, _)| version.index <= prev.index);
+                self.entries.retain(|(entry_id, _)| entry_id.index <= prev.index);
                 for frame in decode_batch(*prev, batch).unwrap() {
                     let bytes = batch.slice(frame.start..frame.end);
-                    self.entries.push((frame.entry.version, bytes));
+                    self.entries.push((frame.entry.id, bytes));
                 }
             }
             LogOp::Rebase(base) => self.restart(*base),
             LogOp::DurableApplied(applied) => self.meta.durable_applied = *applied,
-            LogOp::Mark(marked) => self.meta.marked = *marked,
-            LogOp::History(history) => self.meta.history = *history,
+            LogOp::Mark(lost_data) => self.meta.lost_data = *lost_data,
+            LogOp::Incarnation(incarnation) => self.meta.incarnation = *incarnation,
         }
     }
 
-    fn restart(&mut self, base: Version) {
+    fn restart(&mut self, base: EntryId) {
         self.base = base;
         self.entries.clear();
         self.meta.durable_applied = base;
@@ -76,17 +76,17 @@ impl Model {
 
     /// How a log differs from this, apart from its metadata.
     pub(crate) fn entries_differ(&self, log: &DiskLog<impl Files>) -> Option<String> {
-        let base = log.shape().base();
-        if log.shape().last() != self.last() {
-            return Some(format!("ends at {}, not {}", log.shape().last(), self.last()));
+        let base = log.epochs().base();
+        if log.epochs().last() != self.last() {
+            return Some(format!("ends at {}, not {}", log.epochs().last(), self.last()));
         }
-        if self.version_at(base.index.0) != base {
+        if self.id_at(base.index.0) != base {
             return Some(format!("starts after {base}, which never existed"));
         }
-        let frames = self.entries.iter().filter(|(version, _)| version.index > base.index);
+        let frames = self.entries.iter().filter(|(entry_id, _)| entry_id.index > base.index);
         let wanted: Vec<&Bytes> = frames.clone().map(|(_, bytes)| bytes).collect();
-        if let Some((version, _)) = frames.clone().find(|(it, _)| !log.shape().holds(*it)) {
-            return Some(format!("does not hold {version}"));
+        if let Some((entry_id, _)) = frames.clone().find(|(it, _)| !log.epochs().holds(*it)) {
+            return Some(format!("does not hold {entry_id}"));
         }
         let found = match log.read(base.index, usize::MAX) {
             Ok(found) => found,
@@ -101,7 +101,7 @@ impl Model {
         if *log.meta() != self.meta {
             return Some(format!("says {:?}, not {:?}", log.meta(), self.meta));
         }
-        let base = log.shape().base().index;
+        let base = log.epochs().base().index;
         if base < self.base.index || base > self.base.index.max(self.dropped) {
             return Some(format!("starts after {base}; dropped through {}", self.dropped));
         }
@@ -116,18 +116,18 @@ impl Model {
 
     /// Checks that reads in pieces of `bytes_max` return all entries.
     pub(crate) fn check_reads(&self, log: &DiskLog<impl Files>, bytes_max: usize) {
-        let mut at = log.shape().base().index;
+        let mut at = log.epochs().base().index;
         if at > Index(0) {
             let error = log.read(Index(at.0 - 1), bytes_max).unwrap_err();
             assert!(matches!(error, ReadError::Dropped { .. }), "{error}");
         }
         while at < self.last().index {
             let batch = log.read(at, bytes_max).unwrap();
-            let frames = decode_batch(self.version_at(at.0), &batch).unwrap();
+            let frames = decode_batch(self.id_at(at.0), &batch).unwrap();
             assert!(frames.len() == 1 || batch.len() <= bytes_max);
             for frame in &frames {
                 at = at.next();
-                assert_eq!(frame.entry.version, self.version_at(at.0));
+                assert_eq!(frame.entry.id, self.id_at(at.0));
             }
             assert!(!frames.is_empty(), "one entry at least");
         }
@@ -150,7 +150,7 @@ pub(crate) enum Op {
     Applied { back: u8 },
     Mark(bool),
     Rebase { on: u8 },
-    History,
+    Incarnation,
 }
 
 impl Op {
@@ -165,15 +165,15 @@ impl Op {
             }
             Self::Applied { back } => {
                 let index = model.last().index.0.saturating_sub(u64::from(*back) % 4);
-                let version = model.version_at(index);
-                LogOp::DurableApplied(if version > applied { version } else { applied })
+                let entry_id = model.id_at(index);
+                LogOp::DurableApplied(if entry_id > applied { entry_id } else { applied })
             }
-            Self::Mark(marked) => LogOp::Mark(*marked),
+            Self::Mark(lost_data) => LogOp::Mark(*lost_data),
             Self::Rebase { on } => {
                 model.epoch += 1;
-                LogOp::Rebase(Version::new(model.epoch, model.last().index.0 + u64::from(*on)))
+                LogOp::Rebase(EntryId::new(model.epoch, model.last().index.0 + u64::from(*on)))
             }
-            Self::History => LogOp::History(model.meta.history.next()),
+            Self::Incarnation => LogOp::Incarnation(model.meta.incarnation.next()),
         };
         model.apply(&op);
         op
@@ -185,7 +185,7 @@ fn append(model: &mut Model, cut: u8, entries: &[(bool, u16)]) -> LogOp {
     let behind = model.last().index.0 - kept;
     // Most appends cut nothing.
     let cut = if cut < 200 { 0 } else { u64::from(cut) % (behind + 1) };
-    let prev = model.version_at(model.last().index.0 - cut);
+    let prev = model.id_at(model.last().index.0 - cut);
     let mut at = prev;
     let mut batch = BytesMut::new();
     for (nth, (up, bytes)) in entries.iter().enumerate() {
@@ -200,13 +200,13 @@ fn append(model: &mut Model, cut: u8, entries: &[(bool, u16)]) -> LogOp {
     LogOp::Append { prev, batch: batch.freeze(), last: at }
 }
 
-pub(crate) fn entry(version: Version, bytes: usize) -> Entry {
-    let seed = version.index.0.wrapping_mul(31).wrapping_add(version.epoch.0);
+pub(crate) fn entry(entry_id: EntryId, bytes: usize) -> Entry {
+    let seed = entry_id.index.0.wrapping_mul(31).wrapping_add(entry_id.epoch.0);
     let value: Vec<u8> =
         (0..bytes).map(|nth| (seed.wrapping_add(nth as u64) % 251) as u8).collect();
     let (client, request, born) = (ClientId(9), RequestNumber(seed), Index(0));
     Entry {
-        version,
+        id: entry_id,
         token: Some(Token { client, request, done: request, born }),
         command: Command::Txn(Txn::put("key", value)),
     }
@@ -221,7 +221,7 @@ pub(crate) fn ops() -> impl Strategy<Value = Vec<Op>> {
         4 => any::<u8>().prop_map(|back| Op::Applied { back }),
         1 => any::<bool>().prop_map(Op::Mark),
         1 => (0u8..20).prop_map(|on| Op::Rebase { on }),
-        1 => Just(Op::History),
+        1 => Just(Op::Incarnation),
     ];
     prop::collection::vec(op, 1..4)
 }

@@ -7,12 +7,12 @@ use bytes::BytesMut;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::files::RealFiles;
 use quorate_node::log::{Keep, LogOp};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::settings::LOG_BYTES_MAX_MIN;
-use quorate_protocol::version::Version;
 
-use super::model::{Model, NO_TAIL, STORE, entry, plain_writes};
+use super::model::{DISK_ID, Model, NO_TAIL, entry, plain_writes};
 
-const OPTIONS: DiskOptions = DiskOptions { segment_bytes: 64 << 10, ..DiskOptions::new(STORE) };
+const OPTIONS: DiskOptions = DiskOptions { segment_bytes: 64 << 10, ..DiskOptions::new(DISK_ID) };
 
 fn open(path: &Path) -> DiskLog<RealFiles> {
     let (log, report) = DiskLog::open(RealFiles::create(path).unwrap(), OPTIONS).unwrap();
@@ -61,10 +61,10 @@ fn a_log_is_found_again_and_reuses_its_files() {
 }
 
 /// Writes a group of two entries after `prev`, which are durably applied at once. Returns the last one.
-fn write_two(log: &mut DiskLog<RealFiles>, prev: Version, entry_bytes: usize) -> Version {
+fn write_two(log: &mut DiskLog<RealFiles>, prev: EntryId, entry_bytes: usize) -> EntryId {
     let (mut last, mut batch) = (prev, BytesMut::new());
     for _ in 0..2 {
-        last = Version::new(1, last.index.0 + 1);
+        last = EntryId::new(1, last.index.0 + 1);
         entry(last, entry_bytes).encode(&mut batch);
     }
     let append = LogOp::Append { prev, batch: batch.freeze(), last };
@@ -79,8 +79,8 @@ fn much_is_dropped_in_parts_unless_the_log_is_full() {
     for (bytes_max, steps) in [(u64::MAX, vec![5, 2, 1]), (2 * SEGMENT, vec![2])] {
         let place = tempfile::tempdir().unwrap();
         let files = RealFiles::create(place.path()).unwrap();
-        let (mut log, _) = DiskLog::open(files, DiskOptions::new(STORE)).unwrap();
-        let mut last = Version::ZERO;
+        let (mut log, _) = DiskLog::open(files, DiskOptions::new(DISK_ID)).unwrap();
+        let mut last = EntryId::ZERO;
         for _ in 0..8 {
             last = write_two(&mut log, last, 7 << 20);
         }
@@ -97,8 +97,8 @@ fn much_is_dropped_in_parts_unless_the_log_is_full() {
 fn a_log_has_room_at_the_smallest_bound_whatever_is_written() {
     let place = tempfile::tempdir().unwrap();
     let files = RealFiles::create(place.path()).unwrap();
-    let (mut log, _) = DiskLog::open(files, DiskOptions::new(STORE)).unwrap();
-    let mut last = Version::ZERO;
+    let (mut log, _) = DiskLog::open(files, DiskOptions::new(DISK_ID)).unwrap();
+    let mut last = EntryId::ZERO;
     for (tail_bytes, rounds) in [(1 << 20, 2), (LOG_BYTES_MAX_MIN / 2, 4)] {
         for nth in 0..2 * rounds {
             // A small group, then the largest there is: each has a segment of its own.
@@ -107,7 +107,7 @@ fn a_log_has_room_at_the_smallest_bound_whatever_is_written() {
             let keep = Keep { tail_bytes, bytes_max: LOG_BYTES_MAX_MIN };
             log.shorten(last.index, keep).unwrap();
             assert!(log.bytes() <= keep.bytes_max, "{} bytes, after write {nth}", log.bytes());
-            assert_eq!(log.shape().last(), last);
+            assert_eq!(log.epochs().last(), last);
         }
     }
 }

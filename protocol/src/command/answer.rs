@@ -50,29 +50,29 @@ pub enum Answer {
     /// Success without data: a barrier, a grant, a compaction.
     Done,
     /// The result of a transaction, or the number of keys that a revoked lease deleted.
-    Txn(Outcome),
+    Txn(TxnResult),
     /// An error. Nothing has changed.
-    Failed(Failure),
+    Failed(CommandError),
 }
 
 /// The result of a transaction.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct TxnResult {
     /// The store's revision after it.
     pub revision: Revision,
     /// Whether the compares held: `then` ran, not `otherwise`.
-    pub held: bool,
+    pub succeeded: bool,
     /// One result for each operation that ran.
     #[serde(deserialize_with = "bounded")]
     pub results: Vec<OperationResult>,
 }
 
-impl Outcome {
+impl TxnResult {
     /// The item that the first operation read, if it read a key that exists.
     #[must_use]
     pub fn item(&self) -> Option<&Item> {
         match self.results.first()? {
-            OperationResult::Got(got) => got.items.first(),
+            OperationResult::Get(got) => got.items.first(),
             _ => None,
         }
     }
@@ -81,7 +81,7 @@ impl Outcome {
     #[must_use]
     pub fn deleted(&self) -> u64 {
         match self.results.first() {
-            Some(OperationResult::Deleted { count, .. }) => *count,
+            Some(OperationResult::Delete { count, .. }) => *count,
             _ => 0,
         }
     }
@@ -91,11 +91,11 @@ impl Outcome {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OperationResult {
     /// The answer to a `Get`.
-    Got(Got),
+    Get(GetResult),
     /// The key was written. Has what was there before, if asked for.
     Put { previous: Option<Box<Item>> },
     /// The keys were deleted.
-    Deleted {
+    Delete {
         count: u64,
         /// The deleted items, if asked for.
         #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
@@ -104,7 +104,7 @@ pub enum OperationResult {
     /// The result of a nested transaction.
     Txn {
         /// Whether its compares held.
-        held: bool,
+        succeeded: bool,
         /// One result for each operation that ran.
         #[serde(deserialize_with = "bounded")]
         results: Vec<Self>,
@@ -113,7 +113,7 @@ pub enum OperationResult {
 
 /// The keys that a `Get` found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Got {
+pub struct GetResult {
     /// The keys, in the order asked for.
     #[serde(deserialize_with = "list::at_most::<_, _, ITEMS_MAX>")]
     pub items: Vec<Item>,
@@ -149,7 +149,7 @@ pub struct WatchPosition {
 
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Failure {
+pub enum CommandError {
     #[error(
         "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
          a smaller range, a limit, no values, or a newer revision",
@@ -174,7 +174,7 @@ pub enum Failure {
     ChangedTwice { key: Key },
 }
 
-impl Failure {
+impl CommandError {
     /// The key that it names, if any.
     #[must_use]
     pub fn key(&self) -> Option<&Key> {

@@ -18,8 +18,8 @@ mod nesting;
 use serde::{Deserialize, Serialize};
 
 pub use answer::{
-    ANSWER_BYTES_MAX, Answer, Failure, Got, ITEMS_MAX, Item, KeyChange, OperationResult, Outcome,
-    SCANNED_BYTES_MAX, WatchPosition,
+    ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange, OperationResult,
+    SCANNED_BYTES_MAX, TxnResult, WatchPosition,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
 pub use operations::{Delete, Get, Put};

@@ -14,7 +14,7 @@ pub struct Get {
     pub at: Option<Revision>,
     /// The most keys to return.
     pub limit: Option<u32>,
-    /// Asks for a page of about this many bytes: see [`Got::next`](super::Got::next). Without it, a read that is too long is an error.
+    /// Asks for a page of about this many bytes: see [`GetResult::next`](super::GetResult::next). Without it, a read that is too long is an error.
     pub bytes_max: Option<u32>,
     /// Start with the last key.
     pub reverse: bool,

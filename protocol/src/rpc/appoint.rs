@@ -2,9 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{ClusterId, History, NodeId, StoreId};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{ClusterId, DiskId, Incarnation, NodeId};
 use crate::settings::Settings;
-use crate::version::{Promise, Version};
 use crate::view::{Directory, Members, View};
 
 /// The calls that nodes answer for the server.
@@ -14,25 +14,25 @@ pub trait Appointee {
     async fn survey() -> Survey;
     /// Asks the node to coordinate. Sent to the winner of an election before anyone else learns of it.
     async fn appoint(appointment: Appointment) -> Result<(), AppointRefused>;
-    /// Announces the active view. Sent to all nodes, best effort.
+    /// Announces the active view. Sent to all nodes, best cost.
     async fn announce(announcement: Announcement);
 }
 
-/// A node's answer to a survey. If its store is not the one in the directory, the registered member is
+/// A node's answer to a survey. If its disk is not the one in the directory, the registered member is
 /// gone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
     /// The answering node; `None` while it has not registered.
     pub node: Option<NodeId>,
     /// The name of its data directory.
-    pub store: StoreId,
-    /// The history of its data.
-    pub history: History,
+    pub disk_id: DiskId,
+    /// The incarnation of its data.
+    pub incarnation: Incarnation,
     pub promised: Promise,
     /// The last entry of its durable log.
-    pub position: Version,
+    pub position: EntryId,
     /// It lost data that it had acknowledged.
-    pub marked: bool,
+    pub lost_data: bool,
     /// It is about to stop.
     pub leaving: bool,
 }
@@ -43,7 +43,7 @@ pub struct Appointment {
     pub cluster: ClusterId,
     pub view: View,
     /// The members of the view that was active when this one was proposed; empty for the first view of a
-    /// history. The takeover reads their logs.
+    /// incarnation. The takeover reads their logs.
     pub active: Members,
     pub nodes: Directory,
     pub settings: Settings,
@@ -56,7 +56,7 @@ pub enum AppointRefused {
     #[error("promised {promised}")]
     Promised { promised: Promise },
     #[error("marked: it lost acknowledged data")]
-    Marked,
+    LostData,
     /// Its state is missing, or being copied.
     #[error("without a state")]
     Copying,
@@ -65,9 +65,9 @@ pub enum AppointRefused {
     /// It has not registered, or is not the node that the appointment names.
     #[error("not the appointed node")]
     WrongNode,
-    /// Its data belongs to another history.
-    #[error("of history {mine}")]
-    OtherHistory { mine: History },
+    /// Its data belongs to another incarnation.
+    #[error("of incarnation {mine}")]
+    OtherIncarnation { mine: Incarnation },
 }
 
 /// The current configuration.

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{History, NodeId};
-use crate::rpc::Declined;
-use crate::version::Version;
+use crate::entry_id::EntryId;
+use crate::ids::{Incarnation, NodeId};
+use crate::rpc::ReplicaRefused;
 
 /// The calls that a node answers while another one copies its state.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -26,7 +26,7 @@ pub trait Bulk {
 pub struct OpenCopy {
     /// The node that makes the copy.
     pub node: NodeId,
-    pub history: History,
+    pub incarnation: Incarnation,
 }
 
 /// A snapshot is ready.
@@ -35,7 +35,7 @@ pub struct CopyOpened {
     /// Identifies the session in later calls.
     pub session: u64,
     /// The last entry in the snapshot.
-    pub snapshot: Version,
+    pub snapshot: EntryId,
 }
 
 /// A page of a snapshot.
@@ -50,7 +50,7 @@ pub struct Page {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum CopyError {
     #[error("{0}")]
-    Declined(Declined),
+    Refused(ReplicaRefused),
     /// The session timed out, or the node restarted: open a new one.
     #[error("that copy is over")]
     NoSession,

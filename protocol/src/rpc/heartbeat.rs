@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{History, NodeId, StoreId};
-use crate::version::{Promise, Version};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{DiskId, Incarnation, NodeId};
 use crate::view::View;
 
 /// The heartbeat call.
@@ -19,15 +19,15 @@ pub struct Beat {
     /// The sender.
     pub node: NodeId,
     /// The name of its data directory.
-    pub store: StoreId,
+    pub disk_id: DiskId,
     pub address: String,
-    /// The history of its data.
-    pub history: History,
+    /// The incarnation of its data.
+    pub incarnation: Incarnation,
     pub promised: Promise,
     /// The newest active view it knows. So nodes that missed the announcement learn of it.
     pub view: View,
     /// The last entry of its durable log.
-    pub position: Version,
+    pub position: EntryId,
     /// It is about to stop. It should not be evicted within `stop_grace`.
     pub leaving: bool,
     /// The version of its settings. Nodes with older ones ask the server.

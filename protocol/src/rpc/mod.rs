@@ -7,7 +7,7 @@
 //! | [`Replica`](replica::Replica) | every node | the coordinator | `replica.rs` |
 //! | [`Bulk`](bulk::Bulk) | every node | nodes that copy a state | `bulk.rs` |
 //! | [`Heartbeat`](heartbeat::Heartbeat) | every node | all other nodes | `heartbeat.rs` |
-//! | [`Store`](store::Store) | every node | clients | `store.rs` |
+//! | [`Kv`](kv::Kv) | every node | clients | `kv.rs` |
 //!
 //! Each service has its own connections. The crate `transport` opens them.
 
@@ -16,16 +16,16 @@ pub mod bulk;
 pub mod heartbeat;
 pub mod registry;
 pub mod replica;
-pub mod store;
+pub mod kv;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::History;
-use crate::version::Promise;
+use crate::entry_id::Promise;
+use crate::ids::Incarnation;
 
 /// Why a node refuses a coordinator's request. A refusal never counts as a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum Declined {
+pub enum ReplicaRefused {
     /// The node promised a higher epoch, or this epoch to another coordinator. If the promised epoch is
     /// the caller's own or higher, the caller is deposed and steps down.
     #[error("promised {promised}")]
@@ -33,10 +33,10 @@ pub enum Declined {
     /// The node lost data that it had acknowledged. It counts in no quorum until the coordinator has removed it
     /// from the view and added it again.
     #[error("marked: it lost acknowledged data")]
-    Marked,
-    /// The node belongs to another history and must copy the whole state first.
-    #[error("of another history, {mine}")]
-    OtherHistory { mine: History },
+    LostData,
+    /// The node belongs to another incarnation and must copy the whole state first.
+    #[error("of another incarnation, {mine}")]
+    OtherIncarnation { mine: Incarnation },
     /// The node has not registered yet, or has not promised the caller's epoch. Try again.
     #[error("not ready")]
     NotReady,

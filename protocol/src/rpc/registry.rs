@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use crate::access::AccessChange;
-use crate::ids::{ClusterId, Epoch, History, NodeId, ProcessId, StoreId};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
 use crate::settings::Settings;
-use crate::version::{Promise, Version};
 use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
 
 /// The calls that the server answers.
@@ -30,7 +30,7 @@ pub trait Registry {
     /// From a proposed coordinator once a write quorum holds its barrier: activates its view.
     async fn activate(view: Promise) -> Result<View, RegistryError>;
     /// From the active coordinator, every `update_interval`: which nodes are alive.
-    async fn report_live(live: Live) -> Result<LiveAnswer, RegistryError>;
+    async fn report_live(live: Live) -> Result<LiveReply, RegistryError>;
     /// From anyone: the current settings.
     async fn settings() -> Result<Settings, RegistryError>;
     /// From an operator: changes one setting.
@@ -53,10 +53,10 @@ pub struct RegisterRequest {
     pub address: String,
     /// The address for clients outside the cluster's network, if they need another one.
     pub public_address: Option<String>,
-    pub store: StoreId,
+    pub disk_id: DiskId,
     /// This process. The server uses it to recognize a repeated or delayed registration.
     pub process: ProcessId,
-    /// The node's id and the state of its store, if it was registered before.
+    /// The node's id and the state of its disk, if it was registered before.
     pub identity: Option<Identity>,
     /// The number from [`RegistryError::Prove`]; zero in the first attempt.
     pub proof: u64,
@@ -67,14 +67,14 @@ pub struct RegisterRequest {
 pub struct Identity {
     pub node: NodeId,
     pub cluster: ClusterId,
-    /// The history of its data.
-    pub history: History,
+    /// The incarnation of its data.
+    pub incarnation: Incarnation,
     /// Its newest promise. If the server never issued that epoch, the server has lost state and stops.
     pub promised: Promise,
     /// The last entry of its durable log.
-    pub position: Version,
+    pub position: EntryId,
     /// Whether the node itself knows that it lost data: its log is damaged, or it was marked before.
-    pub marked: bool,
+    pub lost_data: bool,
 }
 
 /// What a node must know before it answers any call.
@@ -84,13 +84,13 @@ pub struct Registered {
     pub node: NodeId,
     pub settings: Settings,
     pub nodes: Directory,
-    /// The cluster's history. A node of another one must copy the whole state before it counts.
-    pub history: History,
+    /// The cluster's incarnation. A node of another one must copy the whole state before it counts.
+    pub incarnation: Incarnation,
     pub active: Option<View>,
     /// The newest epoch and its coordinator. The node persists this promise before it answers any call.
     pub newest: Promise,
     /// The node lost data that it had acknowledged. It must persist the mark, and counts in no quorum.
-    pub marked: bool,
+    pub lost_data: bool,
 }
 
 /// Where a client finds the coordinator and the other nodes.
@@ -152,12 +152,12 @@ pub struct Live {
     /// Each live node with its new floor: the last entry that it acknowledged as durable, or the last
     /// committed one if that is lower.
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
-    pub positions: Vec<(NodeId, Version)>,
+    pub positions: Vec<(NodeId, EntryId)>,
 }
 
 /// The server's answer to a report on live nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LiveAnswer {
+pub struct LiveReply {
     pub settings: Settings,
     pub nodes: Directory,
     /// The newest epoch and its coordinator. If that is not the caller, the caller is deposed or soon will be.
@@ -175,14 +175,14 @@ pub struct SettingChange {
 /// An action that only an operator can request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminCommand {
-    /// Continue with the data of one node and give up the rest. Ignored if the history is no longer this one.
-    AbandonData { history: History },
+    /// Continue with the data of one node and give up the rest. Ignored if the incarnation is no longer this one.
+    AbandonData { incarnation: Incarnation },
     /// Replace a machine that is gone for good. Both are given by the addresses of their servers.
     ReplaceServer { old: String, new: String },
     /// Build a new registry from the existing nodes, after the servers' disks were lost.
     Rebuild {
         cluster: ClusterId,
-        history: History,
+        incarnation: Incarnation,
         /// The newest epoch that any node promised.
         epoch: Epoch,
         #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
@@ -217,9 +217,9 @@ pub enum RegistryError {
     #[error("register again with proof {proof}, to show that this process runs")]
     Prove { proof: u64 },
     #[error(
-        "{node} is bound to store {bound}, not to {offered}; start the node on an empty directory, and it joins as a new one"
+        "{node} is bound to disk {bound}, not to {offered}; start the node on an empty directory, and it joins as a new one"
     )]
-    OtherStore { node: NodeId, bound: StoreId, offered: StoreId },
+    OtherDisk { node: NodeId, bound: DiskId, offered: DiskId },
     #[error(
         "{node} is not known here: it was removed, or the registry was rebuilt without it; empty the node's data directory, and it joins as a new one"
     )]
@@ -256,7 +256,7 @@ pub enum RegistryError {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerStatus {
     pub cluster: ClusterId,
-    pub history: History,
+    pub incarnation: Incarnation,
     pub active: Option<View>,
     pub proposed: Option<View>,
     /// The nodes that currently report the coordinator as silent.

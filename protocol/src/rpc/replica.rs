@@ -3,22 +3,22 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::ids::{Epoch, Fingerprint, History, NodeId};
-use crate::rpc::Declined;
-use crate::rpc::store::Refused;
-use crate::version::{Promise, Version};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{Epoch, Fingerprint, Incarnation, NodeId};
+use crate::rpc::ReplicaRefused;
+use crate::rpc::kv::Refused;
 
 /// The calls that nodes answer for one another.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Replica {
     /// From a coordinator: the first step of a takeover.
-    async fn prepare(prepare: Prepare) -> Result<Prepared, Declined>;
-    /// From the coordinator: entries, a read round, or just the newest committed version.
+    async fn prepare(prepare: Prepare) -> Result<Prepared, ReplicaRefused>;
+    /// From the coordinator: entries, a read round, or just the newest committed entry.
     async fn append(append: Append) -> Appended;
     /// From a coordinator during its takeover: asks for entries that it lacks.
     async fn pull(pull: Pull) -> Pulled;
     /// From the coordinator, if its log no longer has what the receiver lacks: copy a state.
-    async fn copy_from(order: CopyOrder) -> Result<(), Declined>;
+    async fn copy_from(order: CopyOrder) -> Result<(), ReplicaRefused>;
     /// From any node to the coordinator: confirms the state of the majority. The node can then answer
     /// majority reads from its own state.
     async fn confirm() -> Result<Confirmed, Refused>;
@@ -29,7 +29,7 @@ pub trait Replica {
 /// Asks for a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepare {
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The epoch to promise, and its coordinator.
     pub promise: Promise,
 }
@@ -38,28 +38,28 @@ pub struct Prepare {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
     /// The last entry of its durable log.
-    pub position: Version,
+    pub position: EntryId,
     /// Where its log starts: it has the entries after this one.
-    pub log_base: Version,
-    pub applied: Version,
+    pub log_base: EntryId,
+    pub applied: EntryId,
 }
 
 /// One message of the ordered stream to a member.
 ///
-/// The receiver checks that it may accept it (else `Declined`) and that its log has `prev` (else `Gap`).
+/// The receiver checks that it may accept it (else `ReplicaRefused`) and that its log has `prev` (else `Gap`).
 /// It cuts off entries after `prev` that differ, writes the new ones and the promise in one durable step,
 /// and only then answers `Held`. It applies entries up to `committed` afterwards.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The sender and its epoch.
     pub promise: Promise,
     /// The entry before the batch. The receiver must have it.
-    pub prev: Version,
+    pub prev: EntryId,
     /// The frames of the entries, exactly as they go into the log; may be empty.
     pub batch: Bytes,
-    /// The newest version that the sender may declare committed.
-    pub committed: Version,
+    /// The newest entry that the sender may declare committed.
+    pub committed: EntryId,
     /// The number of the read round, if this is one. It rises within an epoch. The receiver answers once
     /// it has applied `committed`.
     pub round: Option<u64>,
@@ -71,23 +71,23 @@ pub enum Appended {
     /// The entries up to `last` are durable. That is the whole batch, unless the log is full.
     Held {
         /// The last durable entry of the batch; `prev` if the batch is empty.
-        last: Version,
+        last: EntryId,
         /// The answer to the read round, if this was one.
-        round: Option<RoundAnswer>,
+        round: Option<RoundReply>,
         /// Whether the log has room for more. If not, the coordinator tries again later. The member still
         /// counts as alive.
         room: bool,
     },
     /// The log lacks `prev`, or, in a read round, `committed`. Counts in no quorum. The hint is the newest
     /// entry that both logs may have: neither its epoch nor its index is above `prev`.
-    Gap { hint: Version },
+    Gap { hint: EntryId },
     /// The node refuses.
-    Declined(Declined),
+    Refused(ReplicaRefused),
 }
 
 /// A member's answer to a read round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RoundAnswer {
+pub struct RoundReply {
     pub epoch: Epoch,
     pub number: u64,
     /// Its state as of the round's `committed`.
@@ -116,18 +116,18 @@ impl Holds {
 /// The state that a majority holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
-    pub applied: Version,
+    pub applied: EntryId,
     pub fingerprint: Fingerprint,
 }
 
 /// Asks for the entries after one. Answered only for the coordinator whose epoch was promised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pull {
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The caller and its epoch.
     pub promise: Promise,
     /// The last entry that the caller has.
-    pub after: Version,
+    pub after: EntryId,
     /// About how many bytes to return at most, but at least one entry. The receiver never returns more than the
     /// coordinator's own `PULL_BYTES_MAX`.
     pub bytes_max: u32,
@@ -139,17 +139,17 @@ pub enum Pulled {
     /// The frames of the entries after `after`; empty at the end of the log.
     Entries { batch: Bytes },
     /// The log lacks `after`. The hint is the newest entry that both logs may have.
-    Gap { hint: Version },
+    Gap { hint: EntryId },
     /// The log starts at `base`, after `after`: the caller needs a copy of the state.
-    TooOld { base: Version },
+    TooOld { base: EntryId },
     /// The node refuses.
-    Declined(Declined),
+    Refused(ReplicaRefused),
 }
 
 /// Tells a node to copy another node's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyOrder {
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The sender and its epoch.
     pub promise: Promise,
     /// The node to copy from.

@@ -10,10 +10,10 @@ use super::register::check_address;
 impl Core {
     pub(super) fn admin(&mut self, command: AdminCommand) -> Result<(), RegistryError> {
         match command {
-            AdminCommand::AbandonData { history } => {
+            AdminCommand::AbandonData { incarnation } => {
                 // After a lost reply the command may come twice, but must abandon data only once.
-                if history == self.state.history {
-                    self.change().start_new_history();
+                if incarnation == self.state.incarnation {
+                    self.change().start_new_incarnation();
                     self.remove_unneeded();
                     self.activation = None;
                     self.election = None;
@@ -43,9 +43,9 @@ impl Core {
                 Ok(())
             }
             AdminCommand::DrainNode { node } => self.drain_node(node),
-            AdminCommand::Rebuild { cluster, history, epoch, nodes } => {
+            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes } => {
                 // The command goes to every server, so it may arrive when the new registry is there.
-                if self.state.is_rebuilt_from((cluster, history), epoch, &nodes) {
+                if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
                     return Ok(());
                 }
                 let why = "this server has a registry already; there is nothing to rebuild";
@@ -93,7 +93,7 @@ impl Core {
             known.counted && !known.removed && !nodes.contains(**node)
         };
         let staying: Members = directory.iter().filter(stays).map(|(node, _)| *node).collect();
-        let live = staying.filter(|node| self.is_in_contact(node) && !directory[&node].marked);
+        let live = staying.filter(|node| self.is_in_contact(node) && !directory[&node].lost_data);
         let why = if !nodes.is_empty() && staying.is_empty() {
             format!("{nodes} is the last machine with data; add another one first")
         } else if nodes.iter().any(|node| self.is_in_contact(node))

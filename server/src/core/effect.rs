@@ -23,7 +23,7 @@ pub enum Effect {
     /// Appoint the node at this address as coordinator, then send `AppointAnswer`. The proposal is
     /// durable by now.
     Appoint(NodeId, String, Box<Appointment>),
-    /// Send the views and the directory to these nodes, at their addresses, best effort and without an
+    /// Send the views and the directory to these nodes, at their addresses, best cost and without an
     /// answer. A node that misses them learns them from heartbeats.
     Announce(Vec<(NodeId, String)>, Box<Announcement>),
     /// Stop the server and say why. Nothing follows.
@@ -38,7 +38,7 @@ pub enum StopReason {
         "this server was given the list {0}, and another one {1}; give all servers the same list"
     )]
     OtherSeats(String, String),
-    /// A process knows an epoch, a history or a node id that this state never issued. The state was
+    /// A process knows an epoch, an incarnation or a node id that this state never issued. The state was
     /// lost or restored from an old copy, so the server could issue an epoch or a node id twice.
     #[error("heard of {0}: {LOST}")]
     LostState(String),

@@ -11,13 +11,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment, Survey};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::effect::Effect;
@@ -129,7 +129,7 @@ impl Election {
     }
 
     /// The last log entry of a node that answered.
-    fn position(&self, node: NodeId) -> Version {
+    fn position(&self, node: NodeId) -> EntryId {
         self.surveys.get(&node).map(|survey| survey.position).unwrap_or_default()
     }
 
@@ -423,8 +423,9 @@ impl Core {
         let first = (candidates.iter())
             .filter(|node| election.position(*node) >= most)
             .max_by_key(|node| (election.position(*node), std::cmp::Reverse(*node)));
-        // A marked node may begin a new history with its own data, but follows no other node before it has seen a view.
-        let followers = fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.marked));
+        // A marked node may begin a new incarnation with its own data, but follows no other node before it has seen a view.
+        let followers =
+            fit.filter(|node| !election.surveys.get(&node).is_some_and(|it| it.lost_data));
         let followers: Members = followers.iter().take(MEMBERS_MAX - 1).collect();
         let members = first.and_then(|first| self.state.fill(&followers.with(first)));
         let Some((first, members)) = first.zip(members) else {
@@ -499,11 +500,11 @@ impl Core {
         let perhaps_begun = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
         let standing = match why {
             NotAppointed::Unreachable(silence) => Some(Standing::Silent(silence)),
-            NotAppointed::Refused(AppointRefused::Marked) => {
+            NotAppointed::Refused(AppointRefused::LostData) => {
                 if self.state.active.is_some() {
                     self.mark(node);
                 }
-                Some(Standing::Marked)
+                Some(Standing::LostData)
             }
             NotAppointed::Refused(AppointRefused::Stopping) => Some(Standing::Leaving),
             NotAppointed::Refused(_) => None,

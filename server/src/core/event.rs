@@ -43,7 +43,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Silence {
     /// Nobody listens at its address: the connection was refused.
-    Refused,
+    NoListener,
     /// No answer in time, or the connection broke. Proves nothing.
     Timeout,
 }
@@ -51,7 +51,7 @@ pub enum Silence {
 impl fmt::Display for Silence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Refused => "refuses connections",
+            Self::NoListener => "refuses connections",
             Self::Timeout => "does not answer",
         })
     }

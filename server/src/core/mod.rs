@@ -50,7 +50,7 @@ mod waiting;
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::{Epoch, History, NodeId, ProcessId};
+use quorate_protocol::ids::{Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
@@ -285,14 +285,14 @@ impl Core {
         Err(RegistryError::LostState { epoch: met })
     }
 
-    /// The same for the newest epoch and the history of a node's data.
-    fn check_data(&mut self, epoch: Epoch, history: History) -> Result<(), RegistryError> {
+    /// The same for the newest epoch and the incarnation of a node's data.
+    fn check_data(&mut self, epoch: Epoch, incarnation: Incarnation) -> Result<(), RegistryError> {
         self.check_epoch(epoch)?;
-        let newest = self.state.history;
-        if history <= newest {
+        let newest = self.state.incarnation;
+        if incarnation <= newest {
             return Ok(());
         }
-        self.stop(format!("history {history}, but the newest here is {newest}"));
+        self.stop(format!("incarnation {incarnation}, but the newest here is {newest}"));
         Err(RegistryError::LostState { epoch })
     }
 

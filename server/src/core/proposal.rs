@@ -1,10 +1,10 @@
 //! Proposed views: changes of members, progress, activation, resigning, and what follows when a
 //! proposal fails.
 
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{Proposal, RegistryError, Resignation};
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{MEMBERS_MAX, Members, View};
 
 use super::election::{Cause, Election};
@@ -158,19 +158,19 @@ impl Core {
     /// Withdraws the proposed view, so that it can no longer be activated.
     ///
     /// The node of a first view may have begun it all the same (`perhaps_begun`), from its own log.
-    /// The next node begins from another log, so it needs a new history. Otherwise the two would
+    /// The next node begins from another log, so it needs a new incarnation. Otherwise the two would
     /// mistake each other's entries for their own.
     ///
-    /// A rebuilt registry, which has floors and no view, keeps its history: all logs belong to it, and each node that
+    /// A rebuilt registry, which has floors and no view, keeps its incarnation: all logs belong to it, and each node that
     /// may begin holds what was committed. In a new one, the followers would drop their logs for a copy.
     pub(super) fn withdraw(&mut self, perhaps_begun: bool) {
         self.activation = None;
         let state = self.change();
         state.proposed = None;
-        let has_floors = state.directory.values().any(|known| known.floor > Version::ZERO);
-        let begins_history = state.active.is_none() && !has_floors;
-        if begins_history && perhaps_begun {
-            state.history = state.history.next();
+        let has_floors = state.directory.values().any(|known| known.floor > EntryId::ZERO);
+        let begins_incarnation = state.active.is_none() && !has_floors;
+        if begins_incarnation && perhaps_begun {
+            state.incarnation = state.incarnation.next();
         }
     }
 

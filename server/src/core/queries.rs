@@ -3,7 +3,7 @@
 use quorate_protocol::copies::Copies;
 use quorate_protocol::ids::Epoch;
 use quorate_protocol::rpc::registry::{
-    CoordinatorInfo, Live, LiveAnswer, RegistryError, ServerStatus, SettingChange,
+    CoordinatorInfo, Live, LiveReply, RegistryError, ServerStatus, SettingChange,
 };
 use quorate_protocol::settings::Settings;
 
@@ -12,7 +12,7 @@ use super::Core;
 impl Core {
     /// The active coordinator reports which nodes are live, with their floors. A deposed one is
     /// answered as well: it learns from the newest epoch that it was replaced.
-    pub(super) fn report_live(&mut self, live: Live) -> Result<LiveAnswer, RegistryError> {
+    pub(super) fn report_live(&mut self, live: Live) -> Result<LiveReply, RegistryError> {
         let Live { claim, positions } = live;
         self.check_epoch(claim.epoch)?;
         if self.state.directory.contains_key(&claim.coordinator) {
@@ -25,7 +25,7 @@ impl Core {
                 self.last_contact.insert(node, self.now);
                 // A marked node's acknowledgements do not count while it is a member. Once it is out of the
                 // view, it catches up like any learner, and they count again.
-                let ignored = known.marked && members.contains(node);
+                let ignored = known.lost_data && members.contains(node);
                 // No node can hold entries of a later epoch.
                 if !ignored && floor > known.floor && floor.epoch <= claim.epoch {
                     known.floor = floor;
@@ -34,7 +34,7 @@ impl Core {
                 }
             }
         }
-        Ok(LiveAnswer {
+        Ok(LiveReply {
             settings: self.state.settings.clone(),
             nodes: self.state.directory.clone(),
             newest: self.state.newest,
@@ -96,7 +96,7 @@ impl Core {
         let (copies, members) = (self.state.copies(), self.state.members());
         ServerStatus {
             cluster: self.state.cluster,
-            history: self.state.history,
+            incarnation: self.state.incarnation,
             active: self.state.active.clone(),
             proposed: self.state.proposed.as_ref().map(|it| it.view.clone()),
             reporters: votes.map(|votes| votes.keys().copied().collect()).unwrap_or_default(),

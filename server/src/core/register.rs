@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::{NodeId, StoreId};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{Identity, RegisterRequest, Registered, RegistryError};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::{Members, NODES_MAX, Registration};
 
 use super::election::{Cause, Election};
@@ -22,13 +22,13 @@ impl Core {
     ) -> Result<Registered, RegistryError> {
         check_address(&registering.address)?;
         self.check_reachable(&registering.address)?;
-        if registering.store == StoreId::default() {
-            let why = "a node needs a store id other than zero".to_owned();
+        if registering.disk_id == DiskId::default() {
+            let why = "a node needs a disk id other than zero".to_owned();
             return Err(RegistryError::BadProposal { why });
         }
         let node = match &registering.identity {
             Some(identity) => self.check_identity(identity, &registering)?,
-            None => match self.node_of_store(&registering) {
+            None => match self.node_of_disk(&registering) {
                 // The reply to its first registration was lost.
                 Some(node) => node,
                 None => return self.admit(registering),
@@ -106,7 +106,7 @@ impl Core {
             return Err(RegistryError::OtherCluster { mine, theirs });
         }
         let epoch = identity.promised.epoch.max(identity.position.epoch);
-        self.check_data(epoch, identity.history)?;
+        self.check_data(epoch, identity.incarnation)?;
         let next = self.state.next_node;
         if node >= next {
             self.stop(format!("node {node}, but the next id to be issued here is {next}"));
@@ -115,16 +115,16 @@ impl Core {
         let Some(known) = self.state.directory.get(&node) else {
             return Err(RegistryError::UnknownNode { node });
         };
-        if known.store != registering.store {
-            let (bound, offered) = (known.store, registering.store);
-            return Err(RegistryError::OtherStore { node, bound, offered });
+        if known.disk_id != registering.disk_id {
+            let (bound, offered) = (known.disk_id, registering.disk_id);
+            return Err(RegistryError::OtherDisk { node, bound, offered });
         }
         Ok(node)
     }
 
-    fn node_of_store(&self, registering: &RegisterRequest) -> Option<NodeId> {
+    fn node_of_disk(&self, registering: &RegisterRequest) -> Option<NodeId> {
         let mut nodes = self.state.directory.iter();
-        nodes.find(|(_, known)| known.store == registering.store).map(|(node, _)| *node)
+        nodes.find(|(_, known)| known.disk_id == registering.disk_id).map(|(node, _)| *node)
     }
 
     /// Registers a new node: as the one that is expected at its address, or else under a new id.
@@ -146,9 +146,9 @@ impl Core {
         for (_, known) in state.directory.iter_mut().filter(|(node, _)| before.contains(**node)) {
             counted |= std::mem::take(&mut known.counted);
         }
-        let RegisterRequest { address, public_address, store, .. } = registering;
+        let RegisterRequest { address, public_address, disk_id, .. } = registering;
         let registration =
-            Registration { address, public_address, store, counted, ..Registration::default() };
+            Registration { address, public_address, disk_id, counted, ..Registration::default() };
         let node = match expected {
             Some(node) => {
                 state.directory.insert(node, registration);
@@ -213,17 +213,17 @@ impl Core {
 
     /// Whether a returning node lost data it had acknowledged: it says so itself, or its position is below its floor.
     ///
-    /// A node with an older history has lost nothing, because that data was abandoned. But if it has acknowledged
-    /// entries of the current history, it came back with an old copy of its data.
+    /// A node with an older incarnation has lost nothing, because that data was abandoned. But if it has acknowledged
+    /// entries of the current incarnation, it came back with an old copy of its data.
     fn lost_data(&self, node: NodeId, identity: Option<&Identity>) -> bool {
         let floor = self.state.directory[&node].floor;
-        let Some(identity) = identity else { return floor > Version::ZERO };
-        if identity.history < self.state.history {
+        let Some(identity) = identity else { return floor > EntryId::ZERO };
+        if identity.incarnation < self.state.incarnation {
             // Without a view it cannot have acknowledged anything.
-            let acknowledged = floor > Version::ZERO || self.state.members().contains(node);
+            let acknowledged = floor > EntryId::ZERO || self.state.members().contains(node);
             return acknowledged && self.state.active.is_some();
         }
-        identity.marked || identity.position < floor
+        identity.lost_data || identity.position < floor
     }
 
     /// Acts on the return of a node. `must_step_down`: its process restarted or lost data, so it
@@ -243,7 +243,7 @@ impl Core {
         let may_start = |it: &Option<Standing>| matches!(it, None | Some(Standing::Fit));
         let is_choosing =
             self.election.as_ref().is_some_and(|it| it.answers.values().any(may_start));
-        let has_machines = self.state.directory.values().any(|it| it.counted || it.marked);
+        let has_machines = self.state.directory.values().any(|it| it.counted || it.lost_data);
         if self.state.active.is_some() {
             // The pending proposal of another node stands, because its takeover ends the old epoch.
             if (was_proposed || was_active) && self.state.proposed.is_none() {
@@ -274,10 +274,10 @@ impl Core {
             node,
             settings: self.state.settings.clone(),
             nodes: self.state.directory.clone(),
-            history: self.state.history,
+            incarnation: self.state.incarnation,
             active: self.state.active.clone(),
             newest: self.state.newest,
-            marked: self.state.is_marked(node),
+            lost_data: self.state.has_lost_data(node),
         }
     }
 }

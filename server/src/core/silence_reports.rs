@@ -33,8 +33,9 @@ impl Core {
         let Some(active) = active else {
             return Err(RegistryError::UnknownNode { node: reporter });
         };
-        let is_marked = self.state.directory.get(&reporter).is_some_and(|known| known.marked);
-        if reporter == active.coordinator || is_marked {
+        let has_lost_data =
+            self.state.directory.get(&reporter).is_some_and(|known| known.lost_data);
+        if reporter == active.coordinator || has_lost_data {
             let why = if reporter == active.coordinator {
                 "a coordinator does not report itself; it resigns".to_owned()
             } else {

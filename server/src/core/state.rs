@@ -3,17 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::copies::Copies;
-use quorate_protocol::ids::StoreId;
-use quorate_protocol::ids::{ClusterId, Epoch, History, NodeId, ProcessId};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::DiskId;
+use quorate_protocol::ids::{ClusterId, Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
 
-/// The seats of a registry: the store of each, and where it listens.
-pub type Seats = BTreeMap<StoreId, String>;
+/// The seats of a registry: the disk of each, and where it listens.
+pub type Seats = BTreeMap<DiskId, String>;
 
 /// The durable state. Every answer of the server rests on it.
 ///
@@ -27,10 +27,10 @@ pub struct State {
     /// The cluster.
     pub cluster: ClusterId,
     /// Rises when data is given up.
-    pub history: History,
+    pub incarnation: Incarnation,
     /// The addresses of all servers that should have a seat.
     pub servers: BTreeSet<String>,
-    /// The seats that are taken: the store and address of each.
+    /// The seats that are taken: the disk and address of each.
     pub seats: Seats,
     /// The settings in force.
     pub settings: Settings,
@@ -102,7 +102,7 @@ impl State {
     pub fn new(cluster: ClusterId, settings: Settings) -> Self {
         Self {
             cluster,
-            history: History(0),
+            incarnation: Incarnation(0),
             servers: BTreeSet::new(),
             seats: Seats::new(),
             settings,
@@ -133,7 +133,7 @@ impl State {
     /// hold as much as the best of them. Epochs and node ids continue far above all known ones.
     pub(crate) fn rebuilt(
         &self,
-        (cluster, history): (ClusterId, History),
+        (cluster, incarnation): (ClusterId, Incarnation),
         epoch: Epoch,
         nodes: Vec<(NodeId, Registration)>,
     ) -> Self {
@@ -141,10 +141,10 @@ impl State {
         let best = nodes.iter().max_by_key(|(_, known)| known.floor).map(|(node, _)| *node);
         let epoch = Epoch(epoch.0.saturating_add(EPOCHS_SKIPPED));
         let takes_part = |(node, known): (NodeId, Registration)| {
-            (node, Registration { counted: !known.marked, ..known })
+            (node, Registration { counted: !known.lost_data, ..known })
         };
         Self {
-            history,
+            incarnation,
             next_node: NodeId(next.saturating_add(NODES_SKIPPED)),
             newest: Promise { epoch, coordinator: best.unwrap_or_default() },
             directory: nodes.into_iter().map(takes_part).collect(),
@@ -155,14 +155,14 @@ impl State {
     /// Whether this registry was rebuilt from these nodes: only then are its epochs so far above theirs.
     pub(super) fn is_rebuilt_from(
         &self,
-        (cluster, history): (ClusterId, History),
+        (cluster, incarnation): (ClusterId, Incarnation),
         epoch: Epoch,
         nodes: &[(NodeId, Registration)],
     ) -> bool {
         let is_known = |(node, old): &(NodeId, Registration)| {
-            self.directory.get(node).is_some_and(|known| known.store == old.store)
+            self.directory.get(node).is_some_and(|known| known.disk_id == old.disk_id)
         };
-        (self.cluster, self.history) == (cluster, history)
+        (self.cluster, self.incarnation) == (cluster, incarnation)
             && self.newest.epoch.0 >= epoch.0.saturating_add(EPOCHS_SKIPPED)
             && nodes.iter().all(is_known)
     }
@@ -184,7 +184,7 @@ impl State {
 
     /// The members of a view in which the `live` nodes commit; `None` if they are too few.
     pub(super) fn fill(&self, live: &Members) -> Option<Members> {
-        self.copies().fill(live, &self.members(), |node| self.directory[&node].marked)
+        self.copies().fill(live, &self.members(), |node| self.directory[&node].lost_data)
     }
 
     /// The members of the active view; none without one.
@@ -214,9 +214,9 @@ impl State {
     /// Whether to tell a node that it is marked. Not while a pending view clears the mark: the node has left the
     /// view since, so its acknowledgements count again.
     #[must_use]
-    pub fn is_marked(&self, node: NodeId) -> bool {
+    pub fn has_lost_data(&self, node: NodeId) -> bool {
         let pending = self.proposed.as_ref().is_some_and(|it| it.clears.contains(node));
-        !pending && self.directory.get(&node).is_some_and(|known| known.marked)
+        !pending && self.directory.get(&node).is_some_and(|known| known.lost_data)
     }
 
     /// Proposes a view under a new epoch. It replaces any other proposal.
@@ -224,13 +224,13 @@ impl State {
         assert!(members.contains(coordinator), "a coordinator is a member of its view");
         invariant!(self.copies().allows(&members), "INV-12: {members} are too few");
         let old = self.members();
-        let clears = members.filter(|node| self.directory[&node].marked && !old.contains(node));
+        let clears = members.filter(|node| self.directory[&node].lost_data && !old.contains(node));
         let mut epoch = self.newest.epoch.next();
         let inactive = self.active.as_ref().is_none_or(|view| view.epoch < self.newest.epoch);
         if mutant::is_on(Mutant::ReuseEpoch) && inactive && self.newest.epoch.0 > 0 {
             epoch = self.newest.epoch;
         }
-        let view = View { history: self.history, epoch, coordinator, members };
+        let view = View { incarnation: self.incarnation, epoch, coordinator, members };
         invariant!(epoch > self.newest.epoch, "INV-1: {epoch} is issued once");
         self.newest = view.promise();
         self.proposed = Some(Proposed { view: view.clone(), kind, clears });
@@ -251,9 +251,9 @@ impl State {
         if proposed.kind == Kind::First {
             // The cluster continues with this node's data. What the others held no longer counts.
             for (id, node) in self.directory.iter_mut() {
-                node.marked = false;
+                node.lost_data = false;
                 if *id != first {
-                    node.floor = Version::ZERO;
+                    node.floor = EntryId::ZERO;
                 }
             }
         }
@@ -264,24 +264,24 @@ impl State {
     /// mark, because this loss may be a new one.
     pub(super) fn mark(&mut self, node: NodeId) {
         if let Some(registration) = self.directory.get_mut(&node) {
-            registration.marked = true;
-            registration.floor = Version::ZERO;
+            registration.lost_data = true;
+            registration.floor = EntryId::ZERO;
         }
         if let Some(proposed) = &mut self.proposed {
             proposed.clears = proposed.clears.without(node);
         }
     }
 
-    /// Abandons the data: starts a new history without views, floors and marks. Only the nodes that take part in it will
+    /// Abandons the data: starts a new incarnation without views, floors and marks. Only the nodes that take part in it will
     /// count.
-    pub(crate) fn start_new_history(&mut self) {
-        self.history = self.history.next();
+    pub(crate) fn start_new_incarnation(&mut self) {
+        self.incarnation = self.incarnation.next();
         self.active = None;
         self.ended = None;
         self.proposed = None;
         for node in self.directory.values_mut() {
-            node.floor = Version::ZERO;
-            node.marked = false;
+            node.floor = EntryId::ZERO;
+            node.lost_data = false;
             node.counted = false;
         }
     }

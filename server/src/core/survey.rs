@@ -15,12 +15,12 @@ pub(super) enum Standing {
     /// It counts, but it is about to stop.
     Leaving,
     /// It lost data it had acknowledged: it counts in no quorum.
-    Marked,
-    /// Its data is of an older history. It may be a member of the new view, but has nothing to take over.
+    LostData,
+    /// Its data is of an older incarnation. It may be a member of the new view, but has nothing to take over.
     Outdated,
     /// It has not registered.
     Unready,
-    /// Another store answers at its address: the node is gone.
+    /// Another disk answers at its address: the node is gone.
     Replaced,
     /// Nothing answers.
     Silent(Silence),
@@ -48,24 +48,24 @@ impl Core {
         if known.is_expected() {
             return Some(Standing::Unready);
         }
-        if survey.store != known.store {
+        if survey.disk_id != known.disk_id {
             return Some(Standing::Replaced);
         }
         // Outside the view nothing depends on what a node lost, so it counts as soon as it has lifted its own mark.
-        let marked = known.marked && self.state.members().contains(node);
-        let is_news = survey.marked && !known.marked;
+        let lost_data = known.lost_data && self.state.members().contains(node);
+        let is_news = survey.lost_data && !known.lost_data;
         self.last_contact.insert(node, self.now);
         if survey.node != Some(node) {
             return Some(Standing::Unready);
         }
         let epoch = survey.promised.epoch.max(survey.position.epoch);
-        self.check_data(epoch, survey.history).ok()?;
-        if survey.history < self.state.history {
+        self.check_data(epoch, survey.incarnation).ok()?;
+        if survey.incarnation < self.state.incarnation {
             return Some(match &self.state.active {
                 _ if survey.leaving => Standing::Unready,
-                // Without a view, any node may start one, even with data of an older history.
+                // Without a view, any node may start one, even with data of an older incarnation.
                 None => Standing::Fit,
-                Some(_) if marked || survey.marked => Standing::Marked,
+                Some(_) if lost_data || survey.lost_data => Standing::LostData,
                 Some(_) => Standing::Outdated,
             });
         }
@@ -75,8 +75,8 @@ impl Core {
             self.mark(node);
         }
         Some(match survey.leaving {
-            _ if (marked || survey.marked) && !mutant::is_on(Mutant::CountAmnesiac) => {
-                Standing::Marked
+            _ if (lost_data || survey.lost_data) && !mutant::is_on(Mutant::CountAmnesiac) => {
+                Standing::LostData
             }
             true => Standing::Leaving,
             false => Standing::Fit,
@@ -88,7 +88,7 @@ impl Core {
         self.change().mark(node);
         let answers = self.election.as_mut().map(|election| &mut election.answers);
         if let Some(answer) = answers.and_then(|answers| answers.get_mut(&node)) {
-            *answer = Some(Standing::Marked);
+            *answer = Some(Standing::LostData);
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Runs the golden scripts in `testscripts/`. Each file tests one claim, which is its name.
 //!
-//! A script plays everyone around the server. Times are in milliseconds. Stores are letters, and a
-//! node's address begins with the letter of its first store. By default, each `persist` is durable
+//! A script plays everyone around the server. Times are in milliseconds. Disks are letters, and a
+//! node's address begins with the letter of its first disk. By default, each `persist` is durable
 //! before the next command. After `hold`, only `persisted` makes it durable. The invariants are
 //! checked at every step.
 //!
@@ -9,7 +9,7 @@
 //! cluster N                     N nodes, registered and active as e2 (as e1 for one)
 //! founded SERVER…               a new registry whose servers have nodes beside them
 //! rebuilt [n1=1.5 …]            a registry that was rebuilt from nodes that hold this much
-//! register STORE [address=A] [as=n1 position=1.2 promised=e1/n1 history=h0 cluster=7
+//! register DISK_ID [address=A] [as=n1 position=1.2 promised=e1/n1 incarnation=inc0 cluster=7
 //!                             marked=] [process=9] [gone=]
 //! report EPOCH REPORTER VOTE    resign EPOCH NODE [leaving=]
 //! propose EPOCH NODE MEMBER…
@@ -17,12 +17,12 @@
 //! live EPOCH NODE [n1=1.5 …]    set NAME VALUE
 //! remove NODE…                  replace SERVER SERVER
 //! nodes, coordinator, settings, status, check-in NODE
-//! answer NODE… [position=1.2 promised=e1/n1 history=h0 marked= leaving= unregistered=
-//!               store=z survey=3]
-//! refuse NODE…                  the address refuses connections
+//! answer NODE… [position=1.2 promised=e1/n1 incarnation=inc0 marked= leaving= unregistered=
+//!               disk=z survey=3]
+//! no_listener NODE…             the address refuses connections
 //! timeout NODE…                 no answer in time
 //! accept EPOCH                  the appointed node accepts
-//! decline EPOCH refused|timeout|marked|stopping|promised=e9/n1
+//! refuse EPOCH no_listener|timeout|marked|stopping|promised=e9/n1
 //! wait MS                       ticks every 10 ms
 //! hold, persisted [TICKET]      restart (from what is durable), abandon, state
 //! ```
@@ -34,8 +34,9 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
-use quorate_golden_scripts::{Args, Outcome, parse, promise, run_all};
-use quorate_protocol::ids::{ClusterId, Epoch, History, NodeId, ProcessId, StoreId};
+use quorate_golden_scripts::{Args, ScriptResult, parse, promise, run_all};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::{AppointRefused, Survey};
 use quorate_protocol::rpc::registry::{
     AdminCommand, Identity, Live, Proposal, RegisterRequest, RegistryError, RegistryRequest,
@@ -44,7 +45,6 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::{Promise, Version};
 use quorate_protocol::view::{Members, Registration};
 
 use self::invariants::{Sent, check_change};
@@ -178,11 +178,11 @@ impl Runner {
     }
 
     /// A whole cluster at once, without output.
-    fn cluster(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn cluster(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let size: u8 = args.take()?;
         let nodes = |of: &str| (1..=size).map(|node| format!(" n{node}{of}")).collect::<String>();
-        let stores = (b'a'..).take(size.into()).map(char::from);
-        let mut script: String = stores.map(|store| format!("register {store}\n")).collect();
+        let disk_ids = (b'a'..).take(size.into()).map(char::from);
+        let mut script: String = disk_ids.map(|disk_id| format!("register {disk_id}\n")).collect();
         script += "accept e1\nactivate e1 n1\n";
         if size > 1 {
             script += &format!("propose e1 n1{}\nactivate e2 n1\n", nodes(""));
@@ -192,24 +192,24 @@ impl Runner {
         Ok(format!("active {}", show(self.core.state().active.as_ref())))
     }
 
-    fn answer(&mut self, args: &mut Args<'_>) -> Outcome<String> {
+    fn answer(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
         let position = args.key("position")?;
         let promised = args.key_as("promised", promise)?.unwrap_or_default();
-        let history = args.key("history")?.unwrap_or(self.core.state().history);
-        let (marked, leaving) = (args.flag("marked"), args.flag("leaving"));
+        let incarnation = args.key("incarnation")?.unwrap_or(self.core.state().incarnation);
+        let (lost_data, leaving) = (args.flag("marked"), args.flag("leaving"));
         let unregistered = args.flag("unregistered");
-        let store = args.key_as("store", store_id)?;
+        let disk_id = args.key_as("disk", disk_id)?;
         let late = args.key("survey")?.map(SurveyId);
         let mut output = String::new();
         for node in args.rest::<NodeId, Vec<_>>()? {
             let known = self.core.state().directory.get(&node);
             let survey = Survey {
                 node: (!unregistered).then_some(node),
-                store: store.or(known.map(|known| known.store)).unwrap_or_default(),
-                history,
+                disk_id: disk_id.or(known.map(|known| known.disk_id)).unwrap_or_default(),
+                incarnation,
                 promised,
                 position: position.or(known.map(|known| known.floor)).unwrap_or_default(),
-                marked,
+                lost_data,
                 leaving,
             };
             let id = late.unwrap_or(self.survey);
@@ -218,7 +218,7 @@ impl Runner {
         Ok(output)
     }
 
-    fn silent(&mut self, args: &mut Args<'_>, silence: Silence) -> Outcome<String> {
+    fn silent(&mut self, args: &mut Args<'_>, silence: Silence) -> ScriptResult<String> {
         let mut output = String::new();
         for node in args.rest::<NodeId, Vec<_>>()? {
             let id = self.survey;
@@ -251,7 +251,7 @@ impl Runner {
         let state = self.core.state();
         let mut text = format!(
             "{} next {} newest {}\nactive {} proposed {} ended {}\n",
-            state.history,
+            state.incarnation,
             state.next_node,
             state.newest,
             show(state.active.as_ref()),
@@ -259,15 +259,19 @@ impl Runner {
             ended(state),
         );
         for (node, known) in state.directory.iter() {
-            let marked = if known.marked { " marked" } else { "" };
+            let lost_data = if known.lost_data { " marked" } else { "" };
             let removed = if known.removed { " removed" } else { "" };
             let (address, floor) = (&known.address, known.floor);
-            writeln!(text, "{node}@{address} floor {floor}{marked}{removed}").unwrap();
+            writeln!(text, "{node}@{address} floor {floor}{lost_data}{removed}").unwrap();
         }
         text
     }
 
-    fn request(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<Option<RegistryRequest>> {
+    fn request(
+        &mut self,
+        name: &str,
+        args: &mut Args<'_>,
+    ) -> ScriptResult<Option<RegistryRequest>> {
         Ok(Some(match name {
             "register" => {
                 // By default each registration comes from a new process.
@@ -318,18 +322,20 @@ impl Runner {
         }))
     }
 
-    fn event(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn event(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         Ok(match name {
             "cluster" => self.cluster(args)?,
             "answer" => self.answer(args)?,
-            "refuse" => self.silent(args, Silence::Refused)?,
+            "no_listener" => self.silent(args, Silence::NoListener)?,
             "timeout" => self.silent(args, Silence::Timeout)?,
             "accept" => self.step(Event::AppointAnswer(args.take()?, Ok(()))),
-            "decline" => self.step(Event::AppointAnswer(args.take()?, Err(not_appointed(args)?))),
+            "refuse" => self.step(Event::AppointAnswer(args.take()?, Err(not_appointed(args)?))),
             "wait" => self.wait(Millis(args.take()?)),
             "abandon" => {
-                let history = self.core.state().history;
-                self.call(RegistryRequest::Admin { command: AdminCommand::AbandonData { history } })
+                let incarnation = self.core.state().incarnation;
+                self.call(RegistryRequest::Admin {
+                    command: AdminCommand::AbandonData { incarnation },
+                })
             }
             "hold" => {
                 self.hold = true;
@@ -347,12 +353,12 @@ impl Runner {
                 self.restart()
             }
             "rebuilt" => {
-                let register = |(node, floor): (NodeId, Version)| {
-                    let (address, store) = (format!("{node}:1"), StoreId(u128::from(node.0)));
-                    (node, Registration { address, store, floor, ..Registration::default() })
+                let register = |(node, floor): (NodeId, EntryId)| {
+                    let (address, disk_id) = (format!("{node}:1"), DiskId(u128::from(node.0)));
+                    (node, Registration { address, disk_id, floor, ..Registration::default() })
                 };
                 let nodes = positions(args)?.into_iter().map(register).collect();
-                self.durable = self.durable.rebuilt((CLUSTER, History(0)), Epoch(1), nodes);
+                self.durable = self.durable.rebuilt((CLUSTER, Incarnation(0)), Epoch(1), nodes);
                 self.restart()
             }
             "state" => self.state(),
@@ -364,7 +370,7 @@ impl Runner {
 impl goldenscript::Runner for Runner {
     type Command = Command;
 
-    fn run(&mut self, command: &Command, _: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
         let mut args = Args::of(command);
         let output = match self.request(&command.name, &mut args)? {
             Some(request) => self.call(request),
@@ -375,54 +381,54 @@ impl goldenscript::Runner for Runner {
     }
 }
 
-fn claim(args: &mut Args<'_>) -> Outcome<Promise> {
+fn claim(args: &mut Args<'_>) -> ScriptResult<Promise> {
     Ok(Promise { epoch: args.take()?, coordinator: args.take()? })
 }
 
-fn positions(args: &mut Args<'_>) -> Outcome<Vec<(NodeId, Version)>> {
+fn positions(args: &mut Args<'_>) -> ScriptResult<Vec<(NodeId, EntryId)>> {
     std::iter::from_fn(|| args.pair())
         .map(|(node, version)| Ok((parse(node)?, parse(version)?)))
         .collect()
 }
 
-fn not_appointed(args: &mut Args<'_>) -> Outcome<NotAppointed> {
+fn not_appointed(args: &mut Args<'_>) -> ScriptResult<NotAppointed> {
     if let Some(promised) = args.key_as("promised", promise)? {
         return Ok(NotAppointed::Refused(AppointRefused::Promised { promised }));
     }
     Ok(match args.take::<String>()?.as_str() {
-        "refused" => NotAppointed::Unreachable(Silence::Refused),
+        "no_listener" => NotAppointed::Unreachable(Silence::NoListener),
         "timeout" => NotAppointed::Unreachable(Silence::Timeout),
-        "marked" => NotAppointed::Refused(AppointRefused::Marked),
+        "marked" => NotAppointed::Refused(AppointRefused::LostData),
         "stopping" => NotAppointed::Refused(AppointRefused::Stopping),
-        other => return Err(format!("no way to decline: {other}").into()),
+        other => return Err(format!("no way to refuse: {other}").into()),
     })
 }
 
-fn registering(args: &mut Args<'_>, process: ProcessId) -> Outcome<RegisterRequest> {
-    let store: String = args.take()?;
+fn registering(args: &mut Args<'_>, process: ProcessId) -> ScriptResult<RegisterRequest> {
+    let name: String = args.take()?;
     let identity = match args.key("as")? {
         None => None,
         Some(node) => Some(Identity {
             node,
             cluster: args.key::<u128>("cluster")?.map_or(CLUSTER, ClusterId),
-            history: args.key("history")?.unwrap_or(History(0)),
+            incarnation: args.key("incarnation")?.unwrap_or(Incarnation(0)),
             promised: args.key_as("promised", promise)?.unwrap_or_default(),
             position: args.key("position")?.unwrap_or_default(),
-            marked: args.flag("marked"),
+            lost_data: args.flag("marked"),
         }),
     };
     Ok(RegisterRequest {
-        address: args.key("address")?.unwrap_or_else(|| format!("{store}:1")),
-        store: store_id(&store)?,
+        address: args.key("address")?.unwrap_or_else(|| format!("{name}:1")),
+        disk_id: disk_id(&name)?,
         process,
         identity,
         ..RegisterRequest::default()
     })
 }
 
-fn store_id(text: &str) -> Outcome<StoreId> {
-    let letter = text.chars().next().ok_or("a store is a letter")?;
-    Ok(StoreId(u128::from(u32::from(letter))))
+fn disk_id(text: &str) -> ScriptResult<DiskId> {
+    let letter = text.chars().next().ok_or("a disk is a letter")?;
+    Ok(DiskId(u128::from(u32::from(letter))))
 }
 
 fn show<T: std::fmt::Display>(view: Option<T>) -> String {
@@ -440,8 +446,8 @@ fn ended(state: &State) -> String {
 /// The relevant changes from one snapshot to the next.
 fn difference(before: &State, after: &State) -> String {
     let mut text = String::new();
-    if before.history != after.history {
-        write!(text, " history {}", after.history).unwrap();
+    if before.incarnation != after.incarnation {
+        write!(text, " incarnation {}", after.incarnation).unwrap();
     }
     if before.active != after.active {
         write!(text, " active {}", show(after.active.as_ref())).unwrap();
@@ -457,11 +463,11 @@ fn difference(before: &State, after: &State) -> String {
     if before.ended != after.ended {
         write!(text, " ended {}", ended(after)).unwrap();
     }
-    let marked = |state: &State| -> Members {
-        state.directory.iter().filter(|(_, known)| known.marked).map(|(node, _)| *node).collect()
+    let lost_data = |state: &State| -> Members {
+        state.directory.iter().filter(|(_, known)| known.lost_data).map(|(node, _)| *node).collect()
     };
-    if marked(before) != marked(after) {
-        write!(text, " marked {}", marked(after)).unwrap();
+    if lost_data(before) != lost_data(after) {
+        write!(text, " marked {}", lost_data(after)).unwrap();
     }
     text
 }
@@ -476,11 +482,11 @@ fn describe(answer: &RegistryResponse) -> String {
     }
     match answer {
         Answer::Register(result) => or_error(result, |it| {
-            let marked = if it.marked { " marked" } else { "" };
+            let lost_data = if it.lost_data { " marked" } else { "" };
             let (active, nodes) = (show(it.active.as_ref()), it.nodes.len());
             format!(
-                "{}{marked} of {nodes}, {} active {active} newest {}",
-                it.node, it.history, it.newest
+                "{}{lost_data} of {nodes}, {} active {active} newest {}",
+                it.node, it.incarnation, it.newest
             )
         }),
         Answer::Nodes(nodes) => {

@@ -129,10 +129,10 @@ fn describe(standing: Option<Standing>) -> String {
         None => "is being asked".to_owned(),
         Some(Standing::Fit) => "answers".to_owned(),
         Some(Standing::Leaving) => "is stopping".to_owned(),
-        Some(Standing::Marked) => "lost acknowledged data".to_owned(),
-        Some(Standing::Outdated) => "has data of an older history".to_owned(),
+        Some(Standing::LostData) => "lost acknowledged data".to_owned(),
+        Some(Standing::Outdated) => "has data of an older incarnation".to_owned(),
         Some(Standing::Unready) => "is not ready".to_owned(),
-        Some(Standing::Replaced) => "is gone: another store answers there".to_owned(),
+        Some(Standing::Replaced) => "is gone: another disk answers there".to_owned(),
         Some(Standing::Silent(silence)) => silence.to_string(),
     }
 }

@@ -1,17 +1,17 @@
 //! Followers and candidates: noticing the loss of the leader, and asking for promises.
 //!
 //! A seat campaigns only if a majority, itself included, has lost the leader. So a seat that was
-//! cut off or removed does not disturb the others. The seat with the lowest store id starts first.
+//! cut off or removed does not disturb the others. The seat with the lowest disk id starts first.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
 use super::record::{Accepted, Ballot, Record, Step, is_majority};
-use super::{POLL_INTERVAL, POLL_INTERVAL_IDLE, Peer, Place, Role, Seat};
+use super::{OtherSeat, POLL_INTERVAL, POLL_INTERVAL_IDLE, Place, Role, Seat};
 use crate::core::state::Seats;
 
 /// How much later each seat campaigns than the one before it.
@@ -33,7 +33,7 @@ pub(super) struct Campaign {
     pub(super) ballot: Ballot,
     since: Moment,
     /// The seats that promised, itself included once that is durable. Only then are others asked.
-    pub(super) promises: BTreeSet<StoreId>,
+    pub(super) promises: BTreeSet<DiskId>,
     /// The newest state among the promises. The first state of a new registry has step zero.
     pub(super) best: Box<Accepted>,
 }
@@ -69,7 +69,7 @@ impl Seat {
         let since = *self.leaderless_since.get_or_insert(self.now);
         let Some(known) = &self.start.record.accepted else { return self.found_registry() };
         let seats = &known.state.seats;
-        let me = self.store();
+        let me = self.disk_id();
         if self.is_removed || !seats.contains_key(&me) {
             return;
         }
@@ -78,11 +78,14 @@ impl Seat {
             seen.is_some_and(|(at, seen)| {
                 // A seat that was removed would lose the campaign, and delay those that can win.
                 let knows_removal = seen.step > known.step && !seen.has_seat;
-                *at >= since && seen.leader.is_none() && seen.store == place.store && !knows_removal
+                *at >= since
+                    && seen.leader.is_none()
+                    && seen.disk_id == place.disk_id
+                    && !knows_removal
             })
         };
         let quiet: Vec<_> = self.places(seats).into_iter().filter(hears_none).collect();
-        let before = quiet.iter().filter(|place| place.store < me).count();
+        let before = quiet.iter().filter(|place| place.disk_id < me).count();
         let lets_others = self.stepped_aside.is_some_and(|at| self.now < at + ASIDE_FOR);
         let place = if lets_others { before + seats.len() } else { before };
         let turn = since + Millis(STAGGER.0 * place as u64);
@@ -97,7 +100,7 @@ impl Seat {
         let number = self.highest_ballot.max(self.start.record.promised).number.saturating_add(1);
         // Late answers to earlier questions must not count for this ballot.
         self.peers.values_mut().for_each(|peer| peer.asked = None);
-        let ballot = Ballot { number, seat: self.store() };
+        let ballot = Ballot { number, seat: self.disk_id() };
         self.highest_ballot = ballot;
         self.start.record.promised = ballot;
         self.save();
@@ -106,9 +109,9 @@ impl Seat {
     }
 
     /// Another seat promised this one's ballot.
-    pub(super) fn add_promise(&mut self, store: StoreId, accepted: Option<Box<Accepted>>) {
+    pub(super) fn add_promise(&mut self, disk_id: DiskId, accepted: Option<Box<Accepted>>) {
         let Role::Candidate(campaign) = &mut self.role else { return };
-        campaign.promises.insert(store);
+        campaign.promises.insert(disk_id);
         if let Some(accepted) = accepted.filter(|it| it.step > campaign.best.step) {
             campaign.best = accepted;
         }
@@ -146,16 +149,16 @@ impl Seat {
     pub(super) fn count_promises(&mut self) {
         let Role::Candidate(campaign) = &mut self.role else { return };
         if self.outbox.is_durable() {
-            campaign.promises.insert(self.start.record.store);
+            campaign.promises.insert(self.start.record.disk_id);
         }
         let Accepted { step, state } = &*campaign.best;
         let promised =
-            state.seats.keys().filter(|store| campaign.promises.contains(*store)).count();
+            state.seats.keys().filter(|disk_id| campaign.promises.contains(*disk_id)).count();
         // A new registry needs the promises of all its seats.
         let is_new = *step == Step::default();
         let all = promised == state.seats.len();
         let enough = all || (!is_new && is_majority(promised, &state.seats));
-        if enough && state.seats.contains_key(&self.start.record.store) {
+        if enough && state.seats.contains_key(&self.start.record.disk_id) {
             let (ballot, state) = (campaign.ballot, state.clone());
             self.take_lead(ballot, state);
         } else if enough || self.now >= campaign.since + self.campaign_timeout() {
@@ -193,32 +196,34 @@ impl Seat {
 
     /// Polls a seat. If that seat leads a registry in which this one has no seat, or one at another address, asks to join
     /// instead. Also returns when to ask again.
-    pub(super) fn poll(&self, place: &Place, peer: &Peer) -> (PeerRequest, Millis) {
-        let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.store()));
+    pub(super) fn poll(&self, place: &Place, peer: &OtherSeat) -> (PeerRequest, Millis) {
+        let known_at = self.start.record.seats().and_then(|seats| seats.get(&self.disk_id()));
         let has_moved = known_at.is_some_and(|at| *at != self.start.address);
         let must_be_told = |seen: &PeerStatus| {
-            let leads = seen.leader.as_ref().is_some_and(|(leader, _)| leader.seat == seen.store);
+            let leads = seen.leader.as_ref().is_some_and(|(leader, _)| leader.seat == seen.disk_id);
             leads && (has_moved || !seen.has_seat)
         };
         if peer.seen.as_ref().is_some_and(|(_, seen)| must_be_told(seen)) && !peer.asked_to_join {
-            let (store, address) = (self.store(), self.start.address.clone());
-            return (PeerRequest::Join(store, address), POLL_INTERVAL);
+            let (disk_id, address) = (self.disk_id(), self.start.address.clone());
+            return (PeerRequest::Join(disk_id, address), POLL_INTERVAL);
         }
         let again = match self.leader() {
-            Some(leader) if leader.seat != place.store => POLL_INTERVAL_IDLE,
+            Some(leader) if leader.seat != place.disk_id => POLL_INTERVAL_IDLE,
             _ => POLL_INTERVAL,
         };
         // Only the first start needs the list.
         let is_new = self.start.record.accepted.is_none();
         let servers = if is_new { self.start.servers.clone() } else { Vec::new() };
-        (PeerRequest::Poll(self.store(), servers), again)
+        (PeerRequest::Poll(self.disk_id(), servers), again)
     }
 
     /// Whether a majority of `seats` is there: this one, `new`, and those that answered the
     /// leader lately.
-    pub(super) fn is_majority_there(&self, seats: &Seats, new: Option<StoreId>) -> bool {
-        let is_there = |store: &&StoreId| {
-            **store == self.store() || Some(**store) == new || self.confirmed_lately(**store)
+    pub(super) fn is_majority_there(&self, seats: &Seats, new: Option<DiskId>) -> bool {
+        let is_there = |disk_id: &&DiskId| {
+            **disk_id == self.disk_id()
+                || Some(**disk_id) == new
+                || self.confirmed_lately(**disk_id)
         };
         is_majority(seats.keys().filter(is_there).count(), seats)
     }
@@ -244,8 +249,8 @@ impl Seat {
         if before.1 != after.1 {
             // The leader's state names this seat, and has the current addresses of the others.
             self.is_removed = false;
-            let me = self.store();
-            self.moved.retain(|store, _| *store == me);
+            let me = self.disk_id();
+            self.moved.retain(|disk_id, _| *disk_id == me);
         }
         self.failures = 0;
         self.last_leader = Some((ballot, self.now));

@@ -1,18 +1,18 @@
 //! The first start, and how servers are added, removed and replaced later.
 //!
 //! A registry is founded only if every configured server is there and empty. Each is asked twice:
-//! first for its store, then, under the name of that store, for its promise. A server that finds an
+//! first for its disk, then, under the name of that disk, for its promise. A server that finds an
 //! existing registry, or is called by one, asks to join it.
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 use quorate_protocol::time::Millis;
 
 use super::record::{Accepted, Step};
-use super::{Peer, Place, Role, Seat};
+use super::{OtherSeat, Place, Role, Seat};
 use crate::core::effect::StopReason;
 use crate::core::event::Event as CoreEvent;
 use crate::core::state::Seats;
@@ -50,16 +50,16 @@ impl Seat {
         if listens || !self.found_servers.is_empty() {
             return;
         }
-        let mut seats = Seats::from([(start.record.store, start.address.clone())]);
+        let mut seats = Seats::from([(start.record.disk_id, start.address.clone())]);
         let mut with_nodes = BTreeSet::from_iter(start.has_node.then(|| start.address.clone()));
         for address in start.servers.iter().filter(|at| **at != start.address) {
-            let place = Place { store: StoreId::default(), address: address.clone() };
+            let place = Place { disk_id: DiskId::default(), address: address.clone() };
             let seen = self.peers.get(&place).and_then(|peer| peer.seen.as_ref());
             let Some((at, seen)) = seen else { return };
             if seen.cluster.is_some() || self.now >= *at + self.suspect_after() {
                 return;
             }
-            seats.insert(seen.store, address.clone());
+            seats.insert(seen.disk_id, address.clone());
             with_nodes.extend(seen.has_node.then(|| address.clone()));
         }
         if seats.len() == start.servers.len() {
@@ -69,7 +69,7 @@ impl Seat {
         }
     }
 
-    /// A leader has sent `state` to the store that was at this address before. An empty server then looks for the servers
+    /// A leader has sent `state` to the disk that was at this address before. An empty server then looks for the servers
     /// that it names, and founds nothing.
     pub(super) fn learn_servers(&mut self, state: &State) {
         let is_empty = self.start.record.accepted.is_none();
@@ -82,7 +82,7 @@ impl Seat {
     pub(super) fn check_servers(&mut self, theirs: &[String]) {
         let mine = &self.start.servers;
         let knows_one =
-            |peer: &Peer| peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some());
+            |peer: &OtherSeat| peer.seen.as_ref().is_some_and(|(_, seen)| seen.cluster.is_some());
         let is_new = self.start.record.accepted.is_none() && !self.peers.values().any(knows_one);
         if is_new && !mine.is_empty() && !theirs.is_empty() && mine != theirs {
             let reason = StopReason::OtherSeats(mine.join(","), theirs.join(","));
@@ -90,15 +90,15 @@ impl Seat {
         }
     }
 
-    /// A server without a seat asks to join. Its address must be one of `servers`. If another store
-    /// has the seat of that address, that store must be gone. A server that has a seat asks if its address has changed.
-    pub(super) fn admit(&mut self, store: StoreId, address: String) {
+    /// A server without a seat asks to join. Its address must be one of `servers`. If another disk
+    /// has the seat of that address, that disk must be gone. A server that has a seat asks if its address has changed.
+    pub(super) fn admit(&mut self, disk_id: DiskId, address: String) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
-        let (me, mut seats) = (self.store(), state.seats.clone());
-        if seats.contains_key(&store) {
-            if store != me && !self.confirmed_lately(store) {
-                self.moved.insert(store, address);
+        let (me, mut seats) = (self.disk_id(), state.seats.clone());
+        if seats.contains_key(&disk_id) {
+            if disk_id != me && !self.confirmed_lately(disk_id) {
+                self.moved.insert(disk_id, address);
             }
             return;
         }
@@ -112,16 +112,16 @@ impl Seat {
         if old.is_some_and(|old| old == me || self.confirmed_lately(old)) {
             return;
         }
-        // Seats change one at a time: first the old store goes. The newcomer gets the seat when it
+        // Seats change one at a time: first the old disk goes. The newcomer gets the seat when it
         // asks again.
         if let Some(old) = old {
             seats.remove(&old);
         }
         let joins = old.is_none() || mutant::is_on(Mutant::ChangeTwoSeats);
         if joins {
-            seats.insert(store, address);
+            seats.insert(disk_id, address);
         }
-        if self.is_majority_there(&seats, joins.then_some(store)) {
+        if self.is_majority_there(&seats, joins.then_some(disk_id)) {
             let servers = state.servers.clone();
             self.core_step(CoreEvent::Seats(servers, seats));
         }
@@ -160,7 +160,7 @@ impl Seat {
                     Err(format!(
                         "{new} has a seat already; remove {old} with `quorate machine remove`"
                     ))
-                } else if seats.any(|(it, _)| *it == self.store() || self.confirmed_lately(*it)) {
+                } else if seats.any(|(it, _)| *it == self.disk_id() || self.confirmed_lately(*it)) {
                     Err(format!("{old} is alive: stop it first"))
                 } else {
                     self.check_removal(old, &state.seats)
@@ -201,7 +201,7 @@ impl Seat {
             Err(format!(
                 "without {server} too few servers would answer; start or remove the silent ones first"
             ))
-        } else if seats.contains_key(&self.store()) {
+        } else if seats.contains_key(&self.disk_id()) {
             Ok(SeatChange::Possible)
         } else {
             Ok(SeatChange::RemovesLeader)

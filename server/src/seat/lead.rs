@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::Refusal;
@@ -81,10 +81,11 @@ impl Seat {
     fn write(&mut self, ticket: Ticket, state: Box<State>) {
         let Role::Leader(lead) = &mut self.role else { return };
         let record = &mut self.start.record;
-        let changed = state.seats.keys().filter(|store| !lead.seats.contains_key(store)).count()
-            + lead.seats.keys().filter(|store| !state.seats.contains_key(store)).count();
+        let changed =
+            state.seats.keys().filter(|disk_id| !lead.seats.contains_key(disk_id)).count()
+                + lead.seats.keys().filter(|disk_id| !state.seats.contains_key(disk_id)).count();
         invariant!(changed <= 1, "seats change one at a time");
-        invariant!(state.seats.contains_key(&record.store), "a leader has a seat");
+        invariant!(state.seats.contains_key(&record.disk_id), "a leader has a seat");
         let number = if lead.core.is_none() { 0 } else { record.step().number + 1 };
         record.accept(Step { ballot: lead.ballot, number }, Some(state));
         lead.writing = Some(ticket);
@@ -121,14 +122,15 @@ impl Seat {
     fn note_moves(&mut self) {
         let Role::Leader(lead) = &self.role else { return };
         let Some(state) = self.start.record.state() else { return };
-        let is_news =
-            |(store, at): &(&StoreId, &String)| self.moved.get(store).is_some_and(|now| now != *at);
+        let is_news = |(disk_id, at): &(&DiskId, &String)| {
+            self.moved.get(disk_id).is_some_and(|now| now != *at)
+        };
         if !lead.is_idle() || !state.seats.iter().any(|seat| is_news(&seat)) {
             return;
         }
         let (mut servers, mut seats) = (state.servers.clone(), state.seats.clone());
-        for (store, address) in &mut seats {
-            if let Some(now) = self.moved.get(store) {
+        for (disk_id, address) in &mut seats {
+            if let Some(now) = self.moved.get(disk_id) {
                 servers.remove(address);
                 servers.insert(now.clone());
                 address.clone_from(now);
@@ -195,7 +197,7 @@ impl Seat {
                     let Some((after, refusal)) = lead.calls.remove(&call) else { continue };
                     lead.unconfirmed.push((after, Effect::Reply(call, answer), Some(refusal)));
                 }
-                // The unknown epoch, history or node may come from a newer leader.
+                // The unknown epoch, incarnation or node may come from a newer leader.
                 CoreEffect::Stop(why) => lead.unconfirmed.push((last_ask, Effect::Stop(why), None)),
                 other => self.immediate.push(Effect::Core(other)),
             }
@@ -221,10 +223,10 @@ impl Seat {
     }
 
     /// Whether a seat has confirmed that this one leads, in answer to a recent question.
-    pub(super) fn confirmed_lately(&self, store: StoreId) -> bool {
+    pub(super) fn confirmed_lately(&self, disk_id: DiskId) -> bool {
         let is_recent = |(ask, asked): (AskId, Moment)| {
             ask > AskId::default() && self.now < asked + self.suspect_after()
         };
-        self.peers.iter().any(|(place, peer)| place.store == store && is_recent(peer.confirmed))
+        self.peers.iter().any(|(place, peer)| place.disk_id == disk_id && is_recent(peer.confirmed))
     }
 }

@@ -1,6 +1,6 @@
 //! The messages between seats.
 
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use serde::{Deserialize, Serialize};
 
 use super::record::{Accepted, Ballot, Step};
@@ -9,16 +9,16 @@ use crate::core::state::State;
 /// What one seat asks of another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerRequest {
-    /// Who are you, and which leader do you follow? With the store of the asker, and the servers that it
+    /// Who are you, and which leader do you follow? With the disk of the asker, and the servers that it
     /// is to found a registry with, if it has none.
-    Poll(StoreId, Vec<String>),
+    Poll(DiskId, Vec<String>),
     /// Take part in this ballot of the asker, and in none that is older.
     Promise(Ballot),
     /// From the leader: store this newest state. Without a state, because the seat has it already, it only
     /// asks whether it still leads.
     Accept(Step, Option<Box<State>>),
-    /// From a server without a seat to the leader: take me in. With its store and its address.
-    Join(StoreId, String),
+    /// From a server without a seat to the leader: take me in. With its disk and its address.
+    Join(DiskId, String),
 }
 
 /// The answer to a [`PeerRequest`].
@@ -32,15 +32,15 @@ pub enum PeerResponse {
     Done,
     /// It has promised this newer ballot.
     Refused(Ballot),
-    /// Another store than the one asked for is here.
-    OtherStore,
+    /// Another disk than the one asked for is here.
+    OtherDisk,
 }
 
 /// The answer to [`PeerRequest::Poll`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
-    /// Its store.
-    pub store: StoreId,
+    /// Its disk.
+    pub disk_id: DiskId,
     /// The cluster it belongs to; none if it is empty.
     pub cluster: Option<ClusterId>,
     /// The ballot and the address of the leader that it follows, if there is one.

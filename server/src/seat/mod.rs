@@ -36,7 +36,7 @@ mod status;
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{
     AdminCommand, Refusal, RegistryError, RegistryRequest, RegistryResponse,
@@ -76,8 +76,8 @@ pub enum Event {
     /// A node, a client or an operator calls. Exactly one `Reply` with the same id follows, unless the
     /// seat stops first.
     Call(CallId, RegistryRequest),
-    /// Another seat asks the one with this store; zero means any. Exactly one `PeerReply` with the same id follows.
-    PeerRequest(CallId, StoreId, PeerRequest),
+    /// Another seat asks the one with this disk; zero means any. Exactly one `PeerReply` with the same id follows.
+    PeerRequest(CallId, DiskId, PeerRequest),
     /// Another seat answered, or failed to. One for each `Ask`.
     PeerResponse(AskId, Result<PeerResponse, Silence>),
     /// The record with this ticket, and every one before it, is on disk.
@@ -98,25 +98,25 @@ pub enum Effect {
     Reply(CallId, Box<RegistryResponse>),
     /// Answer another seat.
     PeerReply(CallId, Box<PeerResponse>),
-    /// Ask the seat with this store at this address; store zero means any. Send `PeerResponse`, after
+    /// Ask the seat with this disk at this address; disk zero means any. Send `PeerResponse`, after
     /// [`Seat::campaign_timeout`] at the latest.
-    Ask(AskId, StoreId, String, Box<PeerRequest>),
+    Ask(AskId, DiskId, String, Box<PeerRequest>),
     /// Survey, appoint or announce, as the core wants it.
     Core(CoreEffect),
     /// Stop the server and say why. Nothing follows.
     Stop(StopReason),
 }
 
-/// The address of a seat and its store; zero means any store.
+/// The address of a seat and its disk; zero means any disk.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Place {
-    store: StoreId,
+    disk_id: DiskId,
     address: String,
 }
 
 /// What is known of another seat.
 #[derive(Debug, Default)]
-struct Peer {
+struct OtherSeat {
     /// The unanswered question, when it was asked, and the state that came with it.
     asked: Option<(AskId, Moment, Option<Step>)>,
     /// When it last answered; `None` if it is certainly down.
@@ -183,7 +183,7 @@ pub struct Seat {
     failures: u32,
     /// Whether this seat was removed in a newer state than its own.
     is_removed: bool,
-    peers: BTreeMap<Place, Peer>,
+    peers: BTreeMap<Place, OtherSeat>,
     /// The addresses of servers that asked for a seat and may not have one, and when they last asked.
     applicants: BTreeMap<String, Moment>,
     last_ask: AskId,
@@ -201,7 +201,7 @@ impl Seat {
     pub fn new(start: Start, rng: SeededRng, now: Moment) -> Self {
         Self {
             highest_ballot: start.record.promised,
-            moved: Seats::from([(start.record.store, start.address.clone())]),
+            moved: Seats::from([(start.record.disk_id, start.address.clone())]),
             start,
             rng,
             started: now,
@@ -280,8 +280,8 @@ impl Seat {
         }
     }
 
-    fn store(&self) -> StoreId {
-        self.start.record.store
+    fn disk_id(&self) -> DiskId {
+        self.start.record.disk_id
     }
 
     /// The settings in force, as far as this seat knows.
@@ -316,12 +316,12 @@ impl Seat {
         };
         if self.start.record.accepted.is_none()
             && let RegistryRequest::Admin {
-                command: AdminCommand::Rebuild { cluster, history, epoch, nodes },
+                command: AdminCommand::Rebuild { cluster, incarnation, epoch, nodes },
             } = request
         {
-            self.start.new = self.start.new.rebuilt((cluster, history), epoch, nodes);
+            self.start.new = self.start.new.rebuilt((cluster, incarnation), epoch, nodes);
             self.start.node_cluster = None;
-            // All seats must be asked again for their stores.
+            // All seats must be asked again for their disks.
             self.peers.clear();
             let answer = Box::new(RegistryResponse::Admin(Ok(())));
             return self.immediate.push(Effect::Reply(call, answer));
@@ -366,20 +366,20 @@ impl Seat {
     }
 
     /// Answers the question of another seat.
-    fn answer_peer(&mut self, to: StoreId, question: PeerRequest) -> PeerResponse {
+    fn answer_peer(&mut self, to: DiskId, question: PeerRequest) -> PeerResponse {
         let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
-        if !is_open && to != self.store() && !mutant::is_on(Mutant::EmptiedSeatVotes) {
+        if !is_open && to != self.disk_id() && !mutant::is_on(Mutant::EmptiedSeatVotes) {
             if let PeerRequest::Accept(_, Some(state)) = &question {
                 self.learn_servers(state);
             }
-            return PeerResponse::OtherStore;
+            return PeerResponse::OtherDisk;
         }
         match question {
             PeerRequest::Poll(from, servers) => {
                 self.check_servers(&servers);
                 let state = self.start.record.state();
                 PeerResponse::PeerStatus(PeerStatus {
-                    store: self.store(),
+                    disk_id: self.disk_id(),
                     cluster: state.map(|state| state.cluster).or(self.start.node_cluster),
                     leader: self.leader().map(|leader| (leader, self.leader_address())),
                     has_seat: state.is_some_and(|state| state.seats.contains_key(&from)),
@@ -395,8 +395,8 @@ impl Seat {
             PeerRequest::Accept(step, state) => {
                 self.agree_to(step.ballot, |record| record.accept(step, state), PeerResponse::Done)
             }
-            PeerRequest::Join(store, address) => {
-                self.admit(store, address);
+            PeerRequest::Join(disk_id, address) => {
+                self.admit(disk_id, address);
                 PeerResponse::Done
             }
         }
@@ -404,7 +404,7 @@ impl Seat {
 
     /// Another seat answered, or failed to.
     fn peer_answered(&mut self, ask: AskId, answer: Result<PeerResponse, Silence>) {
-        let is_asked = |peer: &Peer| peer.asked.is_some_and(|(asked, ..)| asked == ask);
+        let is_asked = |peer: &OtherSeat| peer.asked.is_some_and(|(asked, ..)| asked == ask);
         let Some((place, peer)) = self.peers.iter_mut().find(|(_, peer)| is_asked(peer)) else {
             return;
         };
@@ -420,18 +420,18 @@ impl Seat {
             Ok(PeerResponse::Done) => {}
             Ok(PeerResponse::PeerStatus(seen)) => {
                 // It may answer at another address than the state says.
-                let known = self.start.record.seats().and_then(|seats| seats.get(&seen.store));
+                let known = self.start.record.seats().and_then(|seats| seats.get(&seen.disk_id));
                 if known.is_some_and(|known| *known != place.address) {
-                    self.moved.insert(seen.store, place.address.clone());
+                    self.moved.insert(seen.disk_id, place.address.clone());
                 }
                 peer.seen = Some((at, seen));
             }
             Ok(PeerResponse::Promised(accepted)) => {
-                let store = place.store;
-                self.add_promise(store, accepted);
+                let disk_id = place.disk_id;
+                self.add_promise(disk_id, accepted);
             }
             Ok(PeerResponse::Refused(promised)) => self.refused(promised),
-            Ok(PeerResponse::OtherStore) => {
+            Ok(PeerResponse::OtherDisk) => {
                 peer.rests_until = self.now + POLL_INTERVAL_IDLE;
                 peer.step = Step::default();
             }
@@ -439,11 +439,12 @@ impl Seat {
                 peer.rests_until = self.now + RETRY_INTERVAL;
                 // It may come back with an older state.
                 peer.step = Step::default();
-                if silence == Silence::Refused {
+                if silence == Silence::NoListener {
                     peer.last_answer = None;
                 }
-                let leads = self.last_leader.is_some_and(|(ballot, _)| ballot.seat == place.store);
-                if leads && silence == Silence::Refused {
+                let leads =
+                    self.last_leader.is_some_and(|(ballot, _)| ballot.seat == place.disk_id);
+                if leads && silence == Silence::NoListener {
                     self.last_leader = None;
                 }
             }
@@ -468,9 +469,9 @@ impl Seat {
                 peer.asked_to_join = matches!(question, PeerRequest::Join(..));
                 peer.asked = Some((self.last_ask, self.now, step));
                 peer.next = self.now + again;
-                // Any store may answer these two.
+                // Any disk may answer these two.
                 let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
-                let to = if is_open { StoreId::default() } else { place.store };
+                let to = if is_open { DiskId::default() } else { place.disk_id };
                 let address = place.address.clone();
                 let (ask, question) = (self.last_ask, Box::new(question));
                 self.immediate.push(Effect::Ask(ask, to, address, question));
@@ -492,26 +493,26 @@ impl Seat {
         for address in self.start.servers.iter().chain(&self.found_servers).chain(&leader) {
             let is_new = !places.iter().any(|place| place.address == *address);
             if is_new && *address != self.start.address {
-                places.push(Place { store: StoreId::default(), address: address.clone() });
+                places.push(Place { disk_id: DiskId::default(), address: address.clone() });
             }
         }
         places
     }
 
-    /// The stores and current addresses of `seats`, without this one.
+    /// The disks and current addresses of `seats`, without this one.
     fn places(&self, seats: &Seats) -> Vec<Place> {
-        let others = seats.iter().filter(|(store, _)| **store != self.store());
-        let place = |(store, address)| {
-            let address = self.moved.get(store).unwrap_or(address).clone();
-            Place { store: *store, address }
+        let others = seats.iter().filter(|(disk_id, _)| **disk_id != self.disk_id());
+        let place = |(disk_id, address)| {
+            let address = self.moved.get(disk_id).unwrap_or(address).clone();
+            Place { disk_id: *disk_id, address }
         };
         others.map(place).collect()
     }
 
     /// What to ask a seat now, if anything, and when to ask again.
-    fn question(&self, place: &Place, peer: &Peer) -> Option<(PeerRequest, Millis)> {
+    fn question(&self, place: &Place, peer: &OtherSeat) -> Option<(PeerRequest, Millis)> {
         let is_time = self.now >= peer.next;
-        if place.store == StoreId::default() {
+        if place.disk_id == DiskId::default() {
             // Nobody is known at this address yet.
             return is_time.then(|| self.poll(place, peer));
         }
@@ -531,7 +532,7 @@ impl Seat {
                 ))
             }
             Role::Candidate(campaign) => {
-                let asks = self.outbox.is_durable() && !campaign.promises.contains(&place.store);
+                let asks = self.outbox.is_durable() && !campaign.promises.contains(&place.disk_id);
                 asks.then_some((PeerRequest::Promise(campaign.ballot), POLL_INTERVAL))
             }
             Role::Follower => {
@@ -542,7 +543,7 @@ impl Seat {
 
     /// Whether the leader is lost, and this seat was not polled since. Only a later answer shows whether it has lost the
     /// leader too.
-    fn was_polled_before_loss(&self, peer: &Peer) -> bool {
+    fn was_polled_before_loss(&self, peer: &OtherSeat) -> bool {
         let Some(lost_at) = self.leaderless_since.filter(|since| *since <= self.now) else {
             return false;
         };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use serde::{Deserialize, Serialize};
 
 use crate::core::state::Seats;
@@ -16,7 +16,7 @@ pub struct Ballot {
     /// Higher than the number of any ballot that its seat had seen.
     pub number: u64,
     /// The seat that wants to lead.
-    pub seat: StoreId,
+    pub seat: DiskId,
 }
 
 /// Identifies one state of the registry. Newer states have greater steps.
@@ -43,7 +43,7 @@ pub struct Accepted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The name of its data directory. An emptied directory gets a new one.
-    pub store: StoreId,
+    pub disk_id: DiskId,
     /// The newest ballot that it promised. It refuses older ones.
     pub promised: Ballot,
     /// The newest state that it was given; none before it takes part in a registry.
@@ -53,17 +53,17 @@ pub struct Record {
 impl Record {
     /// The record of a seat without a registry.
     #[must_use]
-    pub fn empty(store: StoreId) -> Self {
-        Self { store, promised: Ballot::default(), accepted: None }
+    pub fn empty(disk_id: DiskId) -> Self {
+        Self { disk_id, promised: Ballot::default(), accepted: None }
     }
 
     /// The record of the only seat of a new registry.
     #[must_use]
-    pub fn alone(store: StoreId, address: String, mut state: State) -> Self {
-        state.found(Seats::from([(store, address)]), &BTreeSet::new());
-        let ballot = Ballot { number: 1, seat: store };
+    pub fn alone(disk_id: DiskId, address: String, mut state: State) -> Self {
+        state.found(Seats::from([(disk_id, address)]), &BTreeSet::new());
+        let ballot = Ballot { number: 1, seat: disk_id };
         let accepted = Accepted { step: Step { ballot, number: 0 }, state };
-        Self { store, promised: ballot, accepted: Some(accepted) }
+        Self { disk_id, promised: ballot, accepted: Some(accepted) }
     }
 
     /// The step of the state that it holds.

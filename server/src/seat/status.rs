@@ -51,19 +51,20 @@ impl Seat {
         known.unwrap_or(&configured).iter().take(SERVERS_MAX).map(status).collect()
     }
 
-    /// Whether the store that has the seat of this address is the one that answers there.
+    /// Whether the disk that has the seat of this address is the one that answers there.
     fn votes(&self, address: &String) -> bool {
         let seats = self.start.record.seats().into_iter().flatten();
-        let mut there = seats.filter(|(store, at)| self.moved.get(store).unwrap_or(at) == address);
-        let Some((&store, _)) = there.next() else { return false };
-        let peer = self.peers.get(&Place { store, address: address.clone() });
+        let mut there =
+            seats.filter(|(disk_id, at)| self.moved.get(disk_id).unwrap_or(at) == address);
+        let Some((&disk_id, _)) = there.next() else { return false };
+        let peer = self.peers.get(&Place { disk_id, address: address.clone() });
         match (&self.role, peer) {
-            _ if store == self.store() => true,
+            _ if disk_id == self.disk_id() => true,
             (_, None) => false,
             (Role::Leader(_), Some(peer)) => {
-                peer.step != Step::default() && self.confirmed_lately(store)
+                peer.step != Step::default() && self.confirmed_lately(disk_id)
             }
-            (_, Some(peer)) => peer.seen.as_ref().is_some_and(|(_, seen)| seen.store == store),
+            (_, Some(peer)) => peer.seen.as_ref().is_some_and(|(_, seen)| seen.disk_id == disk_id),
         }
     }
 

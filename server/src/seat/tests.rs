@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::{Epoch, History, NodeId, ProcessId};
+use quorate_protocol::ids::{Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::rpc::registry::{RegisterRequest, SettingChange};
 use quorate_protocol::view::Registration;
 
@@ -36,7 +36,7 @@ impl World {
     fn new(seats: u32) -> Self {
         let mut world = Self::default();
         for seat in 1..=seats {
-            world.disks.insert(seat, Record::empty(StoreId(u128::from(seat))));
+            world.disks.insert(seat, Record::empty(DiskId(u128::from(seat))));
             world.start(seat, seats);
         }
         world
@@ -101,7 +101,7 @@ impl World {
     fn ask(
         &mut self,
         from: u32,
-        to: StoreId,
+        to: DiskId,
         address: &str,
         question: PeerRequest,
     ) -> Result<PeerResponse, Silence> {
@@ -110,7 +110,7 @@ impl World {
             return Err(Silence::Timeout);
         }
         let now = self.now;
-        let seat = self.seats.get_mut(&asked).ok_or(Silence::Refused)?;
+        let seat = self.seats.get_mut(&asked).ok_or(Silence::NoListener)?;
         let mut effects = Vec::new();
         seat.step(now, Event::PeerRequest(CallId(0), to, question), &mut effects);
         let mut said = None;
@@ -140,10 +140,10 @@ impl World {
         self.seats.iter().filter_map(leads).collect()
     }
 
-    /// The stores that the leader's state names.
+    /// The disks that the leader's state names.
     fn named(&self) -> Vec<u128> {
         let [leader] = self.leaders()[..] else { panic!("{:?} lead", self.leaders()) };
-        self.seats[&leader].record().seats().unwrap().keys().map(|store| store.0).collect()
+        self.seats[&leader].record().seats().unwrap().keys().map(|disk_id| disk_id.0).collect()
     }
 }
 
@@ -168,9 +168,9 @@ fn a_registry_is_founded_only_if_all_servers_are_there() {
 fn a_repeated_rebuild_is_done_already() {
     let mut world = World::new(3);
     let rebuild = |epoch| {
-        let (cluster, history, epoch) = (ClusterId(7), History(0), Epoch(epoch));
+        let (cluster, incarnation, epoch) = (ClusterId(7), Incarnation(0), Epoch(epoch));
         let nodes = vec![(NodeId(1), Registration::default())];
-        let command = AdminCommand::Rebuild { cluster, history, epoch, nodes };
+        let command = AdminCommand::Rebuild { cluster, incarnation, epoch, nodes };
         RegistryRequest::Admin { command }
     };
     let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));
@@ -249,11 +249,11 @@ fn an_emptied_seat_has_no_vote_until_it_has_joined_again() {
     let others: Vec<u32> = (1..=3).filter(|seat| *seat != first).collect();
     // One is emptied while the leader is away. The newest state may now be on the disk of the leader only.
     world.away.insert(first);
-    world.disks.insert(others[0], Record::empty(StoreId(9)));
+    world.disks.insert(others[0], Record::empty(DiskId(9)));
     world.start(others[0], 3);
     world.wait(LONG);
     assert!(world.leaders().is_empty(), "one of three is no majority");
-    // Once the leader is back, it first removes the old store and then adds the new one.
+    // Once the leader is back, it first removes the old disk and then adds the new one.
     world.away.clear();
     world.wait(LONG);
     let named = world.named();
@@ -278,7 +278,7 @@ fn another_server_takes_the_place_of_one_that_is_gone() {
     world.seats.remove(&gone);
     world.wait(LONG);
     // The new server has the same list as the others, without its own address.
-    world.disks.insert(4, Record::empty(StoreId(4)));
+    world.disks.insert(4, Record::empty(DiskId(4)));
     world.start(4, 3);
     world.wait(LONG);
     assert_eq!(world.named().len(), 3, "it has no place yet");
@@ -304,7 +304,7 @@ fn a_seat_that_moved_is_found_by_the_list() {
     world.wait(LONG);
     let [leader] = world.leaders()[..] else { panic!("one leads") };
     let state = &world.seats[&leader].record().accepted.as_ref().unwrap().state;
-    assert_eq!(state.seats[&StoreId(u128::from(moves))], address(5));
+    assert_eq!(state.seats[&DiskId(u128::from(moves))], address(5));
     assert!(state.servers.contains(&address(5)) && !state.servers.contains(&address(moves)));
 }
 
@@ -316,7 +316,7 @@ fn only_a_confirmed_leader_reports_a_lost_state() {
     let stranger = |node| RegistryRequest::Register {
         registering: RegisterRequest {
             address: "n:1".to_owned(),
-            store: StoreId(1),
+            disk_id: DiskId(1),
             process: ProcessId(1),
             identity: Some(quorate_protocol::rpc::registry::Identity {
                 node: quorate_protocol::ids::NodeId(node),
@@ -361,7 +361,7 @@ fn a_promise_that_comes_late_counts_for_no_later_ballot() {
         seat.step(now, Event::PeerResponse(ask, Ok(said)), &mut Vec::new());
     };
     let late = campaign(&mut seat);
-    let promised = Ballot { number: 5, seat: StoreId(3) };
+    let promised = Ballot { number: 5, seat: DiskId(3) };
     answer(&mut seat, late[1], PeerResponse::Refused(promised));
     let asked = campaign(&mut seat);
     assert_eq!(seat.record().promised.number, 6);
@@ -375,8 +375,8 @@ fn a_promise_that_comes_late_counts_for_no_later_ballot() {
 #[test]
 fn implausible_ballots_are_refused() {
     let mut world = World::new(3);
-    let ballot = Ballot { number: u64::MAX, seat: StoreId(2) };
-    let said = world.ask(2, StoreId(1), &address(1), PeerRequest::Promise(ballot));
+    let ballot = Ballot { number: u64::MAX, seat: DiskId(2) };
+    let said = world.ask(2, DiskId(1), &address(1), PeerRequest::Promise(ballot));
     assert!(matches!(said, Ok(PeerResponse::Refused(..))), "{said:?}");
     assert!(world.seats[&1].record().promised < ballot);
 }
@@ -407,7 +407,7 @@ fn seats_grow_from_one_to_five_and_back_also_without_the_leader() {
     for seat in 2..=5 {
         let add = AdminCommand::AddServer { address: address(seat) };
         assert!(world.admin(add.clone()).is_err(), "it does not run yet");
-        world.disks.insert(seat, Record::empty(StoreId(u128::from(seat))));
+        world.disks.insert(seat, Record::empty(DiskId(u128::from(seat))));
         world.start(seat, 1);
         world.wait(LONG);
         assert_eq!(world.admin(add), Ok(()));
@@ -435,7 +435,7 @@ fn an_emptied_server_is_not_shown_as_voting_before_it_does() {
     let mut world = World::new(3);
     world.wait(LONG);
     assert_eq!((world.leaders(), world.votes()), (vec![1], vec![true; 3]));
-    world.disks.insert(3, Record::empty(StoreId(33)));
+    world.disks.insert(3, Record::empty(DiskId(33)));
     world.start(3, 3);
     world.wait(Millis(200));
     assert_eq!((world.named(), world.votes()), (vec![1, 2, 3], vec![true, true, false]));
@@ -449,7 +449,7 @@ fn an_emptied_server_that_is_alone_in_its_list_joins_the_registry_that_calls_it(
     world.wait(LONG);
     world.seats.remove(&1);
     world.wait(LONG);
-    world.disks.insert(1, Record::empty(StoreId(11)));
+    world.disks.insert(1, Record::empty(DiskId(11)));
     world.start(1, 1);
     world.wait(LONG);
     assert_eq!(world.leaders().len(), 1);
@@ -465,7 +465,7 @@ fn a_follower_that_moved_tells_the_leader() {
     world.start(4, 2);
     world.wait(LONG);
     assert_eq!(world.leaders(), [1]);
-    assert_eq!(world.disks[&1].seats().unwrap()[&StoreId(3)], address(4));
+    assert_eq!(world.disks[&1].seats().unwrap()[&DiskId(3)], address(4));
     assert_eq!(world.votes(), [true; 3]);
 }
 
@@ -475,7 +475,7 @@ fn a_leader_that_reaches_no_nodes_lets_each_of_the_others_try() {
     world.wait(LONG);
     let registering = RegisterRequest {
         address: "n:1".to_owned(),
-        store: StoreId(1),
+        disk_id: DiskId(1),
         process: ProcessId(1),
         ..RegisterRequest::default()
     };

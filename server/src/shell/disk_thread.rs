@@ -5,7 +5,7 @@ use std::thread::JoinHandle;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
-use super::state_file::StoreError;
+use super::state_file::StateFileError;
 use crate::core::event::Ticket;
 use crate::seat::record::Record;
 
@@ -23,8 +23,8 @@ impl Disk {
     /// Starts the thread. It reports every write to `done` and ends after a failed one. It owns
     /// `done`, so the receiver notices its end even after a panic.
     pub(crate) fn start(
-        save: impl Fn(&Record) -> Result<(), StoreError> + Send + 'static,
-        done: mpsc::UnboundedSender<Result<Ticket, StoreError>>,
+        save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
+        done: mpsc::UnboundedSender<Result<Ticket, StateFileError>>,
     ) -> std::io::Result<Self> {
         let (next, mut queued) = watch::channel(Next::None);
         let runtime = Handle::current();

@@ -24,8 +24,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Access, Peer, ROOT};
-use quorate_protocol::ids::{ClusterId, Epoch, NodeId, StoreId};
+use quorate_protocol::access::{AUDIT, Access, Principal, ROOT};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::registry::{
     AdminCommand, Authority, RegistryError, RegistryRequest, RegistryResponse,
 };
@@ -45,7 +45,7 @@ use tracing::{debug, info, warn};
 use self::disk_thread::Disk;
 use self::node_calls::{NodeCalls, Place};
 use self::seat_links::{SeatLinks, SeatRequest, SeatResponse};
-use self::state_file::{Store, StoreError};
+use self::state_file::{StateFile, StateFileError};
 use crate::core::Core;
 use crate::core::effect::{Effect as CoreEffect, StopReason};
 use crate::core::event::CallId;
@@ -84,7 +84,7 @@ pub struct Config {
 pub enum Error {
     /// The data directory cannot be used, or could not be written.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    StateFile(#[from] StateFileError),
     /// The disk thread ended, so no decision can be made durable.
     #[error("the disk thread panicked; report what it printed, and start the server again")]
     DiskThread,
@@ -99,7 +99,7 @@ pub enum Error {
 /// A server that is ready to run: its directory is locked.
 #[derive(Debug)]
 pub struct Server {
-    store: Store,
+    state_file: StateFile,
     start: Start,
     known: KnownCluster,
 }
@@ -109,9 +109,9 @@ impl Server {
     /// listen must found nothing.
     ///
     /// # Errors
-    /// When the directory cannot be used; see [`StoreError`].
+    /// When the directory cannot be used; see [`StateFileError`].
     pub fn open(config: &Config) -> Result<Self, Error> {
-        let (store, found) = Store::open(&config.data)?;
+        let (state_file, found) = StateFile::open(&config.data)?;
         let credentials = Credentials::machine(config.tls.clone());
         let known = KnownCluster::with_credentials(credentials);
         let address = config.address.clone();
@@ -121,12 +121,12 @@ impl Server {
         let record = match found {
             Some(record) => record,
             None => {
-                let name = StoreId(random_name());
+                let name = DiskId(random_name());
                 let record = match config.servers[..] {
                     [] => Record::alone(name, address.clone(), new.clone()),
                     _ => Record::empty(name),
                 };
-                store.save(&record)?;
+                state_file.save(&record)?;
                 record
             }
         };
@@ -138,7 +138,7 @@ impl Server {
         servers.sort();
         let Config { node_cluster, has_node, .. } = *config;
         let start = Start { record, address, servers, new, node_cluster, has_node };
-        Ok(Self { store, start, known })
+        Ok(Self { state_file, start, known })
     }
 
     /// The cluster it serves; none before there is one.
@@ -152,8 +152,8 @@ impl Server {
     /// # Errors
     /// When the state cannot be written, or the core finds that it was lost.
     pub async fn run(self, port: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { store, start, known } = self;
-        run(start, known, move |record| store.save(record), port, stop).await
+        let Self { state_file, start, known } = self;
+        run(start, known, move |record| state_file.save(record), port, stop).await
     }
 }
 
@@ -161,12 +161,12 @@ impl Server {
 async fn run(
     start: Start,
     known: KnownCluster,
-    save: impl Fn(&Record) -> Result<(), StoreError> + Send + 'static,
+    save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
     port: TcpListener,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let mut listener =
-        Listener::from_tcp(port, Service::OF_SERVER, known.clone(), StoreId::default());
+        Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
     let (inbox, mut incoming) = mpsc::unbounded_channel();
     let (done, mut written) = mpsc::unbounded_channel();
     let (asked, mut questions) = mpsc::unbounded_channel();
@@ -222,7 +222,7 @@ async fn run(
 
 /// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
 /// this queue needs no bound.
-type Inbox<Req, Resp> = mpsc::UnboundedSender<(Arc<Peer>, Req, Responder<Resp>)>;
+type Inbox<Req, Resp> = mpsc::UnboundedSender<(Arc<Principal>, Req, Responder<Resp>)>;
 
 async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req, Resp>) {
     let (address, who) = (accepted.address(), Arc::new(accepted.peer().clone()));
@@ -294,7 +294,7 @@ enum Logged {
 impl Shell {
     fn call(
         &mut self,
-        who: &Arc<Peer>,
+        who: &Arc<Principal>,
         request: RegistryRequest,
         responder: Responder<RegistryResponse>,
     ) {
@@ -313,7 +313,7 @@ impl Shell {
         let waiting = PendingCall {
             responder,
             sees_users: is_machine || is_operator,
-            is_machine: **who == Peer::Machine,
+            is_machine: **who == Principal::Machine,
             is_command_at_leader: needed == Authority::Administrator && leads,
         };
         let call = self.next_call();
@@ -323,7 +323,7 @@ impl Shell {
 
     /// The error for a caller who lacks the authority by our rules. Those may be out of date: then the caller is told to
     /// ask again.
-    fn deny(&self, who: &Peer, request: &RegistryRequest) -> RegistryError {
+    fn deny(&self, who: &Principal, request: &RegistryRequest) -> RegistryError {
         // A server without a registry has no leader to refer to, and decides by itself who may rebuild one.
         let is_rebuild =
             matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
@@ -466,20 +466,20 @@ impl Shell {
         }
     }
 
-    /// A node's address with its store. A node that was removed meanwhile gets store zero, which no
+    /// A node's address with its disk. A node that was removed meanwhile gets disk zero, which no
     /// process has.
     fn place(&self, node: NodeId, address: String) -> Place {
         let known = self.seat.core().and_then(|core| core.state().directory.get(&node));
-        (known.map(|known| known.store).unwrap_or_default(), address)
+        (known.map(|known| known.disk_id).unwrap_or_default(), address)
     }
 }
 
 /// Whether the caller may act as operator. Without a registry there are no access rules, and nobody can log in with a
 /// password. So a caller named root has a certificate for that name, and may rebuild the registry.
-fn is_operator(access: Option<&Access>, who: &Peer, is_machine: bool) -> bool {
+fn is_operator(access: Option<&Access>, who: &Principal, is_machine: bool) -> bool {
     match access {
         Some(access) => access.is_administrator(who),
-        None => is_machine || matches!(who, Peer::User(name) if name == ROOT),
+        None => is_machine || matches!(who, Principal::User(name) if name == ROOT),
     }
 }
 

@@ -2,12 +2,12 @@
 //!
 //! Each call runs in its own task with a deadline, and its result comes back as an event, so a slow
 //! node never blocks the core. Each has its own connection, because these calls are rare: they come
-//! with elections and new views. The connection names the store that the directory binds to the
-//! node. If another store answers, that proves only that the node is gone.
+//! with elections and new views. The connection names the disk that the directory binds to the
+//! node. If another disk answers, that proves only that the node is gone.
 
 use std::time::Duration;
 
-use quorate_protocol::ids::{NodeId, StoreId};
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{
     Announcement, AppointeeClient, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
@@ -20,8 +20,8 @@ use tokio::sync::mpsc;
 use crate::core::event::{Event, NotAppointed, Silence, SurveyId};
 use crate::seat;
 
-/// The store that must answer, and where it listens.
-pub(crate) type Place = (StoreId, String);
+/// The disk that must answer, and where it listens.
+pub(crate) type Place = (DiskId, String);
 
 /// Calls nodes.
 pub(crate) struct NodeCalls {
@@ -37,7 +37,7 @@ impl NodeCalls {
         self.report(async move {
             let result = match node_client.survey(within(timeout)).await.map_err(unwrap_error) {
                 Ok(survey) => Ok(survey),
-                Err(CallError::Rejected(ConnectError::OtherStore { found, .. })) => {
+                Err(CallError::Rejected(ConnectError::OtherDisk { found, .. })) => {
                     Ok(stranger(found))
                 }
                 Err(error) => Err(silence(&error)),
@@ -65,8 +65,8 @@ impl NodeCalls {
         tokio::spawn(async move { node.announce(within(timeout), announcement).await });
     }
 
-    fn client(&self, (store, address): Place) -> AppointeeClient<Retrying> {
-        Retrying(Link::to_store(store, address, Service::Appoint, self.cluster.clone())).into()
+    fn client(&self, (disk_id, address): Place) -> AppointeeClient<Retrying> {
+        Retrying(Link::to_disk(disk_id, address, Service::Appoint, self.cluster.clone())).into()
     }
 
     /// Runs a call in its own task, and passes its result to the core.
@@ -102,16 +102,16 @@ impl Stub for Retrying {
     }
 }
 
-/// The survey answer of a process with another store. Only the store matters: it proves that the
+/// The survey answer of a process with another disk. Only the disk matters: it proves that the
 /// node is gone.
-fn stranger(store: StoreId) -> Survey {
-    Survey { store, ..Survey::default() }
+fn stranger(disk_id: DiskId) -> Survey {
+    Survey { disk_id, ..Survey::default() }
 }
 
 /// Only a refused connection proves anything. All other errors count as a timeout.
 pub(crate) fn silence(error: &CallError) -> Silence {
     match error {
-        CallError::NotSent(ConnectError::Refused { .. }) => Silence::Refused,
+        CallError::NotSent(ConnectError::NoListener { .. }) => Silence::NoListener,
         _ => Silence::Timeout,
     }
 }
@@ -128,12 +128,12 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     /// A node that has not registered.
-    async fn node(store: u128) -> (Listener, KnownCluster, Place) {
+    async fn node(disk_id: u128) -> (Listener, KnownCluster, Place) {
         let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = port.local_addr().unwrap().to_string();
-        let (store, cluster) = (StoreId(store), KnownCluster::default());
-        let listener = Listener::from_tcp(port, Service::OF_NODE, cluster.clone(), store);
-        (listener, cluster, (store, address))
+        let (disk_id, cluster) = (DiskId(disk_id), KnownCluster::default());
+        let listener = Listener::from_tcp(port, Service::OF_NODE, cluster.clone(), disk_id);
+        (listener, cluster, (disk_id, address))
     }
 
     fn nodes() -> (NodeCalls, mpsc::UnboundedReceiver<seat::Event>) {
@@ -150,16 +150,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_survey_learns_which_store_answers_and_asks_it_nothing() {
+    async fn a_survey_learns_which_disk_answers_and_asks_it_nothing() {
         let (mut listener, joined, (_, address)) = node(2).await;
         // The same if the process has joined the cluster as another node.
         for cluster in [0, 1] {
             joined.set_id(ClusterId(cluster));
             let (nodes, mut heard) = nodes();
-            nodes.survey(SurveyId(1), NodeId(3), (StoreId(1), address.clone()), PATIENCE);
+            nodes.survey(SurveyId(1), NodeId(3), (DiskId(1), address.clone()), PATIENCE);
             let turned_away = listener.accept().await.unwrap_err();
             assert!(turned_away.to_string().contains("looks for the node"), "{turned_away}");
-            assert_eq!(answer(&mut heard).await.map(|survey| survey.store), Ok(StoreId(2)));
+            assert_eq!(answer(&mut heard).await.map(|survey| survey.disk_id), Ok(DiskId(2)));
         }
     }
 
@@ -180,13 +180,13 @@ mod tests {
             };
             let connection = accepted.into_connection();
             let inbox = |_: AppointeeRequest, responder: Responder<_>| {
-                responder.send(AppointeeResponse::Survey(stranger(StoreId(1))));
+                responder.send(AppointeeResponse::Survey(stranger(DiskId(1))));
             };
             serve_channel(connection, inbox).await
         };
         // The connection ends with its call.
         let (answer, served) = tokio::join!(answer(&mut heard), serving);
-        assert_eq!(answer.unwrap().store, StoreId(1));
+        assert_eq!(answer.unwrap().disk_id, DiskId(1));
         served.unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::ids::DiskId;
 use quorate_traces::Level;
 use quorate_transport::stub::{unwrap_error, within};
 use quorate_transport::{KnownCluster, Link, Service, Traced};
@@ -17,8 +17,8 @@ use crate::seat::{AskId, Event};
 /// The calls between seats.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Seat {
-    /// Asks the seat with the store `to`; zero accepts any store.
-    async fn ask(to: StoreId, question: PeerRequest) -> PeerResponse;
+    /// Asks the seat with the disk `to`; zero accepts any disk.
+    async fn ask(to: DiskId, question: PeerRequest) -> PeerResponse;
 }
 
 impl Traced for SeatRequest {
@@ -60,7 +60,7 @@ impl SeatLinks {
     pub(crate) fn ask(
         &mut self,
         ask: AskId,
-        (to, address): (StoreId, String),
+        (to, address): (DiskId, String),
         question: PeerRequest,
         timeout: Duration,
     ) {

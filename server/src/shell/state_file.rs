@@ -34,7 +34,7 @@ pub const STATE_BYTES_MAX: usize = 16 << 20;
 
 /// Why the data directory cannot be used. Nothing in it was changed, unless the variant says so.
 #[derive(Debug, thiserror::Error)]
-pub enum StoreError {
+pub enum StateFileError {
     /// The directory, or a file in it.
     #[error(transparent)]
     Dir(#[from] DirError),
@@ -64,29 +64,29 @@ pub enum StoreError {
 
 /// A locked data directory.
 #[derive(Debug)]
-pub struct Store {
+pub struct StateFile {
     dir: PathBuf,
     /// Closing it releases the lock.
     _lock: File,
 }
 
-impl Store {
+impl StateFile {
     /// Opens and locks `dir`, and creates it if necessary. Returns its state; `None` if the
     /// directory is new.
     ///
     /// # Errors
     /// When the directory is in use, holds something else, or its state cannot be read.
-    pub fn open(dir: &Path) -> Result<(Self, Option<Record>), StoreError> {
-        let store = Self { dir: dir.to_owned(), _lock: quorate_disk::claim(dir, OWNER)? };
+    pub fn open(dir: &Path) -> Result<(Self, Option<Record>), StateFileError> {
+        let state_file = Self { dir: dir.to_owned(), _lock: quorate_disk::claim(dir, OWNER)? };
         let state = read(dir)?;
-        Ok((store, state))
+        Ok((state_file, state))
     }
 
     /// Makes `state` durable in place of the one before.
     ///
     /// # Errors
     /// On an I/O error. The disk may then hold either state, so the process must end and read it again.
-    pub fn save(&self, state: &Record) -> Result<(), StoreError> {
+    pub fn save(&self, state: &Record) -> Result<(), StateFileError> {
         let replaced = quorate_disk::replace(&self.dir, OWNER.file, &encode(state));
         Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
     }
@@ -96,7 +96,7 @@ impl Store {
 ///
 /// # Errors
 /// When it cannot be read.
-pub fn read(dir: &Path) -> Result<Option<Record>, StoreError> {
+pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
     let path = dir.join(OWNER.file);
     let mut bytes = Vec::new();
     let read = File::open(&path).and_then(|file| {
@@ -137,8 +137,9 @@ pub fn checksum(version: u32, body: &[u8]) -> u32 {
 ///
 /// # Errors
 /// If the bytes are not what `encode` writes.
-pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
-    let damaged = |why: &str| StoreError::Damaged { file: path.to_owned(), why: why.to_owned() };
+pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
+    let damaged =
+        |why: &str| StateFileError::Damaged { file: path.to_owned(), why: why.to_owned() };
     let Some((header, body)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(damaged("it is too short"));
     };
@@ -153,7 +154,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
     let (version, length, expected) = (number(0), number(1), number(2));
     let written_by = [PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE];
     let Some(written_by) = written_by.into_iter().find(|known| u32::from(*known) == version) else {
-        return Err(StoreError::OtherVersion { file: path.to_owned(), found: version });
+        return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });
     };
     if body.len() != length as usize {
         return Err(damaged("its length does not match its header"));
@@ -169,7 +170,7 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StoreError> {
 mod tests {
     use std::fs;
 
-    use quorate_protocol::ids::{ClusterId, StoreId};
+    use quorate_protocol::ids::{ClusterId, DiskId};
     use quorate_protocol::settings::Settings;
 
     use super::*;
@@ -179,8 +180,8 @@ mod tests {
     fn every_flipped_bit_and_every_cut_is_noticed_and_changes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let state = State::new(ClusterId(7), Settings::default());
-        let record = Record::alone(StoreId(1), "here:1".to_owned(), state);
-        Store::open(dir.path()).unwrap().0.save(&record).unwrap();
+        let record = Record::alone(DiskId(1), "here:1".to_owned(), state);
+        StateFile::open(dir.path()).unwrap().0.save(&record).unwrap();
         let path = dir.path().join(OWNER.file);
         let good = fs::read(&path).unwrap();
         assert_eq!(decode(&path, &good).unwrap(), record);
@@ -193,9 +194,12 @@ mod tests {
         }
         for bytes in bad {
             fs::write(&path, &bytes).unwrap();
-            let error = Store::open(dir.path()).unwrap_err();
+            let error = StateFile::open(dir.path()).unwrap_err();
             assert!(
-                matches!(error, StoreError::Damaged { .. } | StoreError::OtherVersion { .. }),
+                matches!(
+                    error,
+                    StateFileError::Damaged { .. } | StateFileError::OtherVersion { .. }
+                ),
                 "{error}"
             );
             assert_eq!(fs::read(&path).unwrap(), bytes);

@@ -1,6 +1,6 @@
 //! The shell over loopback.
 
-use quorate_protocol::version::Promise;
+use quorate_protocol::entry_id::Promise;
 use quorate_transport::Link;
 
 use super::*;
@@ -50,8 +50,10 @@ async fn a_server_with_lost_state_says_so_and_stops() {
 
 #[test]
 fn without_a_registry_only_root_and_machines_give_orders() {
-    let user = |name: &str| Peer::User(name.to_owned());
-    assert!(is_operator(None, &user(ROOT), false) && is_operator(None, &Peer::Machine, true));
-    assert!(!is_operator(None, &user("alice"), false) && !is_operator(None, &Peer::Unknown, false));
+    let user = |name: &str| Principal::User(name.to_owned());
+    assert!(is_operator(None, &user(ROOT), false) && is_operator(None, &Principal::Machine, true));
+    assert!(
+        !is_operator(None, &user("alice"), false) && !is_operator(None, &Principal::Unknown, false)
+    );
     assert!(is_operator(Some(&Access::default()), &user("alice"), false), "there are no users");
 }

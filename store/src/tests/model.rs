@@ -2,14 +2,14 @@
 
 use proptest::prelude::*;
 use quorate_protocol::command::{
-    Answer, Command, Compare, Delete, Failure, Get, Got, Item, Operation, OperationResult, Outcome,
-    Put, Range, Relation, Target, Txn, WatchPosition,
+    Answer, Command, CommandError, Compare, Delete, Get, GetResult, Item, Operation,
+    OperationResult, Put, Range, Relation, Target, Txn, TxnResult, WatchPosition,
 };
 use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::Version;
 
 use crate::{ApplyResult, Loading, Store};
 
@@ -25,7 +25,7 @@ struct Held {
 
 #[derive(Clone, Debug)]
 struct Model {
-    versions: Vec<Held>,
+    entry_ids: Vec<Held>,
     revision: Revision,
     oldest: Revision,
     leases: Vec<LeaseId>,
@@ -33,7 +33,7 @@ struct Model {
 
 impl Model {
     fn at(&self, key: &Key, revision: Revision) -> Option<Item> {
-        let found = self.versions.iter().rev().find(|it| it.key == *key && it.from <= revision);
+        let found = self.entry_ids.iter().rev().find(|it| it.key == *key && it.from <= revision);
         found.and_then(|it| it.item.clone())
     }
 
@@ -66,13 +66,13 @@ impl Model {
         if items.is_empty() { is_so(None) } else { items.iter().all(|item| is_so(Some(item))) }
     }
 
-    fn get(&self, get: &Get, now: Revision) -> Result<Got, Failure> {
+    fn get(&self, get: &Get, now: Revision) -> Result<GetResult, CommandError> {
         let at = get.at.unwrap_or(now);
         if get.at.is_some_and(|at| at > self.revision) {
-            return Err(Failure::Future { newest: self.revision });
+            return Err(CommandError::Future { newest: self.revision });
         }
         if at < self.oldest {
-            return Err(Failure::Compacted { oldest: self.oldest });
+            return Err(CommandError::Compacted { oldest: self.oldest });
         }
         let mut items = self.range(&get.range, at);
         if get.reverse {
@@ -84,26 +84,26 @@ impl Model {
             items.iter_mut().for_each(|item| item.value = Value::default());
         }
         let more = items.len() < count;
-        Ok(Got { items, more, count: get.count.then_some(count as u64), next: None })
+        Ok(GetResult { items, more, count: get.count.then_some(count as u64), next: None })
     }
 
-    fn change(&mut self, key: &Key, item: Option<Item>) -> Result<(), Failure> {
+    fn change(&mut self, key: &Key, item: Option<Item>) -> Result<(), CommandError> {
         let from = self.revision.next();
-        if self.versions.iter().any(|it| it.key == *key && it.from == from) {
-            return Err(Failure::ChangedTwice { key: key.clone() });
+        if self.entry_ids.iter().any(|it| it.key == *key && it.from == from) {
+            return Err(CommandError::ChangedTwice { key: key.clone() });
         }
-        self.versions.push(Held { from, key: key.clone(), item });
+        self.entry_ids.push(Held { from, key: key.clone(), item });
         Ok(())
     }
 
     /// `before` is the model before the first change: all conditions are evaluated there.
-    fn run(&mut self, txn: &Txn, before: &Self) -> Result<Outcome, Failure> {
-        let held = txn.compares.iter().all(|compare| before.holds(compare));
+    fn run(&mut self, txn: &Txn, before: &Self) -> Result<TxnResult, CommandError> {
+        let succeeded = txn.compares.iter().all(|compare| before.holds(compare));
         let now = self.revision.next();
         let mut results = Vec::new();
-        for operation in if held { &txn.then } else { &txn.otherwise } {
+        for operation in if succeeded { &txn.then } else { &txn.otherwise } {
             results.push(match operation {
-                Operation::Get(get) => OperationResult::Got(self.get(get, now)?),
+                Operation::Get(get) => OperationResult::Get(self.get(get, now)?),
                 Operation::Put(put) => self.put(put)?,
                 Operation::Delete(Delete { range, previous }) => {
                     let items = self.range(range, now);
@@ -111,27 +111,27 @@ impl Model {
                         self.change(&item.key, None)?;
                     }
                     let count = items.len() as u64;
-                    OperationResult::Deleted {
+                    OperationResult::Delete {
                         count,
                         previous: if *previous { items } else { Vec::new() },
                     }
                 }
                 Operation::Txn(nested) => {
-                    let Outcome { held, results, .. } = self.run(nested, before)?;
-                    OperationResult::Txn { held, results }
+                    let TxnResult { succeeded, results, .. } = self.run(nested, before)?;
+                    OperationResult::Txn { succeeded, results }
                 }
             });
         }
-        Ok(Outcome { revision: Revision(0), held, results })
+        Ok(TxnResult { revision: Revision(0), succeeded, results })
     }
 
-    fn put(&mut self, put: &Put) -> Result<OperationResult, Failure> {
+    fn put(&mut self, put: &Put) -> Result<OperationResult, CommandError> {
         let (key, now) = (&put.key, self.revision.next());
-        if self.versions.iter().any(|it| it.key == *key && it.from == now) {
-            return Err(Failure::ChangedTwice { key: key.clone() });
+        if self.entry_ids.iter().any(|it| it.key == *key && it.from == now) {
+            return Err(CommandError::ChangedTwice { key: key.clone() });
         }
         let before = self.at(key, now);
-        let no_key = || Failure::NoKey { key: key.clone() };
+        let no_key = || CommandError::NoKey { key: key.clone() };
         let value = match &put.value {
             Some(value) => value.clone(),
             None => before.as_ref().ok_or_else(no_key)?.value.clone(),
@@ -141,7 +141,7 @@ impl Model {
             None => before.as_ref().ok_or_else(no_key)?.lease,
         };
         if lease != LeaseId::NONE && !self.leases.contains(&lease) {
-            return Err(Failure::NoLease { lease });
+            return Err(CommandError::NoLease { lease });
         }
         let created = before.as_ref().map_or(now, |it| it.created);
         let changes = before.as_ref().map_or(0, |it| it.changes) + 1;
@@ -156,21 +156,21 @@ impl Model {
         let before = self.clone();
         let answer = match command {
             Command::Txn(txn) => match self.run(txn, &before) {
-                Ok(outcome) => Answer::Txn(outcome),
+                Ok(result) => Answer::Txn(result),
                 Err(failure) => {
                     *self = before;
                     return Answer::Failed(failure);
                 }
             },
             Command::Grant { lease, .. } if self.leases.contains(lease) => {
-                return Answer::Failed(Failure::LeaseExists { lease: *lease });
+                return Answer::Failed(CommandError::LeaseExists { lease: *lease });
             }
             Command::Grant { lease, .. } => {
                 self.leases.push(*lease);
                 return Answer::Done;
             }
             Command::Revoke { lease, .. } if !self.leases.contains(lease) => {
-                return Answer::Failed(Failure::NoLease { lease: *lease });
+                return Answer::Failed(CommandError::NoLease { lease: *lease });
             }
             Command::Revoke { lease, .. } => {
                 self.leases.retain(|it| it != lease);
@@ -180,8 +180,12 @@ impl Model {
                     self.change(&item.key, None).unwrap();
                 }
                 let done =
-                    OperationResult::Deleted { count: items.len() as u64, previous: Vec::new() };
-                Answer::Txn(Outcome { revision: Revision(0), held: true, results: vec![done] })
+                    OperationResult::Delete { count: items.len() as u64, previous: Vec::new() };
+                Answer::Txn(TxnResult {
+                    revision: Revision(0),
+                    succeeded: true,
+                    results: vec![done],
+                })
             }
             Command::Compact { revision } => {
                 self.oldest = self.oldest.max(*revision).min(self.revision);
@@ -189,11 +193,11 @@ impl Model {
             }
             Command::Barrier(_) => return Answer::Done,
         };
-        if self.versions.len() > before.versions.len() {
+        if self.entry_ids.len() > before.entry_ids.len() {
             self.revision = self.revision.next();
         }
         match answer {
-            Answer::Txn(outcome) => Answer::Txn(Outcome { revision: self.revision, ..outcome }),
+            Answer::Txn(result) => Answer::Txn(TxnResult { revision: self.revision, ..result }),
             other => other,
         }
     }
@@ -313,7 +317,7 @@ proptest! {
     ) {
         let revision = Revision(1);
         let mut model =
-            Model { versions: Vec::new(), revision, oldest: revision, leases: Vec::new() };
+            Model { entry_ids: Vec::new(), revision, oldest: revision, leases: Vec::new() };
         let mut store = Store::new();
         // A snapshot that is read between the commands, and the same one read at once.
         let mut slow = None;
@@ -322,8 +326,8 @@ proptest! {
                 let id = store.snapshot().unwrap();
                 slow = Some((id, Vec::new(), dump(&mut store)));
             }
-            let version = Version::new(1, at as u64 + 1);
-            let result = store.apply(version, None, command.clone()).unwrap();
+            let entry_id = EntryId::new(1, at as u64 + 1);
+            let result = store.apply(entry_id, None, command.clone()).unwrap();
             let ApplyResult::Answer(answered) = result else { panic!("{result:?}") };
             prop_assert_eq!(&answered.answer, &model.apply(&command), "{:?}", command);
             if let Some((id, bytes, _)) = &mut slow {
@@ -332,10 +336,10 @@ proptest! {
         }
         for at in model.oldest.0..=model.revision.0 {
             let get = Get { at: Some(Revision(at)), ..Get::of(Range::all()) };
-            let Answer::Txn(outcome) = store.read(&Txn::of([Operation::Get(get)])) else {
+            let Answer::Txn(result) = store.read(&Txn::of([Operation::Get(get)])) else {
                 panic!("it is kept");
             };
-            let OperationResult::Got(got) = &outcome.results[0] else { panic!("{outcome:?}") };
+            let OperationResult::Get(got) = &result.results[0] else { panic!("{result:?}") };
             prop_assert_eq!(&got.items, &model.range(&Range::all(), Revision(at)));
         }
         let from = WatchPosition { revision: model.oldest, changes: 0 };
@@ -346,7 +350,7 @@ proptest! {
             at = next;
             seen.extend(changes.into_iter().map(|it| (it.revision, it.key, it.item)));
         }
-        let expected = model.versions.iter().filter(|it| it.from > model.oldest);
+        let expected = model.entry_ids.iter().filter(|it| it.from > model.oldest);
         let expected: Vec<_> =
             expected.map(|it| (it.from, it.key.clone(), it.item.clone())).collect();
         prop_assert_eq!(seen, expected);
@@ -373,8 +377,8 @@ proptest! {
             let (client, request, born) = (ClientId(client), RequestNumber(request), Index(0));
             let token = Token { client, request, done, born };
             let txn = Txn::put("count", at.to_string());
-            let version = Version::new(1, at as u64 + 1);
-            match store.apply(version, Some(token), Command::Txn(txn)).unwrap() {
+            let entry_id = EntryId::new(1, at as u64 + 1);
+            match store.apply(entry_id, Some(token), Command::Txn(txn)).unwrap() {
                 ApplyResult::Answer(answered) => {
                     let first = seen.entry((client, request)).or_insert_with(|| answered.clone());
                     prop_assert_eq!(first, &answered);

@@ -4,16 +4,16 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context};
-use quorate_golden_scripts::{Args, Outcome, parse, print};
+use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::command::{
     Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
     Target, Txn, WatchPosition,
 };
 use quorate_protocol::entry::Token;
-use quorate_protocol::ids::{ClientId, History, Index, LeaseId, RequestNumber};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClientId, Incarnation, Index, LeaseId, RequestNumber};
 use quorate_protocol::record::Value;
 use quorate_protocol::time::Millis;
-use quorate_protocol::version::Version;
 use quorate_protocol::view::View;
 
 use crate::{ApplyResult, Loading, SnapshotId, Store};
@@ -31,7 +31,7 @@ pub(super) struct Runner {
 
 fn show(result: &ApplyResult) -> String {
     match result {
-        ApplyResult::Answer(it) => format!("{} {}", it.version, print::answer(&it.answer)),
+        ApplyResult::Answer(it) => format!("{} {}", it.entry_id, print::answer(&it.answer)),
         ApplyResult::Expired { now } => format!("expired at {now}"),
         ApplyResult::Outdated => "outdated".to_owned(),
         ApplyResult::Full => "full".to_owned(),
@@ -46,7 +46,7 @@ fn range(text: &str) -> Range {
     }
 }
 
-fn get(args: &mut Args<'_>) -> Outcome<Get> {
+fn get(args: &mut Args<'_>) -> ScriptResult<Get> {
     Ok(Get {
         at: args.key("at")?,
         limit: args.key("limit")?,
@@ -58,7 +58,7 @@ fn get(args: &mut Args<'_>) -> Outcome<Get> {
     })
 }
 
-fn operation(name: &str, args: &mut Args<'_>) -> Outcome<Operation> {
+fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
     Ok(match name {
         "get" => Operation::Get(get(args)?),
         "put" => {
@@ -80,7 +80,7 @@ fn operation(name: &str, args: &mut Args<'_>) -> Outcome<Operation> {
     })
 }
 
-fn compare(args: &mut Args<'_>) -> Outcome<Compare> {
+fn compare(args: &mut Args<'_>) -> ScriptResult<Compare> {
     let range = range(args.word().ok_or("no key")?);
     let what = args.word().ok_or("compare what?")?;
     let relation = match args.word().ok_or("how?")? {
@@ -105,8 +105,8 @@ fn compare(args: &mut Args<'_>) -> Outcome<Compare> {
 impl Runner {
     /// Applies one entry, in as many slices as it takes.
     fn apply(&mut self, command: Command) -> String {
-        let version = Version::new(1, self.store.applied().index.0 + 1);
-        let mut result = self.store.apply(version, self.token.take(), command);
+        let entry_id = EntryId::new(1, self.store.applied().index.0 + 1);
+        let mut result = self.store.apply(entry_id, self.token.take(), command);
         let mut slices = 0;
         while result.is_none() {
             slices += 1;
@@ -116,7 +116,7 @@ impl Runner {
         format!("{}{slices}\n", show(&result.unwrap()))
     }
 
-    fn add_operation(&mut self, is_then: bool, args: &mut Args<'_>) -> Outcome<()> {
+    fn add_operation(&mut self, is_then: bool, args: &mut Args<'_>) -> ScriptResult<()> {
         let name = args.word().ok_or("do what?")?;
         if name == "txn" {
             self.outer.push((std::mem::take(&mut self.txn), is_then));
@@ -132,7 +132,7 @@ impl Runner {
     }
 
     /// Reads up to `count` parts of a snapshot. Returns how many there were.
-    fn parts(&mut self, name: &str, count: usize) -> Outcome<usize> {
+    fn parts(&mut self, name: &str, count: usize) -> ScriptResult<usize> {
         let (id, bytes) = self.snapshots.get_mut(name).ok_or("no such snapshot")?;
         let parts = std::iter::from_fn(|| self.store.part(*id, 1)).take(count);
         Ok(parts.map(|part| part.encode(bytes)).count())
@@ -151,7 +151,7 @@ impl Runner {
         )
     }
 
-    fn changes(&self, args: &mut Args<'_>) -> Outcome<String> {
+    fn changes(&self, args: &mut Args<'_>) -> ScriptResult<String> {
         let revision = args.take()?;
         let range = args.word().map_or_else(Range::all, range);
         let position = WatchPosition { revision, changes: args.key("part")?.unwrap_or(0) };
@@ -171,16 +171,16 @@ impl Runner {
         Ok(output)
     }
 
-    fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
             "put" | "delete" | "get" => {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {
-                let (txn, begun) = (Txn::of([Operation::Get(get(args)?)]), self.store.effort());
+                let (txn, begun) = (Txn::of([Operation::Get(get(args)?)]), self.store.cost());
                 output = format!("{}\n", print::answer(&self.store.read(&txn)));
-                assert!(self.store.effort() - begun < SCANNED_BYTES_MAX + (1 << 20), "no stop");
+                assert!(self.store.cost() - begun < SCANNED_BYTES_MAX + (1 << 20), "no stop");
             }
             "if" => self.txn.compares.push(compare(args)?),
             "then" | "else" => self.add_operation(name == "then", args)?,
@@ -203,8 +203,8 @@ impl Runner {
             }
             "compact" => output = self.apply(Command::Compact { revision: args.take()? }),
             "barrier" => {
-                let history: Option<History> = args.key("history")?;
-                let view = View { history: history.unwrap_or_default(), ..View::default() };
+                let incarnation: Option<Incarnation> = args.key("incarnation")?;
+                let view = View { incarnation: incarnation.unwrap_or_default(), ..View::default() };
                 let barrier = Barrier { view, ..Barrier::default() };
                 output = self.apply(Command::Barrier(Box::new(barrier)));
             }
@@ -221,7 +221,7 @@ impl Runner {
     }
 
     /// Commands that apply many entries, snapshots, and damage.
-    fn prepare(&mut self, name: &str, args: &mut Args<'_>) -> Outcome<String> {
+    fn prepare(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
             "fill" => {
@@ -280,7 +280,7 @@ fn token(client: u128, request: u64, done: u64, born: u64) -> Token {
 impl goldenscript::Runner for Runner {
     type Command = Line;
 
-    fn run(&mut self, command: &Line, _: &Context) -> Outcome<String> {
+    fn run(&mut self, command: &Line, _: &Context) -> ScriptResult<String> {
         let mut args = Args::of(command);
         let output = self.dispatch(&command.name, &mut args)?;
         args.finish()?;

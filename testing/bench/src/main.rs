@@ -90,7 +90,7 @@ enum Command {
     Flame(flame::Options),
     /// Echo messages on one connection, for the row "limit". With a file, sync it before each answer; with
     /// members, wait for two of the three logs
-    Peer {
+    Principal {
         port: u16,
         file: Option<PathBuf>,
         #[arg(long)]
@@ -162,7 +162,7 @@ fn main() -> Result<()> {
             document::write(&results, &document)
         }
         Command::Flame(options) => flame::run(&options),
-        Command::Peer { port, file, member, log_thread } => {
+        Command::Principal { port, file, member, log_thread } => {
             limit::peer(port, file, &member, log_thread)
         }
     }
@@ -242,7 +242,7 @@ fn write(results: &Results, path: &Path) -> Result<()> {
 }
 
 /// Evaluates an expression with the type of a store, chosen by name.
-macro_rules! with_store {
+macro_rules! with_disk {
     ($name:expr, $store:ident => $call:expr) => {
         match $name {
             Etcd::NAME => {
@@ -284,7 +284,7 @@ struct Run {
 impl Run {
     /// Records the version and settings of a store. Returns `false` if it cannot be measured.
     fn probe(&mut self, name: &str) -> bool {
-        let facts: Result<Facts> = with_store!(name, S => S::facts(&self.testbed));
+        let facts: Result<Facts> = with_disk!(name, S => S::facts(&self.testbed));
         match facts {
             Ok(facts) => self.results.stores.push(facts),
             Err(error) => {
@@ -300,7 +300,7 @@ impl Run {
             return;
         }
         let Self { testbed, data, rows, times, results } = self;
-        let done = with_store!(name, S => {
+        let done = with_disk!(name, S => {
             rows::round::<S>(testbed, data, rows, *times, round, results).await
         });
         if let Err(error) = done {
@@ -347,7 +347,7 @@ impl Run {
         for name in stores {
             let (testbed, data) = (&self.testbed, &self.data);
             let done =
-                with_store!(*name, S => failover::measure::<S>(testbed, data, rounds, loss).await);
+                with_disk!(*name, S => failover::measure::<S>(testbed, data, rounds, loss).await);
             match done {
                 Ok(gaps) => {
                     eprintln!("{row}  {name}: {:?} ms", gaps.gaps_ms);
@@ -376,7 +376,7 @@ impl Run {
         let many = Arc::new(Data::new(usize::try_from(keys)?));
         for name in stores.iter().filter(|name| [Quorate::NAME, Etcd::NAME].contains(name)) {
             let testbed = &self.testbed;
-            let done = with_store!(*name, S => memory::measure::<S>(testbed, &many, keys).await);
+            let done = with_disk!(*name, S => memory::measure::<S>(testbed, &many, keys).await);
             match done {
                 Ok(measured) => {
                     eprintln!("memory  {measured:?}");

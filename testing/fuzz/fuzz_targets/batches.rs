@@ -10,13 +10,13 @@ use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::{check_encoded_again, checksums, choose};
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, decode_batch, decode_frames};
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
 
 fuzz_target!(|data: &[u8]| {
     let Some((mended, rest)) = choose(data) else { return };
     let Some((prev, rest)) = rest.split_first_chunk::<16>() else { return };
     let number = |at: usize| u64::from_le_bytes(prev[at..at + 8].try_into().expect("eight"));
-    let prev = Version::new(number(0), number(8));
+    let prev = EntryId::new(number(0), number(8));
     let mut batch = rest.to_vec();
     if mended & 1 == 1 {
         checksums::batch(&mut batch);
@@ -27,8 +27,8 @@ fuzz_target!(|data: &[u8]| {
     let (mut before, mut end) = (prev, 0);
     let mut again = BytesMut::new();
     for frame in &frames {
-        let version = frame.entry.version;
-        assert!(version.index.follows(before.index) && version.epoch >= before.epoch);
+        let entry_id = frame.entry.entry_id;
+        assert!(entry_id.index.follows(before.index) && entry_id.epoch >= before.epoch);
         assert_eq!(frame.start, end);
         let from = again.len();
         frame.entry.encode(&mut again);
@@ -39,7 +39,7 @@ fuzz_target!(|data: &[u8]| {
             Command::Barrier(_) => assert!(body_again.len() <= body.len()),
             _ => check_encoded_again(body, body_again),
         }
-        (before, end) = (version, frame.end);
+        (before, end) = (entry_id, frame.end);
     }
     assert_eq!(end, batch.len());
     let again = again.freeze();

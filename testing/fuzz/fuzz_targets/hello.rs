@@ -1,20 +1,20 @@
 //! The first bytes of a connection, in one or two parts.
 //!
-//! An accepted hello is encoded to the same bytes again, and is for this cluster and store. A hello with a missing byte
+//! An accepted hello is encoded to the same bytes again, and is for this cluster and disk. A hello with a missing byte
 //! is refused.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::choose;
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_transport::hello::HELLO_BYTES;
 use quorate_transport::{Hello, Service};
 use tokio::io::AsyncReadExt;
 use tokio::runtime::{Builder, Runtime};
 
 const CLUSTER: ClusterId = ClusterId(1);
-const STORE: StoreId = StoreId(2);
+const DISK_ID: DiskId = DiskId(2);
 
 thread_local! {
     static RUNTIME: Runtime = Builder::new_current_thread().build().expect("a runtime");
@@ -24,7 +24,7 @@ fn receive(bytes: &[u8], cut: usize) -> Option<Result<Hello, u8>> {
     let (begin, end) = bytes.split_at(cut.min(bytes.len()));
     let served = if cut % 2 == 0 { Service::OF_NODE } else { Service::OF_SERVER };
     let mut stream = begin.chain(end);
-    RUNTIME.with(|runtime| runtime.block_on(Hello::receive(&mut stream, CLUSTER, STORE, served)))
+    RUNTIME.with(|runtime| runtime.block_on(Hello::receive(&mut stream, CLUSTER, DISK_ID, served)))
 }
 
 fuzz_target!(|data: &[u8]| {
@@ -40,7 +40,7 @@ fuzz_target!(|data: &[u8]| {
             assert_eq!(said[..], bytes[..HELLO_BYTES]);
             assert!([ClusterId(0), CLUSTER].contains(&hello.cluster));
             if hello.service.is_for_peers() {
-                assert_eq!((hello.cluster, hello.store), (CLUSTER, STORE));
+                assert_eq!((hello.cluster, hello.disk_id), (CLUSTER, DISK_ID));
             }
             assert_eq!(receive(&bytes[..HELLO_BYTES - 1], usize::from(cut)), None);
         }

@@ -14,8 +14,8 @@ fuzz_target!(|data: &[u8]| {
     if mended & 1 == 1 {
         text = checksums::identity(&text);
     }
-    let Ok((store, identity)) = parse(&text) else { return };
-    let again = print(store, identity);
-    assert_eq!(parse(&again), Ok((store, identity)));
+    let Ok((disk_id, identity)) = parse(&text) else { return };
+    let again = print(disk_id, identity);
+    assert_eq!(parse(&again), Ok((disk_id, identity)));
     assert_eq!(again.trim_end_matches('\n'), text.trim_end_matches('\n'));
 });

@@ -10,28 +10,28 @@ use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::directory;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::error::OpenError;
-use quorate_node::log::shape::Shape;
+use quorate_node::log::epoch_index::EpochIndex;
 use quorate_node::log::{Keep, LogOp, Meta, ReadError};
 use quorate_protocol::entry::{Entry, decode_batch};
-use quorate_protocol::ids::{Epoch, NodeId, StoreId};
+use quorate_protocol::ids::{Epoch, NodeId, DiskId};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::entry_id::{Promise, EntryId};
 use quorate_faulty_disk::{TornDisk, TornFiles};
 
 const OPTIONS: DiskOptions =
-    DiskOptions { segment_bytes: 8192, ..DiskOptions::new(StoreId(directory::STORE)) };
+    DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DiskId(directory::DISK_ID)) };
 
 /// What must be the same when a log is opened again.
-type Summary = (Meta, Shape);
+type Summary = (Meta, EpochIndex);
 
 fn summary(log: &DiskLog<TornFiles>) -> Summary {
-    (*log.meta(), log.shape().clone())
+    (*log.meta(), log.epochs().clone())
 }
 
 /// Checks the invariants of the metadata.
 fn check_meta(log: &DiskLog<TornFiles>) {
-    let (base, applied) = (log.shape().base(), log.meta().durable_applied);
-    let last = log.shape().last();
+    let (base, applied) = (log.epochs().base(), log.meta().durable_applied);
+    let last = log.epochs().last();
     assert!(base <= applied && applied <= last, "{base} <= {applied} <= {last}");
     assert!(applied.index <= last.index);
 }
@@ -39,13 +39,13 @@ fn check_meta(log: &DiskLog<TornFiles>) {
 /// Reads all entries.
 fn check_entries(log: &DiskLog<TornFiles>) {
     for bytes_max in [1, usize::MAX] {
-        match log.read(log.shape().base().index, bytes_max) {
-            Ok(batch) => match decode_batch(log.shape().base(), &batch) {
+        match log.read(log.epochs().base().index, bytes_max) {
+            Ok(batch) => match decode_batch(log.epochs().base(), &batch) {
                 Ok(frames) if bytes_max > 1 => {
-                    let last = frames.last().map(|frame| frame.entry.version);
-                    assert_eq!(last.unwrap_or(log.shape().base()), log.shape().last());
+                    let last = frames.last().map(|frame| frame.entry.entry_id);
+                    assert_eq!(last.unwrap_or(log.epochs().base()), log.epochs().last());
                 }
-                // The log only checks checksums and versions, so an entry may still be invalid.
+                // The log only checks checksums and entry ids, so an entry may still be invalid.
                 Ok(_) => {}
                 Err(error) => assert!(error.to_string().contains("is damaged"), "{error}"),
             },
@@ -57,16 +57,16 @@ fn check_entries(log: &DiskLog<TornFiles>) {
 
 /// Appends an entry, and reads it back.
 fn write(log: &mut DiskLog<TornFiles>) {
-    let last = log.shape().last();
+    let last = log.epochs().last();
     let promised = log.meta().promised.epoch.0;
     let Some(index) = last.index.0.checked_add(1) else { return };
     let Some(epoch) = promised.max(last.epoch.0).checked_add(1) else { return };
-    let version = Version::new(epoch, index);
+    let entry_id = EntryId::new(epoch, index);
     let mut batch = BytesMut::new();
-    Entry::barrier(version).encode(&mut batch);
+    Entry::barrier(entry_id).encode(&mut batch);
     let batch: Bytes = batch.freeze();
     let promise = Promise { epoch: Epoch(epoch), coordinator: NodeId(1) };
-    let append = LogOp::Append { prev: last, batch: batch.clone(), last: version };
+    let append = LogOp::Append { prev: last, batch: batch.clone(), last: entry_id };
     match log.write(&[LogOp::Promise(promise), append, LogOp::Mark(true)]) {
         Ok(()) => assert_eq!(log.read(last.index, usize::MAX).expect("just written"), batch),
         // A write may only fail if a forged file has used the last number of a group or segment.
@@ -98,7 +98,7 @@ fuzz_target!(|data: &[u8]| {
             return;
         }
     };
-    assert!(report.rot.is_none() || log.meta().marked, "a loss marks the node");
+    assert!(report.rot.is_none() || log.meta().lost_data, "a loss marks the node");
     check_meta(&log);
     check_entries(&log);
     let first = summary(&log);

@@ -16,9 +16,9 @@ use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::store::{StoreRequest, StoreResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_transport::trace_context::LoggedMessage;
-use quorate_transport::wire::{Answer, Call, Wire};
+use quorate_transport::wire::{Reply, Call, Wire};
 use quorate_transport::{FrameError, frame};
 use quorate_traces::record::EVENT_BYTES_MAX;
 use quorate_traces::{Fields, Stamp};
@@ -115,8 +115,8 @@ fuzz_target!(|data: &[u8]| {
         7 => check::<Answer<BulkResponse>>(&frame),
         8 => check::<Call<HeartbeatRequest>>(&frame),
         9 => check::<Answer<HeartbeatResponse>>(&frame),
-        10 => check::<Call<StoreRequest>>(&frame),
-        11 => check::<Answer<StoreResponse>>(&frame),
+        10 => check::<Call<KvRequest>>(&frame),
+        11 => check::<Answer<KvResponse>>(&frame),
         12 => check_plain::<Stamp>(rest),
         _ => {}
     }

@@ -31,7 +31,7 @@ pub fn batch(batch: &mut [u8]) {
     }
 }
 
-/// Corrects the header and the groups of a log segment with this store id and number.
+/// Corrects the header and the groups of a log segment with this disk id and number.
 pub fn segment(file: &mut [u8], store: u128, segment: u64) {
     if file.len() < SEGMENT_HEADER_BYTES {
         return;

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::checksums;
 
-/// The store id in all logs.
-pub const STORE: u128 = 0xfeed;
+/// The disk id in all logs.
+pub const DISK_ID: u128 = 0xfeed;
 
 /// The limits of a decoded directory.
 const FILE_BYTES_MAX: usize = 64 << 10;
@@ -52,7 +52,7 @@ impl File {
             }
         }
         if self.mended {
-            checksums::segment(&mut content, STORE, self.number);
+            checksums::segment(&mut content, DISK_ID, self.number);
         }
         content
     }

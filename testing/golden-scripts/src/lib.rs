@@ -16,12 +16,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::str::FromStr;
 
 use goldenscript::{ArgumentConsumer, Command, Runner};
-use quorate_protocol::ids::{History, NodeId, StoreId};
-use quorate_protocol::version::Promise;
+use quorate_protocol::entry_id::Promise;
+use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 
 /// The result of a script command, or what is wrong with the script.
-pub type Outcome<T> = Result<T, Box<dyn Error>>;
+pub type ScriptResult<T> = Result<T, Box<dyn Error>>;
 
 /// Runs every script in a folder with a new runner each, then fails with the names of all scripts
 /// whose output differs. `UPDATE_GOLDENFILES=1` rewrites the expected outputs.
@@ -64,7 +64,7 @@ impl<'a> Args<'a> {
     /// # Errors
     ///
     /// If there is no next word, or it does not parse.
-    pub fn take<T: FromStr<Err: Error + 'static>>(&mut self) -> Outcome<T> {
+    pub fn take<T: FromStr<Err: Error + 'static>>(&mut self) -> ScriptResult<T> {
         self.take_as(parse)
     }
 
@@ -73,7 +73,7 @@ impl<'a> Args<'a> {
     /// # Errors
     ///
     /// If there is no next word, or `read` fails.
-    pub fn take_as<T>(&mut self, read: impl FnOnce(&str) -> Outcome<T>) -> Outcome<T> {
+    pub fn take_as<T>(&mut self, read: impl FnOnce(&str) -> ScriptResult<T>) -> ScriptResult<T> {
         read(self.word().ok_or("an argument is missing")?)
     }
 
@@ -82,7 +82,7 @@ impl<'a> Args<'a> {
     /// # Errors
     ///
     /// If one of them does not parse.
-    pub fn rest<T, C>(&mut self) -> Outcome<C>
+    pub fn rest<T, C>(&mut self) -> ScriptResult<C>
     where
         T: FromStr<Err: Error + 'static>,
         C: FromIterator<T>,
@@ -95,7 +95,7 @@ impl<'a> Args<'a> {
     /// # Errors
     ///
     /// If it does not parse.
-    pub fn key<T: FromStr<Err: Error + 'static>>(&mut self, key: &str) -> Outcome<Option<T>> {
+    pub fn key<T: FromStr<Err: Error + 'static>>(&mut self, key: &str) -> ScriptResult<Option<T>> {
         self.key_as(key, parse)
     }
 
@@ -107,8 +107,8 @@ impl<'a> Args<'a> {
     pub fn key_as<T>(
         &mut self,
         key: &str,
-        read: impl FnOnce(&str) -> Outcome<T>,
-    ) -> Outcome<Option<T>> {
+        read: impl FnOnce(&str) -> ScriptResult<T>,
+    ) -> ScriptResult<Option<T>> {
         self.text(key).map(read).transpose()
     }
 
@@ -132,7 +132,7 @@ impl<'a> Args<'a> {
     /// # Errors
     ///
     /// If an argument is left: the script has a typo, or the command does not support it.
-    pub fn finish(self) -> Outcome<()> {
+    pub fn finish(self) -> ScriptResult<()> {
         self.0.reject_next()
     }
 }
@@ -142,7 +142,7 @@ impl<'a> Args<'a> {
 /// # Errors
 ///
 /// If it does not parse. The message names the word.
-pub fn parse<T: FromStr<Err: Error + 'static>>(text: &str) -> Outcome<T> {
+pub fn parse<T: FromStr<Err: Error + 'static>>(text: &str) -> ScriptResult<T> {
     Ok(text.parse::<T>().map_err(|error| format!("{text}: {error}"))?)
 }
 
@@ -151,7 +151,7 @@ pub fn parse<T: FromStr<Err: Error + 'static>>(text: &str) -> Outcome<T> {
 /// # Errors
 ///
 /// If an item does not parse.
-pub fn list<T, C>(text: &str) -> Outcome<C>
+pub fn list<T, C>(text: &str) -> ScriptResult<C>
 where
     T: FromStr<Err: Error + 'static>,
     C: FromIterator<T>,
@@ -164,7 +164,7 @@ where
 /// # Errors
 ///
 /// If an item is not a node id.
-pub fn members(text: &str) -> Outcome<Members> {
+pub fn members(text: &str) -> ScriptResult<Members> {
     list::<NodeId, _>(text)
 }
 
@@ -173,16 +173,16 @@ pub fn members(text: &str) -> Outcome<Members> {
 /// # Errors
 ///
 /// If it is not a promise.
-pub fn promise(text: &str) -> Outcome<Promise> {
+pub fn promise(text: &str) -> ScriptResult<Promise> {
     let (epoch, coordinator) = text.split_once('/').ok_or("a promise is EPOCH/NODE")?;
     Ok(Promise { epoch: parse(epoch)?, coordinator: parse(coordinator)? })
 }
 
 /// Builds a view from a promise and its members.
 #[must_use]
-pub fn view(history: History, promise: Promise, members: Members) -> View {
+pub fn view(incarnation: Incarnation, promise: Promise, members: Members) -> View {
     let Promise { epoch, coordinator } = promise;
-    View { history, epoch, coordinator, members }
+    View { incarnation, epoch, coordinator, members }
 }
 
 /// The directory that scripts assume: `n2` listens at `host2` and has store 2.
@@ -190,7 +190,7 @@ pub fn view(history: History, promise: Promise, members: Members) -> View {
 pub fn directory(nodes: &Members) -> Directory {
     let registration = |node: NodeId| Registration {
         address: format!("host{}", node.0),
-        store: StoreId(node.0.into()),
+        disk_id: DiskId(node.0.into()),
         ..Registration::default()
     };
     nodes.iter().map(|node| (node, registration(node))).collect()

@@ -1,42 +1,42 @@
 //! Formats answers in a few words.
 
-use quorate_protocol::command::{Answer, Got, Item, KeyChange, OperationResult, Outcome};
+use quorate_protocol::command::{Answer, GetResult, Item, KeyChange, OperationResult, TxnResult};
 
 /// The outcome of a command.
 #[must_use]
 pub fn answer(answer: &Answer) -> String {
     match answer {
         Answer::Done => "done".to_owned(),
-        Answer::Txn(it) => outcome(it),
+        Answer::Txn(it) => txn_result(it),
         Answer::Failed(why) => format!("failed: {why}"),
     }
 }
 
-fn outcome(outcome: &Outcome) -> String {
-    let results: Vec<_> = outcome.results.iter().map(result).collect();
-    let held = if outcome.held { "" } else { " otherwise" };
-    format!("r{}{held}: {}", outcome.revision, results.join("; "))
+fn txn_result(txn: &TxnResult) -> String {
+    let results: Vec<_> = txn.results.iter().map(result).collect();
+    let branch = if txn.succeeded { "" } else { " otherwise" };
+    format!("r{}{branch}: {}", txn.revision, results.join("; "))
 }
 
 fn result(done: &OperationResult) -> String {
     match done {
-        OperationResult::Got(it) => got(it),
+        OperationResult::Get(it) => got(it),
         OperationResult::Put { previous: None } => "put".to_owned(),
         OperationResult::Put { previous: Some(it) } => format!("put over {}", item(it)),
-        OperationResult::Deleted { count, previous } if previous.is_empty() => {
+        OperationResult::Delete { count, previous } if previous.is_empty() => {
             format!("deleted {count}")
         }
-        OperationResult::Deleted { count, previous } => {
+        OperationResult::Delete { count, previous } => {
             format!("deleted {count}: {}", items(previous))
         }
-        OperationResult::Txn { held, results } => {
+        OperationResult::Txn { succeeded, results } => {
             let results: Vec<_> = results.iter().map(result).collect();
-            format!("({}{})", if *held { "" } else { "otherwise: " }, results.join("; "))
+            format!("({}{})", if *succeeded { "" } else { "otherwise: " }, results.join("; "))
         }
     }
 }
 
-fn got(got: &Got) -> String {
+fn got(got: &GetResult) -> String {
     let more = if got.more { " and more" } else { "" };
     let count = got.count.map(|count| format!(" of {count}")).unwrap_or_default();
     let next = got.next.as_ref().map(|key| format!(", go on from {key}")).unwrap_or_default();

@@ -3,17 +3,17 @@
 
 use quorate_node::driver;
 use quorate_protocol::command::{
-    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Outcome, Put, Range,
-    Relation, Target, Txn, WatchPosition,
+    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation,
+    Target, Txn, TxnResult, WatchPosition,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryResponse};
-use quorate_protocol::rpc::store::{
-    Change, ChangeReply, KeepAliveReply, Level, Read, ReadReply, Refused, StoreRequest,
-    StoreResponse, Watch, WatchReply,
+use quorate_protocol::rpc::kv::{
+    Change, ChangeReply, KeepAliveReply, KvRequest, KvResponse, Level, Read, ReadReply, Refused,
+    Watch, WatchReply,
 };
+use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -101,7 +101,7 @@ pub(crate) struct Env<'a> {
 pub(crate) struct Ask {
     /// The host of a node. `None` is the server, which is only asked for the coordinator.
     pub(crate) to: Option<u32>,
-    pub(crate) request: StoreRequest,
+    pub(crate) request: KvRequest,
     pub(crate) attempt: u64,
 }
 
@@ -185,15 +185,15 @@ impl Client {
         if to.is_none() {
             // Ask the server for the coordinator, and sometimes a node, in case the server is down.
             let to = attempt.is_multiple_of(3).then_some(any_host);
-            return Some(Ask { to, request: StoreRequest::Coordinator {}, attempt });
+            return Some(Ask { to, request: KvRequest::Coordinator {}, attempt });
         }
         pending.is_unanswered = matches!(pending.task, Task::Change(_));
         let request = match pending.task.clone() {
-            Task::Born => StoreRequest::Committed {},
-            Task::Change(change) => StoreRequest::Change { change },
-            Task::Read(read) => StoreRequest::Read { read },
-            Task::Watch(watch) => StoreRequest::Watch { watch },
-            Task::KeepAlive(lease) => StoreRequest::KeepAlive { lease, renew: true },
+            Task::Born => KvRequest::Committed {},
+            Task::Change(change) => KvRequest::Change { change },
+            Task::Read(read) => KvRequest::Read { read },
+            Task::Watch(watch) => KvRequest::Watch { watch },
+            Task::KeepAlive(lease) => KvRequest::KeepAlive { lease, renew: true },
         };
         Some(Ask { to, request, attempt })
     }
@@ -303,7 +303,7 @@ impl Client {
                 _ => None,
             },
             Some(Response::Node(response)) => match *response {
-                driver::Response::Store(response) => Some(response),
+                driver::Response::Kv(response) => Some(response),
                 _ => None,
             },
             _ => None,
@@ -312,24 +312,24 @@ impl Client {
             pending.is_unanswered = false;
         }
         match (response, pending.task.clone()) {
-            (Some(StoreResponse::Coordinator(known)), _) => self.set_coordinator(known),
-            (Some(StoreResponse::Committed(Ok(index))), Task::Born) => {
+            (Some(KvResponse::Coordinator(known)), _) => self.set_coordinator(known),
+            (Some(KvResponse::Committed(Ok(index))), Task::Born) => {
                 self.born = Some(index);
                 self.pending = None;
             }
-            (Some(StoreResponse::Committed(Err(refused))), _) => {
+            (Some(KvResponse::Committed(Err(refused))), _) => {
                 self.follow_hint(&refused);
             }
-            (Some(StoreResponse::Read(reply)), Task::Read(read)) => {
+            (Some(KvResponse::Read(reply)), Task::Read(read)) => {
                 self.receive_read(read, reply, env);
             }
-            (Some(StoreResponse::Watch(reply)), Task::Watch(watch)) => {
+            (Some(KvResponse::Watch(reply)), Task::Watch(watch)) => {
                 self.receive_watch(watch, reply, env);
             }
-            (Some(StoreResponse::KeepAlive(reply)), Task::KeepAlive(lease)) => {
+            (Some(KvResponse::KeepAlive(reply)), Task::KeepAlive(lease)) => {
                 self.receive_keep_alive(lease, &reply, env);
             }
-            (Some(StoreResponse::Change(reply)), Task::Change(change)) => {
+            (Some(KvResponse::Change(reply)), Task::Change(change)) => {
                 self.receive_change(&change, reply, env);
             }
             _ => {
@@ -356,7 +356,7 @@ impl Client {
 
     fn receive_read(&mut self, read: Read, reply: ReadReply, env: &mut Env<'_>) {
         let (answer, applied) = match reply {
-            ReadReply::Found { answer, applied, .. } => (answer, applied),
+            ReadReply::Served { answer, applied, .. } => (answer, applied),
             ReadReply::Refused(refused) => {
                 if matches!(refused, Refused::NoMajority { .. }) {
                     env.figures.count("no majority");
@@ -366,9 +366,9 @@ impl Client {
         };
         let Some(pending) = self.pending.take() else { return };
         env.figures.reads += 1;
-        if let Answer::Txn(outcome) = &answer {
-            env.checks.order.check_revision(read.at_least, outcome.revision);
-            self.remember(outcome);
+        if let Answer::Txn(result) = &answer {
+            env.checks.order.check_revision(read.at_least, result.revision);
+            self.remember(result);
         }
         if read.level != Level::Weak {
             let span = Span { begun: pending.begun, ended: env.stamp };
@@ -377,9 +377,9 @@ impl Client {
         env.checks.order.read(applied, read.txn, answer);
     }
 
-    fn remember(&mut self, outcome: &Outcome) {
-        self.revision = self.revision.max(outcome.revision);
-        if let Some(OperationResult::Got(got)) = outcome.results.first() {
+    fn remember(&mut self, result: &TxnResult) {
+        self.revision = self.revision.max(result.revision);
+        if let Some(OperationResult::Get(got)) = result.results.first() {
             self.seen.clone_from(&got.items);
         }
     }
@@ -416,7 +416,7 @@ impl Client {
     fn receive_change(&mut self, change: &Change, reply: ChangeReply, env: &mut Env<'_>) {
         let Some(pending) = &mut self.pending else { return };
         match reply {
-            ChangeReply::Applied { version, answer } => {
+            ChangeReply::Applied { entry_id, answer } => {
                 let span = Span { begun: pending.begun, ended: env.stamp };
                 let (now, begun_at) = (env.now, pending.begun_at);
                 self.pending = None;
@@ -425,11 +425,11 @@ impl Client {
                         self.lease = Some(*lease);
                         env.checks.leases.alive(*lease, begun_at + *ttl);
                     }
-                    (Command::Txn(txn), Answer::Txn(outcome)) => {
-                        self.remember(outcome);
+                    (Command::Txn(txn), Answer::Txn(result)) => {
+                        self.remember(result);
                         if let Some(lease) = self.lease
                             && txn.first_key() == Some(lock())
-                            && outcome.held
+                            && result.succeeded
                         {
                             env.figures.count("locked");
                             env.checks.leases.locked(lease, now);
@@ -437,10 +437,10 @@ impl Client {
                     }
                     _ => {}
                 }
-                env.checks.order.changed_at(span, version);
-                env.checks.applied.answered(change.token.id(), version, answer);
+                env.checks.order.changed_at(span, entry_id);
+                env.checks.applied.answered(change.token.id(), entry_id, answer);
                 env.figures.acknowledged += 1;
-                self.born = self.born.max(Some(version.index));
+                self.born = self.born.max(Some(entry_id.index));
             }
             ChangeReply::Unknown => {
                 pending.is_uncertain = true;

@@ -23,7 +23,7 @@
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! Not simulated: threads, sockets and real files, which the tests with real processes cover; operators who
-//! abandon data, and so histories after the first; malicious nodes.
+//! abandon data, and so incarnations after the first; malicious nodes.
 
 mod address;
 mod batch;

@@ -1,7 +1,7 @@
 //! Calls between processes: their ends, purposes, requests and responses.
 
 use quorate_node::driver;
-use quorate_protocol::ids::{Epoch, NodeId, StoreId};
+use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_server::core::event::SurveyId;
@@ -34,8 +34,8 @@ pub(crate) enum Request {
     Node(Box<driver::Request>),
     Beat(Box<Beat>),
     Registry(Box<RegistryRequest>),
-    /// From one seat to another, which must have this store.
-    Seat(StoreId, Box<PeerRequest>),
+    /// From one seat to another, which must have this disk.
+    Seat(DiskId, Box<PeerRequest>),
 }
 
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub(crate) enum Response {
 
 /// Why a call failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub(crate) enum CommandError {
     /// The machine is up, but no process listens.
     Refused,
     /// The connection broke.

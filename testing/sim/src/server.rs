@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::{ClusterId, StoreId};
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
@@ -54,7 +54,7 @@ pub(crate) enum ServerOut {
     Effect(CoreEffect),
     Answer(CallId, Box<RegistryResponse>),
     Say(CallId, Box<PeerResponse>),
-    Ask(AskId, StoreId, String, Box<PeerRequest>),
+    Ask(AskId, DiskId, String, Box<PeerRequest>),
     /// A write has begun.
     DiskBusy,
     /// The server gave up.
@@ -65,7 +65,7 @@ pub(crate) enum ServerOut {
 #[derive(Debug, Default)]
 pub(crate) struct Written {
     /// The seats that wrote each step newer than `decided`.
-    holders: BTreeMap<Step, BTreeSet<StoreId>>,
+    holders: BTreeMap<Step, BTreeSet<DiskId>>,
     /// The newest step that a majority wrote.
     decided: Step,
 }
@@ -78,9 +78,9 @@ impl Written {
             return;
         }
         let holders = self.holders.entry(accepted.step).or_default();
-        holders.insert(record.store);
+        holders.insert(record.disk_id);
         let seats = &accepted.state.seats;
-        let held = seats.keys().filter(|store| holders.contains(store)).count();
+        let held = seats.keys().filter(|disk_id| holders.contains(disk_id)).count();
         if is_majority(held, seats) {
             self.decided = accepted.step;
             self.holders.retain(|step, _| *step > accepted.step);
@@ -93,7 +93,7 @@ impl Written {
 
 impl Server {
     pub(crate) fn new(seat: u32, plan: &Plan) -> Self {
-        let record = Record::empty(StoreId(u128::from(seat)));
+        let record = Record::empty(DiskId(u128::from(seat)));
         let mut servers: Vec<_> = (1..=plan.seats).map(address).collect();
         servers.sort();
         let new = State::new(CLUSTER, plan.settings.clone());
@@ -147,14 +147,14 @@ impl Server {
 
     /// Replaces the disk by an empty one or by the previous one.
     pub(crate) fn change_disk(&mut self, rng: &mut SeededRng) {
-        let new = Record::empty(StoreId(u128::from(rng.next_u64())));
+        let new = Record::empty(DiskId(u128::from(rng.next_u64())));
         let next = self.old_disk.take().filter(|_| rng.percent(50)).unwrap_or(new);
         self.old_disk = Some(std::mem::replace(&mut self.start.record, next));
     }
 
     /// Replaces the disk by an empty one. The server founds no new cluster, as if it ran beside a node of the old one.
     pub(crate) fn lose_disk(&mut self, rng: &mut SeededRng) {
-        self.start.record = Record::empty(StoreId(u128::from(rng.next_u64())));
+        self.start.record = Record::empty(DiskId(u128::from(rng.next_u64())));
         self.start.node_cluster = Some(CLUSTER);
         self.old_disk = None;
     }
@@ -188,7 +188,7 @@ impl Server {
         &mut self,
         now: Moment,
         call: CallId,
-        to: StoreId,
+        to: DiskId,
         question: PeerRequest,
     ) -> Vec<ServerOut> {
         let call = self.add_call(call);
@@ -270,7 +270,7 @@ impl Server {
         format!(
             "{}: {} promised {:?} has {:?} of {:?}, leads {}",
             self.start.address,
-            record.store,
+            record.disk_id,
             record.promised,
             record.step(),
             record.seats(),

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::DEFAULT_TIMEOUT;
-use quorate_protocol::ids::{History, NodeId};
+use quorate_protocol::ids::{Incarnation, NodeId};
 
 use crate::cluster::Cluster;
 use crate::contents::all_have;
@@ -49,7 +49,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     .await;
 
     // Without a terminal for the confirmation, nothing happens.
-    let history = async || ask::server(&cluster.server_address).await.unwrap().history;
+    let incarnation = async || ask::server(&cluster.server_address).await.unwrap().incarnation;
     let exit =
         exit_of(["abandon-data", "--server", &cluster.server_address].map(Into::into).into()).await;
     let names = members.iter().map(|node| format!("{node} at {}", cluster.address(*node)));
@@ -57,9 +57,9 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     let mut words: Vec<_> = names.iter().map(String::as_str).collect();
     words.extend(["last known to hold everything up to", "lost", "--yes"]);
     assert_exit(&exit, 2, &words);
-    assert_eq!(history().await, History(0), "no data was abandoned");
+    assert_eq!(incarnation().await, Incarnation(0), "no data was abandoned");
 
-    // With --yes, the survivor's data begins a new history.
+    // With --yes, the survivor's data begins a new incarnation.
     if restarts {
         cluster.kill(survivor);
     }
@@ -74,14 +74,14 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
         cluster.restart(survivor).await;
     }
     cluster.settled(&[survivor]).await;
-    let history = ask::server(&cluster.server_address).await.unwrap().history;
-    assert_eq!(history, History(1));
+    let incarnation = ask::server(&cluster.server_address).await.unwrap().incarnation;
+    assert_eq!(incarnation, Incarnation(1));
     all_have(&cluster, &contents).await;
     cluster.serves().await;
     client.write("since", "after").await.unwrap();
     contents.insert("since".to_owned(), Some("after".into()));
 
-    // New nodes can join. So can a node of the old history, but its data does not count.
+    // New nodes can join. So can a node of the old incarnation, but its data does not count.
     cluster.join().await;
     cluster.restart(stopped).await;
     cluster.settled(&cluster.up()).await;
@@ -90,7 +90,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     }
     all_have(&cluster, &contents).await;
 
-    // The new history no longer depends on the survivor.
+    // The new incarnation no longer depends on the survivor.
     cluster.kill(survivor);
     cluster.recovered(&[survivor]).await;
     cluster.restart(survivor).await;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use quorate_protocol::command::{Answer, Txn};
 use quorate_protocol::record::Value;
+use quorate_protocol::rpc::kv::{
+    Change, ChangeReply, KvRequest, KvResponse, Level, NodeStatus, Read, ReadReply,
+};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, RegistryRequest, RegistryResponse, ServerStatus,
-};
-use quorate_protocol::rpc::store::{
-    Change, ChangeReply, Level, NodeStatus, Read, ReadReply, StoreRequest, StoreResponse,
 };
 use quorate_transport::{KnownCluster, Link, Service};
 
@@ -26,16 +26,16 @@ pub(crate) async fn server(address: &str) -> Result<ServerStatus, String> {
 
 /// The status of a node.
 pub(crate) async fn status(address: &str) -> Result<NodeStatus, String> {
-    match store(address, StoreRequest::Status {}, CALL_TIMEOUT).await? {
-        StoreResponse::Status(status) => Ok(*status),
+    match store(address, KvRequest::Status {}, CALL_TIMEOUT).await? {
+        KvResponse::Status(status) => Ok(*status),
         other => Err(format!("{other:?}")),
     }
 }
 
 /// The coordinator and the nodes that a node knows.
 pub(crate) async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, String> {
-    match store(address, StoreRequest::Coordinator {}, CALL_TIMEOUT).await? {
-        StoreResponse::Coordinator(coordinator_info) => Ok(coordinator_info),
+    match store(address, KvRequest::Coordinator {}, CALL_TIMEOUT).await? {
+        KvResponse::Coordinator(coordinator_info) => Ok(coordinator_info),
         other => Err(format!("{other:?}")),
     }
 }
@@ -43,7 +43,7 @@ pub(crate) async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, S
 /// The value in a node's own state, which may be stale.
 pub(crate) async fn weak(address: &str, key: &str) -> Result<Option<Value>, String> {
     match read(address, key, Level::Weak, CALL_TIMEOUT).await? {
-        ReadReply::Found { answer: Answer::Txn(outcome), .. } => {
+        ReadReply::Served { answer: Answer::Txn(outcome), .. } => {
             Ok(outcome.item().map(|item| item.value.clone()))
         }
         other => Err(format!("{other:?}")),
@@ -58,8 +58,8 @@ pub(crate) async fn read(
     timeout: Duration,
 ) -> Result<ReadReply, String> {
     let read = Read { level, ..Read::majority(Txn::get(key)) };
-    match store(address, StoreRequest::Read { read }, timeout).await? {
-        StoreResponse::Read(reply) => Ok(reply),
+    match store(address, KvRequest::Read { read }, timeout).await? {
+        KvResponse::Read(reply) => Ok(reply),
         other => Err(format!("{other:?}")),
     }
 }
@@ -70,17 +70,13 @@ pub(crate) async fn change(
     change: Change,
     timeout: Duration,
 ) -> Result<ChangeReply, String> {
-    match store(address, StoreRequest::Change { change }, timeout).await? {
-        StoreResponse::Change(reply) => Ok(reply),
+    match store(address, KvRequest::Change { change }, timeout).await? {
+        KvResponse::Change(reply) => Ok(reply),
         other => Err(format!("{other:?}")),
     }
 }
 
-async fn store(
-    address: &str,
-    request: StoreRequest,
-    timeout: Duration,
-) -> Result<StoreResponse, String> {
-    let link = Link::new(address, Service::Store, KnownCluster::default());
+async fn store(address: &str, request: KvRequest, timeout: Duration) -> Result<KvResponse, String> {
+    let link = Link::new(address, Service::Kv, KnownCluster::default());
     link.call(request, timeout).await.map_err(|error| error.to_string())
 }

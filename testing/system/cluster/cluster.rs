@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::Client;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::Role;
+use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
 
@@ -296,8 +296,11 @@ impl Cluster {
             if node.view.as_ref() != Some(&view) {
                 return Err(format!("{id} has {:?}, active is {view}", node.view));
             }
-            if (node.role == Role::Coordinator) != (id == view.coordinator) || node.marked {
-                return Err(format!("{id} is {:?} in {view}, marked {}", node.role, node.marked));
+            if (node.role == Role::Coordinator) != (id == view.coordinator) || node.lost_data {
+                return Err(format!(
+                    "{id} is {:?} in {view}, marked {}",
+                    node.role, node.lost_data
+                ));
             }
             if let Some(other) = node.suspects.iter().find(|other| self.is_up(**other)) {
                 return Err(format!("{id} suspects {other}, which runs"));

@@ -110,11 +110,11 @@ const CASES: [Case; 5] = [
     Case { damage: next_log_format, says: &["log format 3", "run the version"] },
     Case {
         damage: |dir, other| replace(&dir.join("log"), &other.join("log")),
-        says: &["belongs to store", "put the store's own files back"],
+        says: &["belongs to disk", "put the disk's own files back"],
     },
     Case {
         damage: |dir, other| replace(&dir.join("node"), &other.join("node")),
-        says: &["belongs to store", "put the store's own files back"],
+        says: &["belongs to disk", "put the disk's own files back"],
     },
     Case {
         damage: |dir, _| fs::remove_file(dir.join("node")).unwrap(),

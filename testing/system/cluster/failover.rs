@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use quorate_client::{DEFAULT_TIMEOUT, Level};
 use quorate_protocol::command::{Answer, Command, Txn};
-use quorate_protocol::rpc::store::{Change, ChangeReply, ReadReply, Role};
+use quorate_protocol::rpc::kv::{Change, ChangeReply, ReadReply, Role};
 use rustix::process::Signal;
 
 use crate::cluster::Cluster;
@@ -147,7 +147,7 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
         cluster.signal(deposed, Signal::CONT);
 
         match late_read.await.unwrap() {
-            Ok(ReadReply::Found { answer, .. }) => {
+            Ok(ReadReply::Served { answer, .. }) => {
                 let Answer::Txn(outcome) = answer else { panic!("{answer:?}") };
                 assert_eq!(outcome.item().map(|item| item.value.clone()), Some("after".into()));
             }
@@ -181,7 +181,7 @@ fn a_coordinator_that_hears_no_majority_says_how_old_its_weak_reads_may_be() {
         let coordinator = cluster.coordinator().await;
         let address = cluster.address(coordinator);
         let age = async || match ask::read(address, "k", Level::Weak, TIMEOUT).await? {
-            ReadReply::Found { by, heard_ms_ago, .. } if by == coordinator => {
+            ReadReply::Served { by, heard_ms_ago, .. } if by == coordinator => {
                 heard_ms_ago.ok_or_else(|| "it never had a majority".to_owned())
             }
             other => Err(format!("{other:?}")),

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use quorate_client::{DEFAULT_TIMEOUT, Error, Level, ReadOptions};
 use quorate_protocol::command::{
-    Compare, Failure, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
+    CommandError, Compare, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
     Target, Txn,
 };
 use quorate_protocol::record::Value;
+use quorate_protocol::rpc::kv::{KvRequest, Read};
 use quorate_protocol::rpc::registry::RegistryRequest;
-use quorate_protocol::rpc::store::{Read, StoreRequest};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use quorate_transport::hello::HELLO_BYTES;
 use quorate_transport::serve::QUEUED_ANSWER_BYTES_MAX;
@@ -97,7 +97,7 @@ fn framed(payload: &[u8]) -> Vec<u8> {
     [&length.to_le_bytes()[..], &[0], payload].concat()
 }
 
-/// A connection with an accepted hello. Services for peers require the ids of cluster and store, which an attacker can
+/// A connection with an accepted hello. Services for peers require the ids of cluster and disk, which an attacker can
 /// read from the first refusal.
 async fn welcome(address: &str, service: Service) -> TcpStream {
     let mut said = hello(PROTOCOL_VERSION, service as u8);
@@ -213,7 +213,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
         client.write("large", Value::from(vec![b'x'; VALUE_BYTES])).await.unwrap();
-        let read = |key: &str, level| StoreRequest::Read {
+        let read = |key: &str, level| KvRequest::Read {
             read: Read { level, ..Read::majority(Txn::get(key)) },
         };
         let load = Load::start(client, DEFAULT_TIMEOUT);
@@ -229,7 +229,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         let follower = cluster.address(cluster.follower().await);
         let server = cluster.server_address.as_str();
         let acknowledged = load.acknowledged();
-        let (status, settings) = (StoreRequest::Status {}, RegistryRequest::Settings {});
+        let (status, settings) = (KvRequest::Status {}, RegistryRequest::Settings {});
         let (majority, weak) = (read("large", Level::Majority), read("large", Level::Weak));
         let small = read("small", Level::Majority);
         tokio::join!(
@@ -240,15 +240,15 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
             nonsense(coordinator, Service::OF_NODE),
             nonsense(follower, Service::OF_NODE),
             sends_slowly(server, Service::Registry),
-            sends_slowly(coordinator, Service::Store),
+            sends_slowly(coordinator, Service::Kv),
             sends_slowly(follower, Service::Replica),
             attack.endless_deadlines(server, Service::Registry, &settings),
-            attack.endless_deadlines(coordinator, Service::Store, &small),
-            attack.endless_deadlines(follower, Service::Store, &status),
+            attack.endless_deadlines(coordinator, Service::Kv, &small),
+            attack.endless_deadlines(follower, Service::Kv, &status),
             attack.never_reads(server, Service::Registry, &settings),
-            attack.never_reads(coordinator, Service::Store, &majority),
-            attack.never_reads(coordinator, Service::Store, &weak),
-            attack.never_reads(follower, Service::Store, &weak),
+            attack.never_reads(coordinator, Service::Kv, &majority),
+            attack.never_reads(coordinator, Service::Kv, &weak),
+            attack.never_reads(follower, Service::Kv, &weak),
         );
         assert_eq!(attack.answered.get(), 3 * ENDLESS);
         for address in [server, coordinator, follower] {
@@ -324,12 +324,12 @@ fn costly_requests_stop_no_heartbeat() {
         // One transaction that is too much fails, on every node alike.
         let compares = hashes_everything(OPERATIONS_MAX - 1);
         let failed = client.txn(Txn { compares, ..Txn::put("small", "1") }).await;
-        assert!(matches!(failed, Err(Error::Failed(Failure::TooLarge))), "{failed:?}");
+        assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
         let keys_only = Get { keys_only: true, ..Get::of(Range::all()) };
         let times = SCANNED_BYTES_MAX as usize / (KEYS * VALUE_BYTES) + 1;
         let gets = Txn::of(vec![Operation::Get(keys_only.clone()); times]);
         let failed = client.query(gets, ReadOptions::default()).await;
-        assert!(matches!(failed, Err(Error::Failed(Failure::TooLarge))), "{failed:?}");
+        assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
 
         // A list of them is not too much, because its pages end early.
         let mut listing = client.list(keys_only, ReadOptions::default());

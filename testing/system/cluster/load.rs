@@ -321,7 +321,7 @@ pub(crate) async fn token(client: &Client) -> Token {
 }
 
 mod tests {
-    use quorate_client::Version;
+    use quorate_client::EntryId;
     use quorate_protocol::ids::NodeId;
 
     use super::*;
@@ -336,7 +336,7 @@ mod tests {
 
     fn reading(value: Option<&str>, index: u64) -> Reading {
         let revision = Revision(if value.is_some() { index } else { 0 });
-        let (by, applied) = (NodeId(1), Version::new(1, index));
+        let (by, applied) = (NodeId(1), EntryId::new(1, index));
         let (value, as_of) = (value.map(Value::from), Revision(index));
         Reading { value, revision, as_of, applied, by, heard_ms_ago: None }
     }

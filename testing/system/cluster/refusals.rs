@@ -123,7 +123,7 @@ fn an_unusable_directory_is_reported_and_left_alone() {
         cluster.stop(second).await;
         let mine = std::fs::read(dirs[1].join("node")).unwrap();
         std::fs::copy(dirs[0].join("node"), dirs[1].join("node")).unwrap();
-        assert_exit(&exit_of(node(&cluster, &dirs[1])).await, 2, &["belongs to store"]);
+        assert_exit(&exit_of(node(&cluster, &dirs[1])).await, 2, &["belongs to disk"]);
         std::fs::write(dirs[1].join("node"), mine).unwrap();
         cluster.restart(second).await;
         cluster.settled(&members).await;

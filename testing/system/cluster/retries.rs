@@ -34,9 +34,9 @@ fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_res
             for (key, (delete, deleted), (write, written), last) in &done {
                 let again = |token| ChangeOptions::default().again(token);
                 let retried = client.delete_with(key.as_str(), again(*delete)).await.unwrap();
-                assert_eq!((retried.found, retried.version), (true, deleted.version), "{round}");
+                assert_eq!((retried.found, retried.entry_id), (true, deleted.entry_id), "{round}");
                 let retried = client.write_with(key.as_str(), "second", again(*write)).await;
-                assert_eq!(retried.unwrap().version, written.version, "{round}");
+                assert_eq!(retried.unwrap().entry_id, written.entry_id, "{round}");
                 let reading = client.read(key.as_str()).await.unwrap();
                 let found = (reading.value, reading.revision);
                 assert_eq!(found, (Some("third".into()), last.revision), "{round}");

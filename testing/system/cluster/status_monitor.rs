@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClusterStatus};
 use quorate_protocol::ids::{Epoch, NodeId};
-use quorate_protocol::rpc::store::Role;
+use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::view::View;
 use tokio::task::JoinHandle;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use quorate_client::Client;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
+use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::rpc::registry::ServerStatus;
-use quorate_protocol::rpc::store::Role;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
 
@@ -377,7 +377,7 @@ impl Cluster {
             if status.view.as_ref() != Some(&view)
                 || status.node != Some(node.id)
                 || is_coordinator != (node.id == view.coordinator)
-                || status.marked
+                || status.lost_data
                 || !status.suspects.is_empty()
             {
                 return Err(format!("{view} is active, and {} is {status:?}", node.id));

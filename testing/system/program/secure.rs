@@ -12,12 +12,12 @@ use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
 use crate::fleet::Fleet;
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{Client, Credentials, Error, Login, ReadOptions, Refused, Revision, Tls};
-use quorate_protocol::access::Peer;
+use quorate_protocol::access::Principal;
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
-use quorate_protocol::rpc::store::{Change, ChangeReply, StoreRequest, StoreResponse};
-use quorate_protocol::version::Promise;
 use quorate_transport::port::HANDSHAKES_MAX;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
@@ -196,8 +196,8 @@ fn garbage_and_replayed_handshakes_do_nothing() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let known = KnownCluster::with_credentials(machine.credentials("machine"));
-        let link = Link::<StoreRequest, StoreResponse>::new(at, Service::Store, known);
-        link.call(StoreRequest::Status {}, TIMEOUT).await.unwrap();
+        let link = Link::<KvRequest, KvResponse>::new(at, Service::Kv, known);
+        link.call(KvRequest::Status {}, TIMEOUT).await.unwrap();
     });
     drop(runtime);
     let sent = recorder.join().unwrap();
@@ -253,10 +253,10 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     ));
     let silent = silent_connections(&address);
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
-    let hello = Hello::new(Service::Store, ClusterId::default());
+    let hello = Hello::new(Service::Kv, ClusterId::default());
     // Nobody answers the hello: only the TLS before it matters.
-    let _ = connect::<StoreRequest, StoreResponse>(&address, hello, &known, TIMEOUT).await;
-    assert_eq!(peers.try_recv(), Ok(Peer::User("alice".to_owned())));
+    let _ = connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await;
+    assert_eq!(peers.try_recv(), Ok(Principal::User("alice".to_owned())));
     let newest = silent.last().unwrap();
     newest.set_nonblocking(true).unwrap();
     assert!(newest.peek(&mut [0]).is_err(), "alice had to wait for the timeout of the others");
@@ -269,8 +269,8 @@ async fn a_connection_closed_in_the_handshake_is_no_rejection() {
     let at = listener.local_addr().unwrap().to_string();
     let closing = std::thread::spawn(move || drop(listener.accept().unwrap()));
     let known = KnownCluster::with_credentials(machine.credentials("machine"));
-    let hello = Hello::new(Service::Store, ClusterId::default());
-    let dialed = connect::<StoreRequest, StoreResponse>(&at, hello, &known, TIMEOUT).await;
+    let hello = Hello::new(Service::Kv, ClusterId::default());
+    let dialed = connect::<KvRequest, KvResponse>(&at, hello, &known, TIMEOUT).await;
     let error = dialed.map(drop).unwrap_err();
     assert!(!error.is_rejection(), "{error}");
     closing.join().unwrap();
@@ -280,11 +280,11 @@ async fn a_connection_closed_in_the_handshake_is_no_rejection() {
 async fn a_users_certificate_is_not_that_of_a_node() {
     let machine = Machine::start();
     let known = || KnownCluster::with_credentials(machine.credentials("alice"));
-    let store = Link::<StoreRequest, StoreResponse>::new(machine.node(), Service::Store, known());
-    let status = store.call(StoreRequest::Status {}, TIMEOUT).await.unwrap();
-    let StoreResponse::Status(status) = status else { panic!("no status") };
+    let store = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known());
+    let status = store.call(KvRequest::Status {}, TIMEOUT).await.unwrap();
+    let KvResponse::Status(status) = status else { panic!("no status") };
     for service in [Service::Heartbeat, Service::Replica, Service::Appoint, Service::Bulk] {
-        let hello = Hello::new(service, status.cluster.unwrap()).with_store(status.store);
+        let hello = Hello::new(service, status.cluster.unwrap()).with_disk(status.disk_id);
         let (node, known) = (machine.node(), known());
         let dialed = connect::<HeartbeatRequest, HeartbeatResponse>(&node, hello, &known, TIMEOUT);
         let error = dialed.await.map(drop).unwrap_err();
@@ -325,14 +325,14 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     for _ in 0..1_000 {
         let (node, known) = (machine.node(), known.clone());
         attempts.spawn(async move {
-            let hello = Hello::new(Service::Store, ClusterId::default());
-            connect::<StoreRequest, StoreResponse>(&node, hello, &known, TIMEOUT).await.map(drop)
+            let hello = Hello::new(Service::Kv, ClusterId::default());
+            connect::<KvRequest, KvResponse>(&node, hello, &known, TIMEOUT).await.map(drop)
         });
     }
     let mut wrong = 0;
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap() {
-            Err(ConnectError::LoginRefused(_)) => wrong += 1,
+            Err(ConnectError::LoginRejected(_)) => wrong += 1,
             // With so many at once, some exceed the connection limit.
             Err(_) => {}
             Ok(()) => panic!("a wrong password was accepted"),
@@ -378,14 +378,14 @@ async fn a_user_gets_no_further_than_the_prefix() {
     // Revoking a lease deletes its keys, so it needs the right to write them.
     let root = Client::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
     let held = root.query(Txn::get("held"), read).await.unwrap();
-    let [OperationResult::Got(got)] = &held.outcome.results[..] else { panic!("{held:?}") };
+    let [OperationResult::Get(got)] = &held.result.results[..] else { panic!("{held:?}") };
     let command = Command::Revoke { lease: got.items[0].lease, granted_at: None };
     let change = Change { token: alice.token(TIMEOUT).await.unwrap(), command };
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
-    let link = Link::<StoreRequest, StoreResponse>::new(machine.node(), Service::Store, known);
-    let answer = link.call(StoreRequest::Change { change }, TIMEOUT).await.unwrap();
+    let link = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known);
+    let answer = link.call(KvRequest::Change { change }, TIMEOUT).await.unwrap();
     let refused = ChangeReply::Refused(Refused::Denied { who: String::new(), what: String::new() });
-    let (StoreResponse::Change(answer), kind) = (answer, std::mem::discriminant(&refused)) else {
+    let (KvResponse::Change(answer), kind) = (answer, std::mem::discriminant(&refused)) else {
         panic!("no answer to a change")
     };
     assert_eq!(std::mem::discriminant(&answer), kind, "{answer:?}");

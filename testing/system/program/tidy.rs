@@ -2,13 +2,17 @@
 //!
 //! * The `core` modules are pure: they use no clock, socket, thread, file, async runtime, RPC, randomness, logging, or
 //!   map with a random order.
+//! * Sibling modules do not import one another in a circle.
 //! * Files and functions are short enough to read.
 //! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
 //!   `docs/guarantees.md` names as proof.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use regex::Regex;
 
 /// Words that no core may contain.
 const IMPURE: &[&str] = &[
@@ -97,6 +101,66 @@ fn files_are_short_enough_to_read() {
         })
         .collect();
     assert!(long.is_empty(), "over {FILE_LINES_MAX} lines:\n{}", long.join("\n"));
+}
+
+/// The folder of a file's crate, and the path of its module in that crate.
+fn module_of(file: &Path) -> (PathBuf, Vec<String>) {
+    let is_root = |dir: &&Path| dir.join("lib.rs").exists() || dir.join("main.rs").exists();
+    let root = file.ancestors().skip(1).find(is_root).unwrap_or(file.parent().unwrap());
+    let path = file.strip_prefix(root).unwrap().with_extension("");
+    let names = path.iter().map(|name| name.to_string_lossy().into_owned());
+    (
+        root.to_owned(),
+        names.filter(|name| !["mod", "lib", "main"].contains(&name.as_str())).collect(),
+    )
+}
+
+/// The paths within its own crate that a module names, outside its tests.
+fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
+    static PATH: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"\b(crate::|(?:super::)+)([\w:]*)(\{[^;]*\})?").unwrap());
+    let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+    let code = without_comments(code).join("\n");
+    let mut found = Vec::new();
+    for path in PATH.captures_iter(&code) {
+        let start = match &path[1] {
+            "crate::" => &[],
+            supers => &module[..module.len().saturating_sub(supers.matches("super").count())],
+        };
+        let list = path.get(3).map_or("", |list| list.as_str().trim_matches(['{', '}']));
+        for last in list.split(',') {
+            let rest = format!("{}{}", &path[2], last.trim());
+            found.push(start.iter().cloned().chain(rest.split("::").map(str::to_owned)).collect());
+        }
+    }
+    found
+}
+
+#[test]
+fn sibling_modules_import_in_one_direction() {
+    let mut uses: BTreeMap<PathBuf, BTreeSet<PathBuf>> = BTreeMap::new();
+    for file in sources(&root()) {
+        let (dir, module) = module_of(&file);
+        if module.iter().any(|name| name == "tests") {
+            continue;
+        }
+        for import in imports(&module, &fs::read_to_string(&file).unwrap()) {
+            // The two paths part at a pair of siblings.
+            let Some(at) = module.iter().zip(&import).position(|(one, other)| one != other) else {
+                continue;
+            };
+            let sibling = |path: &[String]| dir.join(path[..=at].join("/"));
+            uses.entry(sibling(&module)).or_default().insert(sibling(&import));
+        }
+    }
+    assert!(uses.len() > 100, "only {} modules import others", uses.len());
+    // A module that uses none of the remaining ones is in no circle.
+    while let Some(last) =
+        uses.keys().find(|it| uses[*it].iter().all(|used| !uses.contains_key(used)))
+    {
+        uses.remove(&last.clone());
+    }
+    assert!(uses.is_empty(), "these are in a circle, or use one: {:#?}", uses.keys());
 }
 
 #[test]

@@ -4,12 +4,12 @@
 use std::collections::VecDeque;
 
 use quorate_protocol::entry::Frame;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Append, Appended, ReplicaResponse};
-use quorate_protocol::version::Version;
 
 use super::{ROUNDS_WAITING_MAX, Replica};
 use crate::core::effect::{Effect, Round};
@@ -26,10 +26,10 @@ impl Replica {
         effects: &mut Vec<Effect>,
     ) {
         let answer = |answer| Effect::Reply(call, ReplicaResponse::Append(answer));
-        if let Some(declined) = self.decline_reason(append.history, append.promise) {
-            return effects.push(answer(Appended::Declined(declined)));
+        if let Some(refused) = self.refusal(append.incarnation, append.promise) {
+            return effects.push(answer(Appended::Refused(refused)));
         }
-        let gap = answer(Appended::Gap { hint: self.log.shape.hint(append.prev) });
+        let gap = answer(Appended::Gap { hint: self.log.epochs.hint(append.prev) });
         self.abort_superseded_copy(append.promise, effects);
         if !self.holds(append.prev) {
             return effects.push(gap);
@@ -37,7 +37,7 @@ impl Replica {
         if let Some(why) = self.find_contradiction(&frames) {
             return effects.push(Effect::Stop(why));
         }
-        let mut last = frames.last().map_or(append.prev, |frame| frame.entry.version);
+        let mut last = frames.last().map_or(append.prev, |frame| frame.entry.id);
         let Some((prev, mut fresh)) = self.missing_entries(frames) else {
             return effects.push(gap);
         };
@@ -49,7 +49,7 @@ impl Replica {
         }
         self.write_fresh(append, prev, fresh, effects);
         self.proven = self.proven.max(last);
-        if self.log.shape.holds(append.committed) {
+        if self.log.epochs.holds(append.committed) {
             // The log holds the committed entry itself, so everything up to it is equal, even if it was not sent again.
             self.proven = self.proven.max(append.committed);
         }
@@ -70,7 +70,7 @@ impl Replica {
     /// Whether entries of an earlier coordinator follow `append.prev`. They may be what fills the log, and they are
     /// neither applied nor cut until this coordinator sends its own.
     fn has_older_tail(&self, append: &Append) -> bool {
-        let last = self.log.shape.last();
+        let last = self.log.epochs.last();
         last.index > append.prev.index && last.epoch < append.promise.epoch
     }
 
@@ -78,7 +78,7 @@ impl Replica {
     /// nothing.
     fn queue_round(&mut self, round: Round, effects: &mut Vec<Effect>) {
         if !self.holds(round.at) || self.rounds.len() >= ROUNDS_WAITING_MAX {
-            let gap = Appended::Gap { hint: self.log.shape.hint(round.at) };
+            let gap = Appended::Gap { hint: self.log.epochs.hint(round.at) };
             let reply = ReplicaResponse::Append(gap);
             return effects.push(Effect::Reply(round.call, reply));
         }
@@ -86,7 +86,7 @@ impl Replica {
         self.answer_rounds(effects);
     }
 
-    /// Answers the rounds whose entry is applied, once the promise that they are answered under is durable. Declines
+    /// Answers the rounds whose entry is applied, once the promise that they are answered under is durable. Refuses
     /// those of a superseded coordinator. Without a state there is nothing to wait for.
     pub(super) fn answer_rounds(&mut self, effects: &mut Vec<Effect>) {
         let (applied, durable, promised) = (self.applied, self.durable, self.log.meta.promised);
@@ -95,8 +95,8 @@ impl Replica {
         let mut waiting = VecDeque::new();
         for round in self.rounds.drain(..) {
             if round.promise != promised {
-                let declined = Declined::Fenced { promised };
-                let reply = ReplicaResponse::Append(Appended::Declined(declined));
+                let refused = ReplicaRefused::Fenced { promised };
+                let reply = ReplicaResponse::Append(Appended::Refused(refused));
                 effects.push(Effect::Reply(round.call, reply));
             } else if promise_is_durable
                 && (round.at.index <= applied.index || !has_state)
@@ -112,45 +112,45 @@ impl Replica {
 
     /// Whether the log holds this entry, or has dropped it. Below the log the index is enough, because applied entries
     /// are committed and equal everywhere.
-    fn holds(&self, version: Version) -> bool {
-        match self.log.shape.version_at(version.index) {
-            Some(ours) => ours == version || mutant::is_on(Mutant::TrustPrev),
-            None => version.index <= self.applied.index,
+    fn holds(&self, entry_id: EntryId) -> bool {
+        match self.log.epochs.id_at(entry_id.index) {
+            Some(ours) => ours == entry_id || mutant::is_on(Mutant::TrustPrev),
+            None => entry_id.index <= self.applied.index,
         }
     }
 
     /// Why this node must stop, if an entry differs from one that is applied here. That happens only if the data of two
-    /// clusters have the same history number.
+    /// clusters have the same incarnation number.
     fn find_contradiction(&self, frames: &[Frame]) -> Option<String> {
-        let theirs = frames.iter().map(|frame| frame.entry.version);
+        let theirs = frames.iter().map(|frame| frame.entry.id);
         let (ours, theirs) = theirs
-            .take_while(|version| version.index <= self.applied.index)
-            .filter_map(|theirs| Some((self.log.shape.version_at(theirs.index)?, theirs)))
+            .take_while(|entry_id| entry_id.index <= self.applied.index)
+            .filter_map(|theirs| Some((self.log.epochs.id_at(theirs.index)?, theirs)))
             .find(|(ours, theirs)| ours != theirs)?;
         Some(format!(
             "the coordinator sends entry {theirs}, but {ours} is applied here: this data is of \
-             another history; move the data directory away, and the node joins as a new one"
+             another incarnation; move the data directory away, and the node joins as a new one"
         ))
     }
 
     /// The entries that the log lacks, and the entry that they follow. `None` if they do not follow the log, which only
     /// a faulty coordinator sends.
-    fn missing_entries(&self, mut frames: Vec<Frame>) -> Option<(Version, Vec<Frame>)> {
+    fn missing_entries(&self, mut frames: Vec<Frame>) -> Option<(EntryId, Vec<Frame>)> {
         let held = frames
             .iter()
             .take_while(|frame| {
-                let version = frame.entry.version;
-                let there = self.log.shape.version_at(version.index).is_some();
-                version.index <= self.applied.index
-                    || self.log.shape.holds(version)
+                let entry_id = frame.entry.id;
+                let there = self.log.epochs.id_at(entry_id.index).is_some();
+                entry_id.index <= self.applied.index
+                    || self.log.epochs.holds(entry_id)
                     || there && mutant::is_on(Mutant::KeepConflicts)
             })
             .count();
         let fresh = frames.split_off(held);
-        let Some(first) = fresh.first().map(|frame| frame.entry.version) else {
-            return Some((self.log.shape.last(), fresh));
+        let Some(first) = fresh.first().map(|frame| frame.entry.id) else {
+            return Some((self.log.epochs.last(), fresh));
         };
-        let prev = self.log.shape.version_at(Index(first.index.0.checked_sub(1)?))?;
+        let prev = self.log.epochs.id_at(Index(first.index.0.checked_sub(1)?))?;
         (prev.epoch <= first.epoch).then_some((prev, fresh))
     }
 
@@ -158,14 +158,14 @@ impl Replica {
     fn write_fresh(
         &mut self,
         append: &Append,
-        prev: Version,
+        prev: EntryId,
         fresh: Vec<Frame>,
         effects: &mut Vec<Effect>,
     ) {
         let mut ops = Vec::new();
         self.raise_promise(append.promise, &mut ops);
         if let (Some(first), Some(last)) = (fresh.first(), fresh.last()) {
-            let (start, last) = (first.start, last.entry.version);
+            let (start, last) = (first.start, last.entry.id);
             self.forget_after(prev);
             ops.push(LogOp::Append { prev, batch: append.batch.slice(start..), last });
         }
@@ -173,8 +173,8 @@ impl Replica {
     }
 
     /// The entries after `prev` are about to be cut. Steps in flight no longer make them durable.
-    fn forget_after(&mut self, prev: Version) {
-        if prev == self.log.shape.last() {
+    fn forget_after(&mut self, prev: EntryId) {
+        if prev == self.log.epochs.last() {
             return;
         }
         assert!(prev.index >= self.applied.index, "what is applied is never cut (INV-6)");
@@ -187,7 +187,7 @@ impl Replica {
     /// Applies what is committed and proven, even before it is on our own disk: a majority has it, and after a crash we
     /// get it again.
     pub(super) fn apply(&mut self, effects: &mut Vec<Effect>) {
-        let last = self.log.shape.last().index;
+        let last = self.log.epochs.last().index;
         let mut index = self.committed.index.min(self.proven.index).min(last);
         if mutant::is_on(Mutant::ApplyBeforeCommit) {
             index = self.proven.index.min(last);
@@ -197,34 +197,34 @@ impl Replica {
         if !self.has_state() || index <= self.applied.index {
             return;
         }
-        if let Some(through) = self.log.shape.version_at(index) {
+        if let Some(through) = self.log.epochs.id_at(index) {
             invariant!(through <= self.committed, "INV-6: {through} is not committed");
             effects.push(Effect::Apply(through));
         }
     }
 
-    pub(in crate::core) fn applied_through(&mut self, through: Version, effects: &mut Vec<Effect>) {
+    pub(in crate::core) fn applied_through(&mut self, through: EntryId, effects: &mut Vec<Effect>) {
         self.applied = self.applied.max(through);
         self.answer_rounds(effects);
     }
 
     /// A checkpoint is on disk: records that in the log's metadata.
-    pub(in crate::core) fn checkpointed(&mut self, version: Version, effects: &mut Vec<Effect>) {
-        if version <= self.durable_applied || version > self.applied || !self.has_state() {
+    pub(in crate::core) fn checkpointed(&mut self, entry_id: EntryId, effects: &mut Vec<Effect>) {
+        if entry_id <= self.durable_applied || entry_id > self.applied || !self.has_state() {
             return;
         }
-        self.durable_applied = version;
+        self.durable_applied = entry_id;
         // The checkpoint of a copied state may be older than the one before.
-        if version > self.log.meta.durable_applied {
-            self.submit(vec![LogOp::DurableApplied(version)], Vec::new(), effects);
+        if entry_id > self.log.meta.durable_applied {
+            self.submit(vec![LogOp::DurableApplied(entry_id)], Vec::new(), effects);
         }
     }
 
-    pub(in crate::core) fn log_dropped(&mut self, base: Version) {
+    pub(in crate::core) fn log_dropped(&mut self, base: EntryId) {
         // Ignore a drop from before a copy replaced the log.
-        if self.log.shape.holds(base) {
+        if self.log.epochs.holds(base) {
             assert!(base <= self.durable_applied, "the log keeps what the state may lose (INV-7)");
-            self.log.shape.drop_through(base.index);
+            self.log.epochs.drop_through(base.index);
         }
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn effect(effect: &Effect) -> String {
             let full = if *room { "" } else { " full" };
             format!("c{}: held {last} round {number} as of {at}{full}", call.0)
         }
-        Effect::Copy(order) => format!("copy from {} {}", order.source, order.history),
+        Effect::Copy(order) => format!("copy from {} {}", order.source, order.incarnation),
         Effect::AbortCopy => "abort the copy".to_owned(),
         Effect::Appointed(it) => format!("appointed {}", it.view),
         Effect::Leaving { node, leaving: true } => format!("{node} is leaving"),
@@ -55,16 +55,15 @@ fn op(op: &LogOp) -> String {
         LogOp::Promise(promise) => format!("promise {promise}"),
         LogOp::Append { prev, batch, last } => {
             let frames = decode_batch(*prev, batch).unwrap();
-            let versions: Vec<_> =
-                frames.iter().map(|frame| frame.entry.version.to_string()).collect();
-            assert_eq!(frames.last().map_or(*prev, |frame| frame.entry.version), *last);
-            format!("append after {prev} [{}]", versions.join(" "))
+            let entry_ids: Vec<_> = frames.iter().map(|frame| frame.entry.id.to_string()).collect();
+            assert_eq!(frames.last().map_or(*prev, |frame| frame.entry.id), *last);
+            format!("append after {prev} [{}]", entry_ids.join(" "))
         }
         LogOp::Rebase(base) => format!("rebase to {base}"),
-        LogOp::DurableApplied(version) => format!("durable applied {version}"),
+        LogOp::DurableApplied(entry_id) => format!("durable applied {entry_id}"),
         LogOp::Mark(true) => "mark".to_owned(),
         LogOp::Mark(false) => "unmark".to_owned(),
-        LogOp::History(history) => format!("history {history}"),
+        LogOp::Incarnation(incarnation) => format!("incarnation {incarnation}"),
     }
 }
 
@@ -81,8 +80,8 @@ fn reply(reply: &ReplicaResponse) -> String {
         ReplicaResponse::Pull(Pulled::TooOld { base }) => format!("too old, base {base}"),
         ReplicaResponse::CopyFrom(Ok(())) => "will copy".to_owned(),
         ReplicaResponse::Prepare(Err(why))
-        | ReplicaResponse::Append(Appended::Declined(why))
-        | ReplicaResponse::Pull(Pulled::Declined(why))
+        | ReplicaResponse::Append(Appended::Refused(why))
+        | ReplicaResponse::Pull(Pulled::Refused(why))
         | ReplicaResponse::CopyFrom(Err(why)) => why.to_string(),
         other => unreachable!("the driver answers {other:?}"),
     }
@@ -90,27 +89,27 @@ fn reply(reply: &ReplicaResponse) -> String {
 
 pub(super) fn survey(survey: &Survey) -> String {
     let node = survey.node.map_or("nobody".to_owned(), |node| node.to_string());
-    let marked = if survey.marked { " marked" } else { "" };
+    let lost_data = if survey.lost_data { " marked" } else { "" };
     let leaving = if survey.leaving { " leaving" } else { "" };
-    format!("{node} promised {} at {}{marked}{leaving}", survey.promised, survey.position)
+    format!("{node} promised {} at {}{lost_data}{leaving}", survey.promised, survey.position)
 }
 
 pub(super) fn core(core: &Core) -> String {
     let replica = core.replica();
-    let shape = replica.shape();
+    let epochs = replica.epochs();
     let mut text = format!(
         "promised {} log {}..{} durable {} applied {} checkpoint {}",
         replica.promised(),
-        shape.base(),
-        shape.last(),
+        epochs.base(),
+        epochs.last(),
         replica.position(),
         replica.applied(),
         replica.durable_applied()
     );
-    if replica.history().0 > 0 {
-        text += &format!(" {}", replica.history());
+    if replica.incarnation().0 > 0 {
+        text += &format!(" {}", replica.incarnation());
     }
-    if replica.marked() {
+    if replica.lost_data() {
         text += " marked";
     }
     if replica.is_copying() {

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use bytes::BytesMut;
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry::Entry;
-use quorate_protocol::ids::{ClusterId, Epoch, Index, NodeId, StoreId};
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId};
 use quorate_store::Store;
 
 use super::super::directory::Directory;
@@ -20,31 +20,31 @@ use crate::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
 use crate::log::files::RealFiles;
 use crate::log::{Keep, LogOp};
 
-const STORE: StoreId = StoreId(7);
+const DISK_ID: DiskId = DiskId(7);
 const ENTRIES: u64 = 40;
 /// The last entry in the checkpoint. Later ones are only in the log.
 const APPLIED: u64 = 30;
 
-fn version(index: u64) -> Version {
-    Version::new(1, index)
+fn entry_id(index: u64) -> EntryId {
+    EntryId::new(1, index)
 }
 
 fn entry(index: u64) -> Entry {
     let put = Txn::put(format!("key-{index:03}"), vec![b'v'; 200]);
-    Entry { version: version(index), token: None, command: Command::Txn(put) }
+    Entry { id: entry_id(index), token: None, command: Command::Txn(put) }
 }
 
 fn open_log(dir: &Path) -> DiskLog<RealFiles> {
     let files = RealFiles::create(&dir.join("log")).unwrap();
-    let options = DiskOptions { segment_bytes: SEGMENT_BYTES_MIN, ..DiskOptions::new(STORE) };
+    let options = DiskOptions { segment_bytes: SEGMENT_BYTES_MIN, ..DiskOptions::new(DISK_ID) };
     DiskLog::open(files, options).unwrap().0
 }
 
 /// Writes a checkpoint of all entries up to this one.
-fn save(dir: &Path, store: StoreId, through: u64) {
+fn save(dir: &Path, store: DiskId, through: u64) {
     let mut state = Store::new();
-    for Entry { version, token, command } in (1..=through).map(entry) {
-        state.apply(version, token, command).unwrap();
+    for Entry { id: entry_id, token, command } in (1..=through).map(entry) {
+        state.apply(entry_id, token, command).unwrap();
     }
     let snapshot = state.snapshot().unwrap();
     let mut writer = Writer::begin(dir, store).unwrap();
@@ -58,7 +58,7 @@ fn save(dir: &Path, store: StoreId, through: u64) {
 fn node() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
-    let mut directory = Directory::open(dir, STORE).unwrap();
+    let mut directory = Directory::open(dir, DISK_ID).unwrap();
     directory.identify(ClusterId(9), NodeId(3)).unwrap();
     let mut log = open_log(dir);
     let coordinator = NodeId(1);
@@ -66,12 +66,12 @@ fn node() -> tempfile::TempDir {
     for index in 1..=ENTRIES {
         let mut batch = BytesMut::new();
         entry(index).encode(&mut batch);
-        let prev = if index == 1 { Version::ZERO } else { version(index - 1) };
-        let last = version(index);
+        let prev = if index == 1 { EntryId::ZERO } else { entry_id(index - 1) };
+        let last = entry_id(index);
         log.write(&[LogOp::Append { prev, batch: batch.freeze(), last }]).unwrap();
     }
-    save(dir, STORE, APPLIED);
-    log.write(&[LogOp::DurableApplied(version(APPLIED))]).unwrap();
+    save(dir, DISK_ID, APPLIED);
+    log.write(&[LogOp::DurableApplied(entry_id(APPLIED))]).unwrap();
     root
 }
 
@@ -93,7 +93,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
 
 /// Starts as a node would.
 fn try_start(dir: &Path) -> Result<Opened, OpenFailed> {
-    let directory = Directory::open(dir, StoreId(99)).unwrap();
+    let directory = Directory::open(dir, DiskId(99)).unwrap();
     open(directory, SEGMENT_BYTES_MIN)
 }
 
@@ -105,10 +105,10 @@ fn start(dir: &Path) -> Opened {
 fn everything_is_found_as_it_was() {
     let root = node();
     let Opened { found, state, .. } = start(root.path());
-    assert_eq!(found.log.shape.last(), version(ENTRIES));
-    assert_eq!((found.applied, state.applied()), (version(APPLIED), version(APPLIED)));
-    assert_eq!((found.log.meta.durable_applied, state.keys()), (version(APPLIED), 30));
-    assert!(!found.log.meta.marked && !found.needs_copy);
+    assert_eq!(found.log.epochs.last(), entry_id(ENTRIES));
+    assert_eq!((found.applied, state.applied()), (entry_id(APPLIED), entry_id(APPLIED)));
+    assert_eq!((found.log.meta.durable_applied, state.keys()), (entry_id(APPLIED), 30));
+    assert!(!found.log.meta.lost_data && !found.needs_copy);
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn without_a_checkpoint_the_log_or_a_peer_has_everything() {
     let root = node();
     fs::remove_file(root.path().join("checkpoint")).unwrap();
     let Opened { found, state, .. } = start(root.path());
-    assert!(!found.log.meta.marked && !found.needs_copy);
+    assert!(!found.log.meta.lost_data && !found.needs_copy);
     assert_eq!((found.applied.index.0, state.keys()), (0, 0));
 
     let root = node();
@@ -148,8 +148,8 @@ fn a_log_that_is_gone_marks_the_node() {
         }
         for _ in 0..2 {
             let Opened { found, .. } = start(root.path());
-            assert!(found.log.meta.marked);
-            assert_eq!(found.log.shape.last(), version(APPLIED), "what the state has is applied");
+            assert!(found.log.meta.lost_data);
+            assert_eq!(found.log.epochs.last(), entry_id(APPLIED), "what the state has is applied");
         }
     }
 }
@@ -157,20 +157,20 @@ fn a_log_that_is_gone_marks_the_node() {
 #[test]
 fn a_log_that_was_never_begun_is_no_loss() {
     let root = tempfile::tempdir().unwrap();
-    drop(Directory::open(root.path(), STORE).unwrap());
+    drop(Directory::open(root.path(), DISK_ID).unwrap());
     for _ in 0..2 {
-        assert!(!start(root.path()).found.log.meta.marked, "nobody was promised anything");
+        assert!(!start(root.path()).found.log.meta.lost_data, "nobody was promised anything");
     }
 }
 
 #[test]
-fn a_checkpoint_of_another_store_keeps_everything_as_it_is() {
+fn a_checkpoint_of_another_disk_keeps_everything_as_it_is() {
     let root = node();
-    save(root.path(), StoreId(8), APPLIED);
+    save(root.path(), DiskId(8), APPLIED);
     // A start would remove this.
     fs::write(root.path().join("log/new-000000000099.seg"), "unfinished").unwrap();
     let before = tree(root.path());
     let error = try_start(root.path()).err().unwrap();
-    assert!(error.to_string().contains("belongs to store"), "{error}");
+    assert!(error.to_string().contains("belongs to disk"), "{error}");
     assert!(tree(root.path()) == before);
 }

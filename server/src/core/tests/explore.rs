@@ -28,22 +28,26 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
         // Some answers are late.
         5 if is_rare => format!("answer{list} survey={}", runner.survey.0.saturating_sub(1)),
         6 if is_rare => {
-            format!("answer {node} {}", one_of(rng, "marked=|leaving=|unregistered=|store=z"))
+            format!("answer {node} {}", one_of(rng, "marked=|leaving=|unregistered=|disk=z"))
         }
-        5..=7 => format!("answer{list} promised={} history={}", state.newest, state.history),
-        8 => format!("{}{list}", one_of(rng, "refuse|timeout")),
+        5..=7 => {
+            format!("answer{list} promised={} incarnation={}", state.newest, state.incarnation)
+        }
+        8 => format!("{}{list}", one_of(rng, "no_listener|timeout")),
         9 => format!("accept {epoch}"),
-        10 => format!("decline {epoch} {}", one_of(rng, "refused|timeout|stopping")),
-        // A store that is known already has forgotten its number and its data.
+        10 => format!("refuse {epoch} {}", one_of(rng, "no_listener|timeout|stopping")),
+        // A disk that is known already has forgotten its number and its data.
         11 if is_rare || state.directory.len() < 4 => {
             format!("register {} process={process}", one_of(rng, "a|b|c|d|e|f|g"))
         }
         12 if let Some(known) = state.directory.get(&node) => {
-            let store = char::from(u8::try_from(known.store.0).unwrap());
-            let (floor, history) = (known.floor, rng.below(state.history.0 + 1));
+            let disk_id = char::from(u8::try_from(known.disk_id.0).unwrap());
+            let (floor, incarnation) = (known.floor, rng.below(state.incarnation.0 + 1));
             let flag = if is_rare { one_of(rng, "marked=|gone=") } else { "" };
             let process = format!("process={process} {flag}");
-            format!("register {store} as={node} position={floor} history={history} {process}")
+            format!(
+                "register {disk_id} as={node} position={floor} incarnation={incarnation} {process}"
+            )
         }
         13 if rng.below(8) == 0 => "restart".to_owned(),
         13 if rng.below(30) == 0 => "abandon".to_owned(),
@@ -54,7 +58,7 @@ fn command(runner: &Runner, rng: &mut SeededRng) -> String {
             reporters.map(|reporter| format!("report {epoch} {reporter} {node}\n")).collect()
         }
         16 => {
-            let floor = Version::new(epoch.0, runner.now.0);
+            let floor = EntryId::new(epoch.0, runner.now.0);
             format!("live {epoch} {coordinator} {coordinator}={floor} {node}={floor}")
         }
         17 if is_rare => format!("resign {epoch} {coordinator} {}", one_of(rng, "|leaving=")),

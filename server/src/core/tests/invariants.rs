@@ -14,8 +14,8 @@ pub(super) struct Sent {
     pub(super) calls: Vec<CallId>,
     coordinators: BTreeMap<Epoch, NodeId>,
     views: BTreeMap<Epoch, View>,
-    /// The store that each node id was issued to.
-    stores: BTreeMap<NodeId, StoreId>,
+    /// The disk that each node id was issued to.
+    disk_ids: BTreeMap<NodeId, DiskId>,
 }
 
 impl Sent {
@@ -38,9 +38,9 @@ impl Sent {
                 match &**answer {
                     Answer::Register(Ok(it)) => {
                         assert!(it.node < durable.next_node, "sent before durable (INV-S1)");
-                        let store = it.nodes[&it.node].store;
-                        let first = *self.stores.entry(it.node).or_insert(store);
-                        assert_eq!(first, store, "{} was issued twice", it.node);
+                        let disk_id = it.nodes[&it.node].disk_id;
+                        let first = *self.disk_ids.entry(it.node).or_insert(disk_id);
+                        assert_eq!(first, disk_id, "{} was issued twice", it.node);
                         self.check_promise(durable, it.newest);
                     }
                     Answer::ProposeMembers(Ok(view)) | Answer::Activate(Ok(view)) => {
@@ -70,7 +70,7 @@ impl Sent {
 /// Checks the change from one snapshot to the next.
 pub(super) fn check_change(before: &State, after: &State) {
     assert!(after.newest.epoch >= before.newest.epoch, "epochs only rise");
-    assert!(after.next_node >= before.next_node && after.history >= before.history);
+    assert!(after.next_node >= before.next_node && after.incarnation >= before.incarnation);
     let proposed = before.proposed.as_ref().map(|it| &it.view);
     if after.active.is_some() && after.active != before.active {
         assert_eq!(after.active.as_ref(), proposed, "only a proposed view is activated (INV-S3)");
@@ -84,7 +84,7 @@ pub(super) fn check_change(before: &State, after: &State) {
     assert!(after.copies().allows(&view.members), "INV-12");
     if *kind == Kind::Elected {
         let active = after.active.as_ref().expect("an election replaces a view");
-        let sound = active.members.filter(|node| !after.directory[&node].marked);
+        let sound = active.members.filter(|node| !after.directory[&node].lost_data);
         assert!(sound.len() >= active.members.takeover_quorum(), "INV-S4");
         assert!(sound.contains(view.coordinator), "INV-S4");
     }

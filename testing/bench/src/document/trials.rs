@@ -12,7 +12,7 @@ use crate::rows::ROWS;
 use crate::trials::checkpoint::Checkpoints;
 use crate::trials::failover::Failover;
 use crate::trials::pair::Pair;
-use crate::trials::stalls::{OtherStore, Part};
+use crate::trials::stalls::{OtherDisk, Part};
 
 pub(super) fn write(text: &mut String, results: &Results) -> Result<()> {
     gaps(
@@ -224,7 +224,7 @@ fn stalls(text: &mut String, results: &Results) -> Result<()> {
     writeln!(text, "| p50, p99 | {}, {} |", ms(sample.p50_us), ms(sample.p99_us))?;
     writeln!(text, "| p99.9, p99.99 | {}, {} |", ms(sample.p999_us), ms(sample.p9999_us))?;
     writeln!(text, "| **worst** | {} |", ms(sample.max_us))?;
-    if let Some(OtherStore { store, sample, .. }) = &stalls.beside {
+    if let Some(OtherDisk { store, sample, .. }) = &stalls.beside {
         let (typical, slow) = (ms(sample.p50_us), ms(sample.p99_us));
         let (rate, worst) = (count(sample.per_second), ms(sample.max_us));
         writeln!(

@@ -11,7 +11,7 @@ use crate::data::{Data, Filling, fill};
 use crate::store::Store;
 use crate::testbed::Testbed;
 
-/// How long a store idles after it was filled.
+/// How long a disk idles after it was filled.
 const REST: Duration = Duration::from_secs(10);
 
 /// The resident memory of one store. Each pair of figures is from right after it was filled, and after an idle time.

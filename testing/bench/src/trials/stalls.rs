@@ -43,12 +43,12 @@ pub(crate) struct Stalls {
     pub(crate) sample: Sample,
     /// Redis, unless it is missing or was skipped.
     #[serde(default)]
-    pub(crate) beside: Option<OtherStore>,
+    pub(crate) beside: Option<OtherDisk>,
 }
 
 /// The same for another store.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct OtherStore {
+pub(crate) struct OtherDisk {
     pub(crate) store: String,
     pub(crate) parts: Vec<Part>,
     pub(crate) sample: Sample,
@@ -92,7 +92,7 @@ pub(crate) async fn measure(
     }
     let beside = redis.map(Run::end).transpose()?.map(|(parts, sample)| {
         let store = sample.store.clone();
-        OtherStore { store, parts, sample }
+        OtherDisk { store, parts, sample }
     });
     let (parts, sample) = quorate.end()?;
     Ok(Stalls { minutes, disk, parts, sample, beside })

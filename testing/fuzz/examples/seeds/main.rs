@@ -16,14 +16,14 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::ids::{
-    ClientId, ClusterId, Epoch, History, Index, LeaseId, NodeId, ProcessId, RequestNumber,
-    Revision, StoreId,
+    ClientId, ClusterId, Epoch, Incarnation, Index, LeaseId, NodeId, ProcessId, RequestNumber,
+    Revision, DiskId,
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_transport::{Hello, Service};
-use quorate_protocol::version::{Promise, Version};
+use quorate_protocol::entry_id::{Promise, EntryId};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};
 use quorate_server::seat::record::Record;
@@ -55,8 +55,8 @@ fn main() {
     identities(&seeds);
 }
 
-fn version(index: u64) -> Version {
-    Version::new(2, index)
+fn version(index: u64) -> EntryId {
+    EntryId::new(2, index)
 }
 
 fn promise() -> Promise {
@@ -65,16 +65,16 @@ fn promise() -> Promise {
 
 fn view() -> View {
     let members: Members = [1, 2, 3].map(NodeId).into_iter().collect();
-    View { history: History(1), epoch: Epoch(2), coordinator: NodeId(1), members }
+    View { incarnation: Incarnation(1), epoch: Epoch(2), coordinator: NodeId(1), members }
 }
 
 fn nodes() -> Directory {
     let registration = |node: u32| Registration {
         public_address: None,
         address: format!("10.0.0.{node}:7000"),
-        store: StoreId(u128::from(node)),
+        store: DiskId(u128::from(node)),
         floor: version(7),
-        marked: node == 3,
+        lost_data: node == 3,
         counted: true,
         removed: node == 2,
     };
@@ -136,7 +136,7 @@ fn batch(entries: &[Entry]) -> Bytes {
 fn hellos(seeds: &Seeds) {
     for service in Service::ALL {
         for (name, cluster, store) in [("peer", 1, 2), ("client", 0, 0), ("stranger", 8, 9)] {
-            let hello = Hello::new(service, ClusterId(cluster)).with_store(StoreId(store));
+            let hello = Hello::new(service, ClusterId(cluster)).with_disk(DiskId(store));
             let name = format!("{service}-{name}");
             seeds.put(
                 "hello",
@@ -165,7 +165,7 @@ fn batches(seeds: &Seeds) {
 /// The directory of a log after each of several steps: writes over several segments, a cut, a shortening, and damage.
 fn logs(seeds: &Seeds) {
     let options =
-        DiskOptions { segment_bytes: 8192, ..DiskOptions::new(StoreId(directory::STORE)) };
+        DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DiskId(directory::DISK_ID)) };
     let disk = TornDisk::default();
     let mut number = 0;
     let mut put = |disk: &TornDisk| {
@@ -178,7 +178,7 @@ fn logs(seeds: &Seeds) {
     put(&disk);
     let open = |disk: &TornDisk| DiskLog::open(disk.files(), options).expect("a valid log").0;
     let mut log = open(&disk);
-    let append = |prev: Version, entries: &[Entry]| LogOp::Append {
+    let append = |prev: EntryId, entries: &[Entry]| LogOp::Append {
         prev,
         batch: batch(entries),
         last: entries.last().map_or(prev, |entry| entry.version),
@@ -188,7 +188,7 @@ fn logs(seeds: &Seeds) {
         put(&disk);
     };
     let barrier = Entry::barrier(version(1));
-    write(&mut log, &[LogOp::Promise(promise()), append(Version::ZERO, &[barrier, entry(2)])]);
+    write(&mut log, &[LogOp::Promise(promise()), append(EntryId::ZERO, &[barrier, entry(2)])]);
     write(&mut log, &[append(version(2), &[entry(3), entry(4)]), LogOp::Mark(true)]);
     write(&mut log, &[append(version(3), &[]), LogOp::DurableApplied(version(2))]);
     let large = |index| Entry {
@@ -197,11 +197,11 @@ fn logs(seeds: &Seeds) {
     };
     write(&mut log, &[append(version(3), &[large(4)])]);
     write(&mut log, &[append(version(4), &[large(5)])]);
-    write(&mut log, &[LogOp::DurableApplied(version(5)), LogOp::History(History(1))]);
+    write(&mut log, &[LogOp::DurableApplied(version(5)), LogOp::Incarnation(Incarnation(1))]);
     let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
     log.shorten(Index(4), keep).expect("a valid log");
-    write(&mut log, &[append(version(5), &[Entry::barrier(Version::new(3, 6))])]);
-    write(&mut log, &[LogOp::Rebase(Version::new(3, 9))]);
+    write(&mut log, &[append(version(5), &[Entry::barrier(EntryId::new(3, 6))])]);
+    write(&mut log, &[LogOp::Rebase(EntryId::new(3, 9))]);
     drop(log);
     // Damage the first segment, so that the log sets the others aside.
     let first = disk.contents().into_keys().find(|name| name.starts_with("log-")).expect("one");
@@ -231,7 +231,7 @@ fn snapshots(seeds: &Seeds) {
 fn server_states(seeds: &Seeds) {
     let young = State::new(ClusterId(1), Settings::default());
     let grown = State {
-        history: History(1),
+        incarnation: Incarnation(1),
         next_node: NodeId(4),
         newest: promise(),
         directory: nodes(),
@@ -243,7 +243,7 @@ fn server_states(seeds: &Seeds) {
     };
     for (name, state) in [("young", young), ("grown", grown)] {
         for mended in [0, 1] {
-            let record = Record::alone(StoreId(3), "h:1".to_owned(), state.clone());
+            let record = Record::alone(DiskId(3), "h:1".to_owned(), state.clone());
             let file = state_file::encode(&record);
             seeds.put("server_state", &format!("{name}-{mended}"), &[&[mended], &file]);
         }
@@ -251,7 +251,7 @@ fn server_states(seeds: &Seeds) {
 }
 
 fn identities(seeds: &Seeds) {
-    let files = [None, Some((ClusterId(9), NodeId(3)))].map(|it| print(StoreId(7), it));
+    let files = [None, Some((ClusterId(9), NodeId(3)))].map(|it| print(DiskId(7), it));
     for (number, file) in files.iter().enumerate() {
         for mended in [0, 1] {
             let name = format!("node-{number}-{mended}");

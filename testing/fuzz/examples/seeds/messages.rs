@@ -3,13 +3,13 @@
 use bytes::BytesMut;
 use quorate_fuzz::snapshot;
 use quorate_protocol::command::{
-    Answer, Failure, Got, Item, KeyChange, OperationResult, Outcome, Range, Txn, WatchPosition,
+    Answer, CommandError, GetResult, Item, KeyChange, OperationResult, TxnResult, Range, Txn, WatchPosition,
 };
 use quorate_protocol::ids::{
-    ClusterId, Epoch, Fingerprint, History, LeaseId, NodeId, ProcessId, Revision, StoreId,
+    ClusterId, Epoch, Fingerprint, Incarnation, LeaseId, NodeId, ProcessId, Revision, DiskId,
 };
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::{
     Announcement, AppointRefused, AppointeeRequest, AppointeeResponse, Appointment, Survey,
 };
@@ -23,17 +23,17 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
-    ReplicaResponse, RoundAnswer,
+    ReplicaResponse, RoundReply,
 };
-use quorate_protocol::rpc::store::{
-    Change, ChangeReply, KeepAliveReply, Level, Read, ReadReply, Refused, StoreRequest,
-    StoreResponse, Watch, WatchReply,
+use quorate_protocol::rpc::kv::{
+    Change, ChangeReply, KeepAliveReply, Level, Read, ReadReply, Refused, KvRequest,
+    KvResponse, Watch, WatchReply,
 };
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
-use quorate_transport::wire::{Answer as Reply, Call, Wire};
+use quorate_transport::wire::{Reply, Call, Wire};
 use quorate_transport::{Traced, frame};
-use quorate_protocol::version::Promise;
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::view::Members;
 use quorate_store::Store;
 use quorate_traces::{Host, Stamp, VectorClock};
@@ -80,15 +80,15 @@ fn registry_requests(seeds: &Seeds) {
     let known = Known {
         node: NodeId(1),
         cluster: ClusterId(1),
-        history: History(1),
+        incarnation: Incarnation(1),
         promised: promise(),
         position: version(7),
-        marked: false,
+        lost_data: false,
     };
     let registering = RegisterRequest {
         public_address: None,
         address: "10.0.0.1:7000".to_owned(),
-        store: StoreId(2),
+        store: DiskId(2),
         process: ProcessId(3),
         identity: Some(known),
         proof: 7,
@@ -144,7 +144,7 @@ pub(crate) fn requests(seeds: &Seeds) {
         ],
     );
     replica_requests(seeds);
-    let open = OpenCopy { node: NodeId(2), history: History(1) };
+    let open = OpenCopy { node: NodeId(2), incarnation: Incarnation(1) };
     request(
         seeds,
         6,
@@ -155,7 +155,7 @@ pub(crate) fn requests(seeds: &Seeds) {
         ],
     );
     request(seeds, 8, vec![HeartbeatRequest::Beat { beat: beat() }]);
-    store_requests(seeds);
+    kv_requests(seeds);
     let mut clock = VectorClock::new();
     let host = Host::new("n1").expect("a name");
     clock.tick(&host);
@@ -163,20 +163,20 @@ pub(crate) fn requests(seeds: &Seeds) {
     seeds.put("messages", "12-stamp", &[&[12], &postcard::to_stdvec(&stamp).expect("short")]);
 }
 
-fn store_requests(seeds: &Seeds) {
+fn kv_requests(seeds: &Seeds) {
     let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3) };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
     let watch = Watch { range: Range::prefix(&Key::from("k")), after, previous: true };
     let mut requests = vec![
-        StoreRequest::Read { read },
-        StoreRequest::Watch { watch },
-        StoreRequest::KeepAlive { lease: LeaseId(5), renew: true },
-        StoreRequest::Committed {},
-        StoreRequest::Status {},
+        KvRequest::Read { read },
+        KvRequest::Watch { watch },
+        KvRequest::KeepAlive { lease: LeaseId(5), renew: true },
+        KvRequest::Committed {},
+        KvRequest::Status {},
     ];
     requests.extend(entries(1).into_iter().map(|entry| {
         let token = entry.token.expect("it has one");
-        StoreRequest::Change { change: Change { token, command: entry.command } }
+        KvRequest::Change { change: Change { token, command: entry.command } }
     }));
     request(seeds, 10, requests);
 }
@@ -184,9 +184,9 @@ fn store_requests(seeds: &Seeds) {
 fn beat() -> Beat {
     Beat {
         node: NodeId(1),
-        store: StoreId(2),
+        store: DiskId(2),
         address: "10.0.0.1:7000".to_owned(),
-        history: History(1),
+        incarnation: Incarnation(1),
         promised: promise(),
         view: view(),
         position: version(7),
@@ -199,7 +199,7 @@ fn beat() -> Beat {
 
 fn replica_requests(seeds: &Seeds) {
     let append = Append {
-        history: History(1),
+        incarnation: Incarnation(1),
         promise: promise(),
         prev: version(7),
         batch: batch(&[entry(8), entry(9)]),
@@ -207,9 +207,9 @@ fn replica_requests(seeds: &Seeds) {
         round: Some(6),
     };
     let pull =
-        Pull { history: History(1), promise: promise(), after: version(3), bytes_max: 65_536 };
+        Pull { incarnation: Incarnation(1), promise: promise(), after: version(3), bytes_max: 65_536 };
     let order = CopyOrder {
-        history: History(1),
+        incarnation: Incarnation(1),
         promise: promise(),
         source: NodeId(2),
         address: "10.0.0.2:7000".to_owned(),
@@ -220,7 +220,7 @@ fn replica_requests(seeds: &Seeds) {
         4,
         vec![
             ReplicaRequest::Prepare {
-                prepare: Prepare { history: History(1), promise: promise() },
+                prepare: Prepare { incarnation: Incarnation(1), promise: promise() },
             },
             ReplicaRequest::Append { append },
             ReplicaRequest::Pull { pull },
@@ -249,14 +249,14 @@ fn registry_answers(seeds: &Seeds) {
         node: NodeId(1),
         settings: Settings::default(),
         nodes: nodes(),
-        history: History(1),
+        incarnation: Incarnation(1),
         active: Some(view()),
         newest: promise(),
-        marked: false,
+        lost_data: false,
     };
     let status = ServerStatus {
         cluster: ClusterId(1),
-        history: History(1),
+        incarnation: Incarnation(1),
         active: Some(view()),
         proposed: None,
         reporters: vec![NodeId(2)],
@@ -285,11 +285,11 @@ pub(crate) fn answers(seeds: &Seeds) {
     registry_answers(seeds);
     let survey = Survey {
         node: Some(NodeId(1)),
-        store: StoreId(2),
-        history: History(1),
+        store: DiskId(2),
+        incarnation: Incarnation(1),
         promised: promise(),
         position: version(7),
-        marked: false,
+        lost_data: false,
         leaving: false,
     };
     answer(
@@ -310,10 +310,10 @@ pub(crate) fn answers(seeds: &Seeds) {
             ReplicaResponse::Prepare(Ok(prepared)),
             ReplicaResponse::Append(Appended::Held {
                 last: version(9),
-                round: Some(RoundAnswer { epoch: Epoch(2), number: 6, holds }),
+                round: Some(RoundReply { epoch: Epoch(2), number: 6, holds }),
                 room: true,
             }),
-            ReplicaResponse::Append(Appended::Declined(Declined::Fenced { promised: promise() })),
+            ReplicaResponse::Append(Appended::Refused(ReplicaRefused::Fenced { promised: promise() })),
             ReplicaResponse::Pull(Pulled::Entries { batch: batch(&[entry(4)]) }),
             ReplicaResponse::Confirm(Ok(Confirmed { applied: version(7), fingerprint })),
         ],
@@ -330,10 +330,10 @@ pub(crate) fn answers(seeds: &Seeds) {
         ],
     );
     answer(seeds, 9, vec![HeartbeatResponse::Beat(beat())]);
-    store_answers(seeds);
+    kv_answers(seeds);
 }
 
-fn store_answers(seeds: &Seeds) {
+fn kv_answers(seeds: &Seeds) {
     let item = Item {
         key: Key::from("k"),
         value: Value::from("value"),
@@ -343,24 +343,24 @@ fn store_answers(seeds: &Seeds) {
         lease: LeaseId(5),
     };
     let results = vec![
-        OperationResult::Got(Got {
+        OperationResult::Get(GetResult {
             items: vec![item.clone()],
             more: true,
             count: Some(2),
             next: None,
         }),
         OperationResult::Put { previous: Some(Box::new(item.clone())) },
-        OperationResult::Deleted { count: 1, previous: vec![item.clone()] },
-        OperationResult::Txn { held: false, results: vec![OperationResult::Got(Got::default())] },
+        OperationResult::Delete { count: 1, previous: vec![item.clone()] },
+        OperationResult::Txn { held: false, results: vec![OperationResult::Get(GetResult::default())] },
     ];
-    let outcome = Answer::Txn(Outcome { revision: Revision(3), held: true, results });
-    let found = ReadReply::Found {
+    let outcome = Answer::Txn(TxnResult { revision: Revision(3), held: true, results });
+    let found = ReadReply::Served {
         answer: outcome.clone(),
         applied: version(7),
         by: NodeId(1),
         heard_ms_ago: Some(20),
     };
-    let failed = Answer::Failed(Failure::NoLease { lease: LeaseId(5) });
+    let failed = Answer::Failed(CommandError::NoLease { lease: LeaseId(5) });
     let changed =
         KeyChange { revision: Revision(3), key: Key::from("k"), item: Some(item), previous: None };
     let up_to = WatchPosition { revision: Revision(3), changes: 1 };
@@ -369,16 +369,16 @@ fn store_answers(seeds: &Seeds) {
         seeds,
         11,
         vec![
-            StoreResponse::Read(found),
-            StoreResponse::Read(ReadReply::Refused(Refused::NotCoordinator {
+            KvResponse::Read(found),
+            KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator {
                 hint: coordinator(),
             })),
-            StoreResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
-            StoreResponse::Change(ChangeReply::Applied { version: version(8), answer: outcome }),
-            StoreResponse::Change(ChangeReply::Applied { version: version(8), answer: failed }),
-            StoreResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to }),
-            StoreResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
-            StoreResponse::Coordinator(coordinator_info()),
+            KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
+            KvResponse::Change(ChangeReply::Applied { version: version(8), answer: outcome }),
+            KvResponse::Change(ChangeReply::Applied { version: version(8), answer: failed }),
+            KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to }),
+            KvResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
+            KvResponse::Coordinator(coordinator_info()),
         ],
     );
 }

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{Entry, TokenId};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Fingerprint, Index};
-use quorate_protocol::version::Version;
 use quorate_store::{ApplyResult, Store};
 
 use super::FirstViolation;
@@ -17,15 +17,15 @@ pub(crate) struct Applied {
     pub(super) wrong: FirstViolation,
     entries: BTreeMap<Index, Entry>,
     results: BTreeMap<Index, (ApplyResult, Option<Fingerprint>)>,
-    executed: BTreeMap<TokenId, Version>,
+    executed: BTreeMap<TokenId, EntryId>,
     refused: BTreeSet<TokenId>,
-    answers: BTreeMap<TokenId, (Version, Answer)>,
+    answers: BTreeMap<TokenId, (EntryId, Answer)>,
 }
 
 impl Applied {
     /// A node begins to apply an entry. Returns whether it is the first node.
     pub(crate) fn begins(&mut self, entry: &Entry) -> bool {
-        let index = entry.version.index;
+        let index = entry.id.index;
         let Some(before) = self.entries.get(&index) else {
             self.entries.insert(index, entry.clone());
             return true;
@@ -37,23 +37,24 @@ impl Applied {
 
     /// The node has applied the entry.
     pub(crate) fn ends(&mut self, store: &Store, result: &ApplyResult) {
-        let (version, fingerprint) = (store.applied(), store.fingerprint_at(store.applied().index));
-        let outcome = (result.clone(), fingerprint);
-        let first = self.results.entry(version.index).or_insert_with(|| outcome.clone());
-        self.wrong.unless(*first == outcome, || {
-            format!("{version} gave {first:?}, and elsewhere {outcome:?}")
+        let (entry_id, fingerprint) =
+            (store.applied(), store.fingerprint_at(store.applied().index));
+        let seen = (result.clone(), fingerprint);
+        let first = self.results.entry(entry_id.index).or_insert_with(|| seen.clone());
+        self.wrong.unless(*first == seen, || {
+            format!("{entry_id} gave {first:?}, and elsewhere {seen:?}")
         });
-        let token = self.entries.get(&version.index).and_then(|entry| entry.token);
+        let token = self.entries.get(&entry_id.index).and_then(|entry| entry.token);
         let Some(token) = token.map(|token| token.id()) else { return };
-        if !matches!(result, ApplyResult::Answer(answered) if answered.version == version) {
+        if !matches!(result, ApplyResult::Answer(answered) if answered.entry_id == entry_id) {
             return;
         }
-        let first = *self.executed.entry(token).or_insert(version);
-        self.wrong.unless(first == version, || {
-            format!("{token:?} was executed as {first} and as {version}")
+        let first = *self.executed.entry(token).or_insert(entry_id);
+        self.wrong.unless(first == entry_id, || {
+            format!("{token:?} was executed as {first} and as {entry_id}")
         });
         self.wrong.unless(!self.refused.contains(&token), || {
-            format!("{token:?} was refused, and executed as {version}")
+            format!("{token:?} was refused, and executed as {entry_id}")
         });
     }
 
@@ -67,8 +68,8 @@ impl Applied {
     }
 
     /// A client got this answer.
-    pub(crate) fn answered(&mut self, token: TokenId, version: Version, answer: Answer) {
-        let now = (version, answer);
+    pub(crate) fn answered(&mut self, token: TokenId, entry_id: EntryId, answer: Answer) {
+        let now = (entry_id, answer);
         let first = self.answers.entry(token).or_insert_with(|| now.clone());
         self.wrong.unless(*first == now, || format!("{token:?} got {first:?}, and then {now:?}"));
     }
@@ -82,13 +83,13 @@ impl Applied {
     }
 
     pub(super) fn end(&mut self) {
-        for (token, (version, answer)) in &self.answers {
-            let result = self.results.get(&version.index);
+        for (token, (entry_id, answer)) in &self.answers {
+            let result = self.results.get(&entry_id.index);
             let is_same = matches!(result, Some((ApplyResult::Answer(answered), _))
-                if answered.version == *version && answered.answer == *answer);
-            let is_its_own = self.executed.get(token) == Some(version);
+                if answered.entry_id == *entry_id && answered.answer == *answer);
+            let is_its_own = self.executed.get(token) == Some(entry_id);
             self.wrong.unless(is_same && is_its_own, || {
-                format!("{token:?} got {answer:?} at {version}, which gave {result:?}")
+                format!("{token:?} got {answer:?} at {entry_id}, which gave {result:?}")
             });
         }
     }

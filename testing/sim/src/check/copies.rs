@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::version::Version;
 use quorate_server::core::state::State;
 
 use super::FirstViolation;
@@ -40,7 +40,7 @@ impl Copies {
             let Some(host) = host_of(&known.address) else { continue };
             if known.removed {
                 self.machines.remove(&host);
-            } else if members.contains(*node) || (is_first && !known.marked) {
+            } else if members.contains(*node) || (is_first && !known.lost_data) {
                 self.machines.insert(host);
             }
         }
@@ -51,12 +51,12 @@ impl Copies {
     }
 
     /// A client may learn of this entry now.
-    pub(crate) fn shown(&mut self, version: Version, durable: &Durable) {
-        let holders = self.hosts.iter().filter(|(node, _)| durable.held(**node, version));
+    pub(crate) fn shown(&mut self, entry_id: EntryId, durable: &Durable) {
+        let holders = self.hosts.iter().filter(|(node, _)| durable.held(**node, entry_id));
         let holders: BTreeSet<u32> = holders.map(|(_, host)| *host).collect();
         let machines = &self.machines;
         self.wrong.unless(!self.is_enabled || holders.len() * 2 >= machines.len(), || {
-            format!("{version} is shown, but of the machines {machines:?} only {holders:?} have it on disk")
+            format!("{entry_id} is shown, but of the machines {machines:?} only {holders:?} have it on disk")
         });
     }
 }

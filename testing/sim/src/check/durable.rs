@@ -1,11 +1,11 @@
-//! No version has two contents, and every acknowledged change is on the disks of a write quorum.
+//! No entry id has two contents, and every acknowledged change is on the disks of a write quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_node::log::LogOp;
 use quorate_protocol::entry::{Entry, decode_batch};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, NodeId};
-use quorate_protocol::version::Version;
 use quorate_protocol::view::View;
 
 use super::FirstViolation;
@@ -14,11 +14,11 @@ use super::FirstViolation;
 #[derive(Debug, Default)]
 pub(crate) struct Durable {
     pub(super) wrong: FirstViolation,
-    entries: BTreeMap<Version, Entry>,
-    written: BTreeMap<Version, BTreeSet<NodeId>>,
+    entries: BTreeMap<EntryId, Entry>,
+    written: BTreeMap<EntryId, BTreeSet<NodeId>>,
     /// The index of each node's newest checkpoint.
     saved: BTreeMap<NodeId, Index>,
-    acknowledged: BTreeSet<Version>,
+    acknowledged: BTreeSet<EntryId>,
 }
 
 impl Durable {
@@ -28,8 +28,8 @@ impl Durable {
             let LogOp::Append { prev, batch, .. } = op else { continue };
             let frames = decode_batch(*prev, batch).expect("a node writes what it has checked");
             for entry in frames.into_iter().map(|frame| frame.entry) {
-                self.found(node, &[entry.version]);
-                let first = self.entries.entry(entry.version).or_insert_with(|| entry.clone());
+                self.found(node, &[entry.id]);
+                let first = self.entries.entry(entry.id).or_insert_with(|| entry.clone());
                 self.wrong.unless(*first == entry, || {
                     format!("one log has {first:?}, and another {entry:?}")
                 });
@@ -38,31 +38,31 @@ impl Durable {
     }
 
     /// These entries are in a node's log.
-    pub(crate) fn found(&mut self, node: NodeId, versions: &[Version]) {
-        for version in versions {
-            self.written.entry(*version).or_default().insert(node);
+    pub(crate) fn found(&mut self, node: NodeId, entry_ids: &[EntryId]) {
+        for entry_id in entry_ids {
+            self.written.entry(*entry_id).or_default().insert(node);
         }
     }
 
-    /// A node has a checkpoint of this version.
-    pub(crate) fn saved(&mut self, node: NodeId, at: Version) {
+    /// A node has a checkpoint of this id.
+    pub(crate) fn saved(&mut self, node: NodeId, at: EntryId) {
         let saved = self.saved.entry(node).or_default();
         *saved = at.index.max(*saved);
     }
 
     /// Whether a node ever had this entry on disk.
-    pub(crate) fn held(&self, node: NodeId, version: Version) -> bool {
-        self.written.get(&version).is_some_and(|nodes| nodes.contains(&node))
-            || self.saved.get(&node).is_some_and(|index| *index >= version.index)
+    pub(crate) fn held(&self, node: NodeId, entry_id: EntryId) -> bool {
+        self.written.get(&entry_id).is_some_and(|nodes| nodes.contains(&node))
+            || self.saved.get(&node).is_some_and(|index| *index >= entry_id.index)
     }
 
     /// The newest change that was acknowledged.
-    pub(crate) fn newest_acknowledged(&self) -> Version {
+    pub(crate) fn newest_acknowledged(&self) -> EntryId {
         self.acknowledged.last().copied().unwrap_or_default()
     }
 
     /// The newest entry that any node has written.
-    pub(crate) fn newest_written(&self) -> Version {
+    pub(crate) fn newest_written(&self) -> EntryId {
         self.written.keys().next_back().copied().unwrap_or_default()
     }
 
@@ -71,19 +71,19 @@ impl Durable {
     pub(crate) fn acknowledged<'a>(
         &mut self,
         views: impl Iterator<Item = &'a View>,
-        version: Version,
+        entry_id: EntryId,
     ) {
-        if !self.acknowledged.insert(version) {
+        if !self.acknowledged.insert(entry_id) {
             return;
         }
         let is_held = |view: &View| {
-            let holders = view.members.iter().filter(|node| self.held(*node, version)).count();
+            let holders = view.members.iter().filter(|node| self.held(*node, entry_id)).count();
             holders >= view.members.write_quorum()
         };
         let views: Vec<_> = views.collect();
         let is_committed = views.iter().any(|view| is_held(view));
         self.wrong.unless(is_committed, || {
-            format!("{version} was acknowledged, but no majority of {views:?} has it on disk")
+            format!("{entry_id} was acknowledged, but no majority of {views:?} has it on disk")
         });
     }
 }

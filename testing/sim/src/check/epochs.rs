@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::ids::{Epoch, NodeId, StoreId};
+use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::quorum::takeover_quorum;
 use quorate_protocol::view::View;
 use quorate_server::core::state::{Kind, State};
@@ -14,7 +14,7 @@ use super::FirstViolation;
 pub(crate) struct Epochs {
     pub(super) wrong: FirstViolation,
     newest: Epoch,
-    seats: BTreeSet<StoreId>,
+    seats: BTreeSet<DiskId>,
     /// The proposed views.
     issued: BTreeMap<Epoch, View>,
     active: BTreeMap<Epoch, View>,
@@ -32,7 +32,7 @@ impl Epochs {
         let (newest, before) = (state.newest.epoch, self.newest);
         self.wrong.unless(newest >= before, || format!("epoch {newest} follows {before}"));
         self.newest = newest;
-        let seats: BTreeSet<StoreId> = state.seats.keys().copied().collect();
+        let seats: BTreeSet<DiskId> = state.seats.keys().copied().collect();
         let changed = seats.symmetric_difference(&self.seats).count();
         self.wrong.unless(self.seats.is_empty() || changed <= 1, || {
             format!("the seats change by {changed} at once, to {seats:?}")

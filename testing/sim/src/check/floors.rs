@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::ids::{History, NodeId};
-use quorate_protocol::version::Version;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Incarnation, NodeId};
 use quorate_server::core::state::State;
 
 use super::FirstViolation;
@@ -13,9 +13,9 @@ use super::durable::Durable;
 #[derive(Debug, Default)]
 pub(crate) struct Floors {
     pub(super) wrong: FirstViolation,
-    history: History,
+    incarnation: Incarnation,
     has_view: bool,
-    floors: BTreeMap<NodeId, Version>,
+    floors: BTreeMap<NodeId, EntryId>,
 }
 
 impl Floors {
@@ -25,20 +25,20 @@ impl Floors {
 
     /// A majority of the seats has this state on disk.
     pub(crate) fn persisted(&mut self, state: &State, durable: &Durable) {
-        // Floors may go back in a new history, and while there is no view.
-        let same = state.history == self.history && self.has_view;
+        // Floors may go back in a new incarnation, and while there is no view.
+        let same = state.incarnation == self.incarnation && self.has_view;
         for (node, known) in state.directory.iter() {
             let before = self.floors.get(node).copied().unwrap_or_default();
-            let kept = known.floor >= before || known.marked || !same;
+            let kept = known.floor >= before || known.lost_data || !same;
             self.wrong.unless(kept, || {
                 format!("the floor of {node} was {before} and is {}", known.floor)
             });
-            let held = known.floor == Version::ZERO || durable.held(*node, known.floor);
+            let held = known.floor == EntryId::ZERO || durable.held(*node, known.floor);
             self.wrong.unless(held, || {
                 format!("the floor of {node} is {}, which it never held on disk", known.floor)
             });
         }
-        self.history = state.history;
+        self.incarnation = state.incarnation;
         self.has_view = state.active.is_some();
         self.floors = state.directory.iter().map(|(node, it)| (*node, it.floor)).collect();
     }

@@ -28,7 +28,7 @@ use quorate_node::driver::Observer;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Entry;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::store::{ChangeReply, StoreResponse};
+use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
 use quorate_protocol::time::Moment;
 use quorate_store::{ApplyResult, Store};
 
@@ -152,11 +152,11 @@ impl Observer for NodeObserver<'_> {
         match effect {
             CoordinatorEffect::Serving { epoch, .. } => self.checks.epochs.serves(*epoch, node),
             CoordinatorEffect::Reply {
-                reply: StoreResponse::Change(ChangeReply::Applied { version, .. }),
+                reply: KvResponse::Change(ChangeReply::Applied { entry_id, .. }),
                 ..
             } => {
-                let views = self.checks.epochs.active_since(version.epoch);
-                self.checks.durable.acknowledged(views, *version);
+                let views = self.checks.epochs.active_since(entry_id.epoch);
+                self.checks.durable.acknowledged(views, *entry_id);
             }
             CoordinatorEffect::DiscardState => self.state_replaced(),
             _ => {}
@@ -167,7 +167,7 @@ impl Observer for NodeObserver<'_> {
         let is_first = self.checks.applied.begins(entry);
         if is_first {
             // Answers, reads and watches all come from applied entries.
-            self.checks.copies.shown(entry.version, &self.checks.durable);
+            self.checks.copies.shown(entry.id, &self.checks.durable);
         }
         if let Command::Revoke { lease, granted_at: Some(_) } = entry.command
             && is_first

@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition};
 use quorate_protocol::entry::Entry;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, Revision};
-use quorate_protocol::rpc::store::Watch;
-use quorate_protocol::version::Version;
+use quorate_protocol::rpc::kv::Watch;
 use quorate_store::Store;
 
 use super::FirstViolation;
@@ -45,17 +45,17 @@ pub(crate) struct Order {
 
 impl Order {
     /// A change was acknowledged as this entry.
-    pub(crate) fn changed_at(&mut self, span: Span, version: Version) {
-        self.places.push((span, (version.index, false)));
+    pub(crate) fn changed_at(&mut self, span: Span, entry_id: EntryId) {
+        self.places.push((span, (entry_id.index, false)));
     }
 
     /// A read that must be current was answered right after this entry.
-    pub(crate) fn read_at(&mut self, span: Span, applied: Version) {
+    pub(crate) fn read_at(&mut self, span: Span, applied: EntryId) {
         self.places.push((span, (applied.index, true)));
     }
 
     /// A read got this answer, right after this entry.
-    pub(crate) fn read(&mut self, applied: Version, txn: Txn, answer: Answer) {
+    pub(crate) fn read(&mut self, applied: EntryId, txn: Txn, answer: Answer) {
         self.reads.entry(applied.index).or_default().push((txn, answer));
     }
 
@@ -76,9 +76,9 @@ impl Order {
         self.check_real_time();
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
-        for Entry { version, token, command } in entries.cloned() {
+        for Entry { id: entry_id, token, command } in entries.cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
-            let mut result = store.apply(version, token, command);
+            let mut result = store.apply(entry_id, token, command);
             while result.is_none() {
                 result = store.apply_more();
             }
@@ -102,11 +102,11 @@ impl Order {
 
     /// Checks the reads that were answered from this state.
     fn check_reads(&mut self, store: &Store) {
-        let version = store.applied();
-        for (txn, answer) in self.reads.remove(&version.index).into_iter().flatten() {
+        let entry_id = store.applied();
+        for (txn, answer) in self.reads.remove(&entry_id.index).into_iter().flatten() {
             let expected = store.read(&txn);
             self.wrong.unless(answer == expected, || {
-                format!("after {version}, {txn:?} got {answer:?} instead of {expected:?}")
+                format!("after {entry_id}, {txn:?} got {answer:?} instead of {expected:?}")
             });
         }
     }

@@ -2,8 +2,8 @@
 //! and is marked then.
 
 use quorate_node::log::Meta;
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::version::Promise;
 
 use super::FirstViolation;
 
@@ -21,7 +21,7 @@ impl Promises {
 
     /// A node restarted: compares the log that its last process left with the one it found.
     pub(crate) fn found(&mut self, host: &str, left: &Meta, found: &Meta) {
-        let kept = found.promised.epoch >= left.promised.epoch || found.marked;
+        let kept = found.promised.epoch >= left.promised.epoch || found.lost_data;
         self.wrong.unless(kept, || {
             format!("{host} had promised {}, and restarts with {}", left.promised, found.promised)
         });

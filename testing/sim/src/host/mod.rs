@@ -8,11 +8,11 @@ use quorate_node::core::{Core, NodeIdentity};
 use quorate_node::driver::InitialState;
 use quorate_node::log::Meta;
 use quorate_node::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
-use quorate_protocol::ids::{ClusterId, Index, NodeId, ProcessId, StoreId};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId, ProcessId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
-use quorate_protocol::version::Version;
 use quorate_store::{Loading, Store};
 
 use crate::address::address;
@@ -64,7 +64,7 @@ pub(crate) struct Host {
     checkpoint: Option<Vec<u8>>,
     /// The checkpoint before, which a fault may bring back.
     old_checkpoint: Option<Vec<u8>>,
-    store: StoreId,
+    store: DiskId,
     identity: Option<(ClusterId, NodeId)>,
     /// A sync will fail, or the disk is full.
     disk_fails: bool,
@@ -79,9 +79,9 @@ pub(crate) struct Started {
     /// The metadata of the log when the last process ended, and now.
     pub(crate) metas: Option<(Meta, Meta)>,
     /// The entries of the log.
-    pub(crate) entries: Vec<Version>,
+    pub(crate) entries: Vec<EntryId>,
     /// The version of the checkpoint.
-    pub(crate) applied: Version,
+    pub(crate) applied: EntryId,
 }
 
 impl Host {
@@ -98,14 +98,14 @@ impl Host {
             disk: TornDisk::default(),
             checkpoint: None,
             old_checkpoint: None,
-            store: new_store_id(rng),
+            store: new_disk_id(rng),
             identity: None,
             disk_fails: false,
             last_meta: None,
         }
     }
 
-    pub(crate) fn store(&self) -> StoreId {
+    pub(crate) fn store(&self) -> DiskId {
         self.store
     }
 
@@ -168,17 +168,17 @@ impl Host {
         let state = state.unwrap_or_else(|| Store::with_sessions_max(plan.sessions_max));
         let recovered =
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
-        let (shape, meta) = (log.shape(), *log.meta());
+        let (epochs, meta) = (log.epochs(), *log.meta());
         let started = Started {
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),
-            entries: (shape.base().index.0 + 1..=shape.last().index.0)
-                .filter_map(|index| shape.version_at(Index(index)))
+            entries: (epochs.base().index.0 + 1..=epochs.last().index.0)
+                .filter_map(|index| epochs.id_at(Index(index)))
                 .collect(),
             applied: state.applied(),
         };
         let (address, store, identity) = (self.address(), self.store, self.identity);
-        let myself = NodeIdentity { address, public_address: None, store, identity };
+        let myself = NodeIdentity { address, public_address: None, disk_id: store, identity };
         let settings = Settings { version: 0, ..plan.settings.clone() };
         let found = InitialState {
             node: Core::new(myself, settings, recovered),
@@ -234,7 +234,7 @@ impl Host {
     pub(crate) fn wipe(&mut self, rng: &mut SeededRng) {
         self.disk = TornDisk::default();
         self.discard_checkpoints();
-        (self.store, self.identity, self.last_meta) = (new_store_id(rng), None, None);
+        (self.store, self.identity, self.last_meta) = (new_disk_id(rng), None, None);
     }
 
     /// Flips a bit of the checkpoint. False if there is none.
@@ -291,13 +291,13 @@ impl Host {
     }
 
     /// The last version and the metadata of the log, and whether it is found damaged.
-    fn look_at_log(&self) -> Option<((Version, Meta), bool)> {
+    fn look_at_log(&self) -> Option<((EntryId, Meta), bool)> {
         // Opening a log repairs its files, so open a copy.
         let copy = TornDisk::default();
         self.disk.contents().iter().for_each(|(name, bytes)| copy.put(name, bytes));
         let options = DiskOptions { segment_bytes: SEGMENT_BYTES_MIN, ..self.log_options() };
         let (log, report) = DiskLog::open(copy.files(), options).ok()?;
-        Some(((log.shape().last(), *log.meta()), report.rot.is_some()))
+        Some(((log.epochs().last(), *log.meta()), report.rot.is_some()))
     }
 }
 
@@ -312,6 +312,6 @@ fn load(checkpoint: &[u8]) -> Option<Store> {
     loading.finish().ok()
 }
 
-fn new_store_id(rng: &mut SeededRng) -> StoreId {
-    StoreId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()))
+fn new_disk_id(rng: &mut SeededRng) -> DiskId {
+    DiskId(u128::from(rng.next_u64()) << 64 | u128::from(rng.next_u64()))
 }

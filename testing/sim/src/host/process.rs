@@ -5,11 +5,12 @@ use std::collections::VecDeque;
 use quorate_faulty_disk::TornFiles;
 use quorate_node::core::event::{Event, Ticket};
 use quorate_node::driver::{
-    self, CallId as NodeCall, CheckpointOutcome, CheckpointStep, Driver, InitialState, Input,
-    LogJob, Output,
+    self, CallId as NodeCall, CheckpointReply, CheckpointStep, Driver, InitialState, Input, LogJob,
+    Output,
 };
 use quorate_node::log::disk::DiskLog;
 use quorate_node::log::{LogOp, ReadError};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, NodeId, ProcessId};
 use quorate_protocol::rpc::bulk::BulkRequest;
 use quorate_protocol::rpc::registry::{
@@ -18,7 +19,6 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::rpc::replica::ReplicaRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_store::Loading;
 
 use crate::check::{Checks, NodeObserver};
@@ -87,7 +87,7 @@ pub(crate) struct Process {
     log_work: VecDeque<LogJob>,
     /// How many jobs of `log_work` are in progress.
     log_busy: usize,
-    log_base: Version,
+    log_base: EntryId,
     saving: Option<PartialCheckpoint>,
     save_steps: VecDeque<(u64, CheckpointStep)>,
     out: Vec<Out>,
@@ -101,7 +101,7 @@ impl Process {
         found: InitialState,
         log: DiskLog<TornFiles>,
     ) -> Self {
-        let log_base = log.shape().base();
+        let log_base = log.epochs().base();
         let mut process = Self {
             name,
             log,
@@ -254,7 +254,7 @@ impl Process {
                     self.out.push(Out::Count("copy"));
                 }
                 let nodes = self.driver.node().nodes().iter();
-                let node = nodes.into_iter().find(|(_, known)| known.store == store);
+                let node = nodes.into_iter().find(|(_, known)| known.disk_id == store);
                 let node = node.map(|(node, _)| *node).unwrap_or_default();
                 self.call(address, node, driver::Request::Bulk(request), then);
             }
@@ -324,12 +324,12 @@ impl Process {
             node.node(),
             node.is_registered(),
             replica.promised(),
-            replica.shape().last(),
+            replica.epochs().last(),
             replica.position(),
             replica.applied(),
             replica.is_copying(),
             replica.has_state(),
-            replica.marked(),
+            replica.lost_data(),
             node.view().map(ToString::to_string),
             self.driver.coordinator().map(|it| (it.view().to_string(), it.is_serving())),
         )
@@ -394,7 +394,7 @@ impl Process {
 
     /// Tells the driver what is durable, where the log begins, and how long it is.
     fn log_changed(&mut self, now: Moment, persisted: Option<Ticket>, checks: &mut Checks) {
-        let was = std::mem::replace(&mut self.log_base, self.log.shape().base());
+        let was = std::mem::replace(&mut self.log_base, self.log.epochs().base());
         let dropped = (self.log_base != was).then_some(self.log_base);
         self.out.extend(dropped.map(|_| Out::Count("log dropped")));
         let bytes = self.log.bytes();
@@ -425,20 +425,20 @@ impl Process {
         let result = match step {
             CheckpointStep::Begin => {
                 self.saving = Some(PartialCheckpoint::default());
-                CheckpointOutcome::More
+                CheckpointReply::More
             }
             CheckpointStep::Part { part, .. } => {
                 if let Some(saving) = &mut self.saving {
                     part.encode(&mut saving.bytes);
                 }
-                CheckpointOutcome::More
+                CheckpointReply::More
             }
             CheckpointStep::Copied(parts) => {
                 let Some(saving) = &mut self.saving else { return };
                 saving.bytes.extend_from_slice(&parts);
                 match saving.copied.get_or_insert_default().take(&parts) {
-                    Ok(()) => CheckpointOutcome::More,
-                    Err(why) => CheckpointOutcome::Failed(why.to_string()),
+                    Ok(()) => CheckpointReply::More,
+                    Err(why) => CheckpointReply::Failed(why.to_string()),
                 }
             }
             CheckpointStep::End(at) => match self.saving.take() {
@@ -452,9 +452,9 @@ impl Process {
                             }
                             self.out.push(Out::Saved(bytes));
                             self.out.push(Out::Count("checkpoint"));
-                            CheckpointOutcome::Done { at, copied: copied.map(Box::new) }
+                            CheckpointReply::Done { at, copied: copied.map(Box::new) }
                         }
-                        Err(why) => CheckpointOutcome::Failed(why.to_string()),
+                        Err(why) => CheckpointReply::Failed(why.to_string()),
                     }
                 }
             },
@@ -464,7 +464,7 @@ impl Process {
             }
             CheckpointStep::Discard => return self.out.push(Out::Discard),
         };
-        self.take(now, Input::CheckpointOutcome(number, result), checks);
+        self.take(now, Input::CheckpointReply(number, result), checks);
     }
 
     /// Reports a snapshot that does not load, unless a bit was flipped in memory. The nodes themselves refuse it and

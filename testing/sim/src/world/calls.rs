@@ -2,7 +2,7 @@
 
 use quorate_node::core::event::Event;
 use quorate_node::driver::{self, Input};
-use quorate_protocol::ids::{NodeId, StoreId};
+use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::time::{Millis, Moment};
@@ -11,7 +11,7 @@ use quorate_server::seat::Event as SeatEvent;
 
 use super::{Context, Due, World};
 use crate::address;
-use crate::message::{CallId, Caller, Endpoint, Failure, Purpose, Request, Response};
+use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
 use crate::server::Server;
 
 /// The timeout of a call to one server.
@@ -88,12 +88,12 @@ impl World {
         let context = Context { call, caller, then, is_awaited };
         if is_awaited {
             self.open.insert(call, (context.clone(), to));
-            let failure = Failure::TimedOut;
+            let failure = CommandError::TimedOut;
             let at = self.now + Millis(timeout_ms);
             self.schedule(at, Due::Fails { context: context.clone(), to, failure });
         }
-        // A connection between peers names the store that it is for (INV-9).
-        let store = self.store_of(&context.caller, node).filter(|_| !is_for_any_store(&request));
+        // A connection between peers names the disk that it is for (INV-9).
+        let store = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
         let arrivals = self.net.arrivals(self.now, caller.end, to, &mut self.rng);
@@ -107,14 +107,14 @@ impl World {
         }
     }
 
-    /// The store that `node` has according to the caller's directory.
-    fn store_of(&self, caller: &Caller, node: NodeId) -> Option<StoreId> {
+    /// The disk that `node` has according to the caller's directory.
+    fn disk_of(&self, caller: &Caller, node: NodeId) -> Option<DiskId> {
         let directory = match caller.end {
             Endpoint::Seat(seat) => &self.servers[&seat].state()?.directory,
             Endpoint::Host(host) => self.hosts[&host].process.as_ref()?.driver.node().nodes(),
             Endpoint::Client(_) => return None,
         };
-        directory.get(&node).map(|known| known.store)
+        directory.get(&node).map(|known| known.disk_id)
     }
 
     fn life(&self, end: Endpoint) -> u64 {
@@ -132,7 +132,7 @@ impl World {
         context: Context,
         to: Endpoint,
         life: u64,
-        store: Option<StoreId>,
+        store: Option<DiskId>,
         generation: u64,
         request: Request,
     ) {
@@ -153,7 +153,7 @@ impl World {
         }
         if !is_up || self.life(to) != life {
             // The machine refuses the connection, or resets one of an earlier process.
-            let failure = if is_up { Failure::Lost } else { Failure::Refused };
+            let failure = if is_up { CommandError::Lost } else { CommandError::Refused };
             return self.send_failure(context, to, failure);
         }
         if let Some(until) = self.paused_until(to) {
@@ -163,7 +163,7 @@ impl World {
         if let Endpoint::Host(host) = to
             && store.is_some_and(|store| store != self.hosts[&host].store())
         {
-            return self.send_failure(context, to, Failure::Lost);
+            return self.send_failure(context, to, CommandError::Lost);
         }
         self.inbound.insert(call, context);
         match (to, request) {
@@ -188,7 +188,7 @@ impl World {
     }
 
     /// Notifies the caller of a failed call, if the network delivers that.
-    fn send_failure(&mut self, context: Context, to: Endpoint, failure: Failure) {
+    fn send_failure(&mut self, context: Context, to: Endpoint, failure: CommandError) {
         let caller = context.caller.end;
         if self.net.is_cut(to, caller) {
             return;
@@ -233,7 +233,7 @@ impl World {
         self.finish_call(context, from, Ok(response));
     }
 
-    pub(super) fn call_fails(&mut self, context: Context, to: Endpoint, failure: Failure) {
+    pub(super) fn call_fails(&mut self, context: Context, to: Endpoint, failure: CommandError) {
         if context.is_awaited && self.open.remove(&context.call).is_none() {
             return;
         }
@@ -258,7 +258,7 @@ impl World {
             .map(|(context, _)| context.clone())
             .collect();
         for context in waiting {
-            self.send_failure(context, end, Failure::Lost);
+            self.send_failure(context, end, CommandError::Lost);
         }
     }
 
@@ -275,7 +275,7 @@ impl World {
             .cloned()
             .collect();
         for (context, to) in waiting {
-            let failure = Failure::Lost;
+            let failure = CommandError::Lost;
             let at = self.now + Millis(1);
             self.schedule(at, Due::Fails { context, to, failure });
         }
@@ -286,7 +286,7 @@ impl World {
         &mut self,
         context: Context,
         other: Endpoint,
-        outcome: Result<Response, Failure>,
+        outcome: Result<Response, CommandError>,
     ) {
         let then = context.then;
         if let (Endpoint::Seat(seat), Some((request, more))) =
@@ -317,7 +317,7 @@ impl World {
                         };
                         process.server_answered(now, then, answer, checks);
                     }
-                    (_, Purpose::Beat(node)) if matches!(outcome, Err(Failure::Refused)) => {
+                    (_, Purpose::Beat(node)) if matches!(outcome, Err(CommandError::Refused)) => {
                         process.take(now, Input::Heard(Event::RefusedBy(node)), checks);
                     }
                     (_, then) => process.answered(now, then, outcome.ok(), checks),
@@ -326,10 +326,15 @@ impl World {
         }
     }
 
-    fn server_receives(&mut self, seat: u32, then: Purpose, outcome: Result<Response, Failure>) {
+    fn server_receives(
+        &mut self,
+        seat: u32,
+        then: Purpose,
+        outcome: Result<Response, CommandError>,
+    ) {
         let silence = |failure| match failure {
-            Failure::Refused => Silence::Refused,
-            Failure::Lost | Failure::TimedOut => Silence::Timeout,
+            CommandError::Refused => Silence::NoListener,
+            CommandError::Lost | CommandError::TimedOut => Silence::Timeout,
         };
         let event = match (then, outcome) {
             (Purpose::Asked(ask), outcome) => {
@@ -392,11 +397,11 @@ fn appointee_response(response: Response) -> Option<AppointeeResponse> {
     }
 }
 
-/// Whether a request is valid whichever store the receiver has.
-fn is_for_any_store(request: &Request) -> bool {
+/// Whether a request is valid whichever disk the receiver has.
+fn is_for_any_disk(request: &Request) -> bool {
     let Request::Node(request) = request else { return false };
     match &**request {
-        driver::Request::Store(_) => true,
+        driver::Request::Kv(_) => true,
         driver::Request::Appoint(request) => matches!(**request, AppointeeRequest::Survey {}),
         _ => false,
     }

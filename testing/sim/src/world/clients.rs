@@ -46,7 +46,7 @@ impl World {
         match ask.to {
             Some(host) => {
                 let to = crate::address::address(host);
-                let request = Request::Node(Box::new(driver::Request::Store(ask.request)));
+                let request = Request::Node(Box::new(driver::Request::Kv(ask.request)));
                 self.call_node(caller, &to, NodeId(0), request, then, CLIENT_TIMEOUT_MS);
             }
             None => {

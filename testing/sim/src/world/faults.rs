@@ -67,14 +67,14 @@ impl World {
         let Some(view) = &state.active else { return false };
         let settled = self.registry_is_durable()
             && state.proposed.is_none()
-            && state.directory.values().all(|it| !it.marked && !it.removed);
+            && state.directory.values().all(|it| !it.lost_data && !it.removed);
         let since = self.damaged.unwrap_or_default();
         let whole = self.hosts.values().all(|it| {
             it.process.as_ref().is_some_and(|process| {
                 let (node, replica) = (process.driver.node(), process.driver.node().replica());
                 node.node().is_some_and(|node| view.members.contains(node))
                     && node.is_registered()
-                    && !replica.marked()
+                    && !replica.lost_data()
                     && replica.has_state()
                     && replica.durable_applied().index >= since.index
                     && process.driver.store().is_some_and(|store| !store.is_damaged())

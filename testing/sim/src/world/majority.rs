@@ -74,9 +74,9 @@ impl World {
             let has_recovered = self.damaged.is_none_or(|at| {
                 is_member && replica.durable_applied() >= at && replica.has_state()
             });
-            known.is_some_and(|known| !known.marked)
-                && !replica.marked()
-                && replica.history() == state.history
+            known.is_some_and(|known| !known.lost_data)
+                && !replica.lost_data()
+                && replica.incarnation() == state.incarnation
                 && has_recovered
         };
         let sound: Vec<_> = copies.machines.iter().copied().filter(is_sound).collect();
@@ -86,7 +86,7 @@ impl World {
 
     /// Random servers, so that the others are a bare majority. None while the seats change.
     fn spare_seats(&mut self) -> Vec<Endpoint> {
-        let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().store).collect();
+        let stores: BTreeSet<_> = self.servers.values().map(|it| it.disk().disk_id).collect();
         let is_settled = self.servers.values().all(|server| {
             server.disk().seats().is_some_and(|seats| seats.keys().eq(stores.iter()))
         });

@@ -19,11 +19,11 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use quorate_coordinator::Core as Coordinator;
 use quorate_node::driver::{Driver, Input};
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
-use quorate_protocol::ids::StoreId;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
-use quorate_protocol::version::Version;
 use quorate_server::core::state::State;
 use quorate_store::Store;
 
@@ -31,7 +31,7 @@ use crate::check::{Checks, Violation};
 use crate::client::Client;
 use crate::figures::Figures;
 use crate::host::Host;
-use crate::message::{CallId, Caller, Endpoint, Failure, Purpose, Request, Response};
+use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
 use crate::plan::Plan;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
@@ -54,8 +54,8 @@ pub(crate) enum Due {
         context: Context,
         to: Endpoint,
         life: u64,
-        /// The store that the receiver must have.
-        store: Option<StoreId>,
+        /// The disk that the receiver must have.
+        store: Option<DiskId>,
         generation: u64,
         request: Request,
     },
@@ -68,7 +68,7 @@ pub(crate) enum Due {
     Fails {
         context: Context,
         to: Endpoint,
-        failure: Failure,
+        failure: CommandError,
     },
     AskServer {
         caller: Caller,
@@ -171,8 +171,8 @@ pub(crate) struct World {
     pub(crate) figures: Figures,
     /// All faults have ended.
     pub(crate) healed: bool,
-    /// The newest applied version when a node's data was last damaged.
-    pub(crate) damaged: Option<Version>,
+    /// The newest applied entry when a node's data was last damaged.
+    pub(crate) damaged: Option<EntryId>,
     /// How often a node's data was damaged.
     pub(crate) damages: u64,
     /// The registry is lost, and the operator is rebuilding it.
@@ -425,8 +425,8 @@ impl World {
 
     // The state of the cluster.
 
-    /// The newest version that any node has applied.
-    pub(crate) fn frontier(&self) -> Version {
+    /// The newest entry that any node has applied.
+    pub(crate) fn frontier(&self) -> EntryId {
         self.drivers().map(|driver| driver.node().replica().applied()).max().unwrap_or_default()
     }
 
@@ -460,7 +460,7 @@ impl World {
     fn seats_are_whole(&self) -> bool {
         self.registry().is_some_and(|state| {
             let has = |server: &Server| {
-                server.seat().is_some_and(|seat| state.seats.contains_key(&seat.record().store))
+                server.seat().is_some_and(|seat| state.seats.contains_key(&seat.record().disk_id))
             };
             state.seats.len() == self.servers.len() && self.servers.values().all(has)
         })
@@ -474,7 +474,7 @@ impl World {
         let node_of = |driver: &Driver| driver.node().node();
         let coordinator = self.drivers().find(|it| node_of(it) == Some(view.coordinator));
         let Some(coordinator) = coordinator else { return false };
-        let tail = coordinator.node().replica().shape().last();
+        let tail = coordinator.node().replica().epochs().last();
         coordinator.coordinator().is_some_and(Coordinator::is_serving)
             && view.members.len() == self.hosts.len()
             && self.seats_are_whole()
@@ -482,7 +482,7 @@ impl World {
             && self.drivers().count() == self.hosts.len()
             && self.drivers().all(|driver| {
                 node_of(driver).is_some_and(|node| view.members.contains(node))
-                    && driver.node().replica().shape().last() == tail
+                    && driver.node().replica().epochs().last() == tail
                     && driver.store().is_some_and(|it| it.applied() == tail && !it.is_damaged())
             })
     }

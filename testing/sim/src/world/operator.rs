@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryRequest};
-use quorate_protocol::rpc::store::NodeStatus;
 use quorate_protocol::view::Members;
 use quorate_server::core::event::CallId;
 use quorate_server::rebuild;
@@ -45,8 +45,10 @@ impl World {
     pub(crate) fn remove_seat(&mut self, seat: u32) -> bool {
         let Some(state) = self.registry() else { return false };
         let newest = self.servers.values().filter_map(|it| Some(it.seat()?.record().step())).max();
-        let is_current = |store| {
-            self.servers.values().any(|it| it.disk().store == store && Some(it.on_disk()) == newest)
+        let is_current = |disk_id| {
+            self.servers
+                .values()
+                .any(|it| it.disk().disk_id == disk_id && Some(it.on_disk()) == newest)
         };
         if state.seats.len() < state.servers.len() || !state.seats.keys().copied().all(is_current) {
             return false;

@@ -16,7 +16,7 @@ use crate::read::{EventRef, Trace};
 /// The kind of event that makes a request an entry. Its field `version` names the entry.
 const ORDERED: &str = "order";
 
-type Version = (u64, u64);
+type EntryId = (u64, u64);
 
 /// The indexes of the events that concern the entries which the `chosen` events ordered.
 pub(super) fn events_of_entries(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
@@ -119,7 +119,7 @@ fn begins<'a>(ranges: impl Iterator<Item = &'a Range>) -> BTreeMap<u64, u64> {
 }
 
 /// Whether an entry still exists in a later epoch.
-fn survives(begins: &BTreeMap<u64, u64>, (of, index): Version, epoch: u64) -> bool {
+fn survives(begins: &BTreeMap<u64, u64>, (of, index): EntryId, epoch: u64) -> bool {
     of == epoch
         || of < epoch
             && begins.contains_key(&epoch)
@@ -127,7 +127,7 @@ fn survives(begins: &BTreeMap<u64, u64>, (of, index): Version, epoch: u64) -> bo
 }
 
 /// `EPOCH.INDEX`.
-fn version(version: &str) -> Option<Version> {
+fn version(version: &str) -> Option<EntryId> {
     let (epoch, index) = version.split_once('.')?;
     Some((epoch.parse().ok()?, index.parse().ok()?))
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use serde_json::{Value, json};
 
 /// The size of the cluster and of its trace.
-pub(crate) struct Shape {
+pub(crate) struct EpochIndex {
     pub(crate) nodes: usize,
     pub(crate) clients: usize,
     pub(crate) events: usize,
@@ -16,7 +16,7 @@ pub(crate) struct Shape {
 }
 
 /// The document of the page.
-pub(crate) fn document(shape: &Shape) -> Value {
+pub(crate) fn document(shape: &EpochIndex) -> Value {
     let mut cluster = Cluster::new(shape);
     cluster.run(shape.events);
     cluster.document(shape.events)
@@ -127,7 +127,7 @@ struct Cluster {
 const SERVER: usize = 0;
 
 impl Cluster {
-    fn new(shape: &Shape) -> Self {
+    fn new(shape: &EpochIndex) -> Self {
         let mut names = vec!["server".to_owned()];
         names.extend((1..=shape.nodes).map(|n| format!("node-{n}")));
         names.extend((1..=shape.clients).map(|n| format!("client-{:08x}", n * 0x0913_7a5b)));

@@ -14,11 +14,11 @@ mod stage;
 
 use serde_json::json;
 
-use cluster::Shape;
+use cluster::EpochIndex;
 use expected::{Expected, strings_of};
 use stage::Stage;
 
-const SMALL: Shape = Shape { nodes: 3, clients: 2, events: 3000, think_us: 15_000 };
+const SMALL: EpochIndex = EpochIndex { nodes: 3, clients: 2, events: 3000, think_us: 15_000 };
 
 #[test]
 fn a_selected_event_shades_its_past_and_future() {
@@ -204,13 +204,13 @@ fn damaged_documents_are_shown_as_far_as_possible() {
     stage.show("{\"events\": {\"process\": [0", "");
     assert!(stage.run(notice).as_str().unwrap().contains("cannot be read"));
 
-    let one = cluster::document(&Shape { events: 1, ..SMALL });
+    let one = cluster::document(&EpochIndex { events: 1, ..SMALL });
     assert_eq!(stage.show(&one.to_string(), "#select=0")["events"], 1);
     let state = stage.state();
     assert_eq!((&state["past"], &state["concurrent"]), (&json!(0), &json!(0)));
 
     // Missing sends, a message that arrives before it was sent, a cycle, hostile text.
-    let mut odd = cluster::document(&Shape { events: 100, ..SMALL });
+    let mut odd = cluster::document(&EpochIndex { events: 100, ..SMALL });
     let hostile = "</script><img src=x onerror=alert(1)> \u{2028} key=\"a b\"";
     let text = odd["events"]["text"][50].as_u64().unwrap() as usize;
     odd["strings"][text] = hostile.into();
@@ -235,7 +235,7 @@ fn damaged_documents_are_shown_as_far_as_possible() {
 #[test]
 fn pictures() {
     let Some(mut stage) = Stage::new() else { return };
-    let document = cluster::document(&Shape { events: 6000, ..SMALL }).to_string();
+    let document = cluster::document(&EpochIndex { events: 6000, ..SMALL }).to_string();
     for theme in ["light", "dark"] {
         stage.show(&document, &format!("#theme={theme}"));
         stage.picture(&format!("whole-{theme}"));
@@ -249,7 +249,7 @@ fn pictures() {
     stage.show(&document, "#select=1510&theme=light&t=650000,665000");
     stage.picture("phone");
     stage.browser.size(1440, 900, false);
-    let many = Shape { nodes: 20, clients: 38, events: 20_000, think_us: 15_000 };
+    let many = EpochIndex { nodes: 20, clients: 38, events: 20_000, think_us: 15_000 };
     stage.show(&cluster::document(&many).to_string(), "#theme=dark&select=9000");
     stage.picture("many");
 }
@@ -261,7 +261,7 @@ fn pictures() {
 fn a_million_events_without_stutter() {
     let Some(mut stage) = Stage::new() else { return };
     for (nodes, clients) in [(3, 2), (20, 38)] {
-        let shape = Shape { nodes, clients, events: 1_000_000, think_us: 2_000 };
+        let shape = EpochIndex { nodes, clients, events: 1_000_000, think_us: 2_000 };
         let document = cluster::document(&shape).to_string();
         let began = std::time::Instant::now();
         stage.show(&document, "");

@@ -1,4 +1,4 @@
-//! Effort: a measure of work that needs no clock. It keeps requests from blocking a node for long.
+//! Cost: a measure of work that needs no clock. It keeps requests from blocking a node for long.
 //!
 //! The unit is one byte that is hashed. Other work counts as many bytes as take about as long.
 

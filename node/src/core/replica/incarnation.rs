@@ -1,9 +1,9 @@
-//! Histories, marks and state copies: where a replica's data comes from.
+//! Incarnations, marks and state copies: where a replica's data comes from.
 
-use quorate_protocol::ids::History;
-use quorate_protocol::rpc::Declined;
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::Incarnation;
+use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Appended, CopyOrder, ReplicaResponse};
-use quorate_protocol::version::{Promise, Version};
 
 use super::Replica;
 use crate::core::effect::Effect;
@@ -15,20 +15,20 @@ impl Replica {
     pub(in crate::core) fn registered(
         &mut self,
         newest: Promise,
-        marked: bool,
-        history: History,
+        lost_data: bool,
+        incarnation: Incarnation,
         effects: &mut Vec<Effect>,
     ) {
         let mut ops = Vec::new();
         self.ready = true;
-        let is_empty = self.log.shape.last() == Version::ZERO && self.applied == Version::ZERO;
-        if history > self.log.meta.history && is_empty && self.has_state() {
-            ops.push(LogOp::History(history));
+        let is_empty = self.log.epochs.last() == EntryId::ZERO && self.applied == EntryId::ZERO;
+        if incarnation > self.log.meta.incarnation && is_empty && self.has_state() {
+            ops.push(LogOp::Incarnation(incarnation));
         }
         if newest.epoch > self.log.meta.promised.epoch {
             self.raise_promise(newest, &mut ops);
         }
-        if marked && !self.log.meta.marked {
+        if lost_data && !self.log.meta.lost_data {
             ops.push(LogOp::Mark(true));
         }
         self.submit(ops, Vec::new(), effects);
@@ -36,29 +36,33 @@ impl Replica {
 
     /// Lifts the mark. A view without this node is active, so nothing depends on what it lost.
     pub(in crate::core) fn unmark(&mut self, effects: &mut Vec<Effect>) {
-        if self.log.meta.marked {
+        if self.log.meta.lost_data {
             self.submit(vec![LogOp::Mark(false)], Vec::new(), effects);
         }
     }
 
-    /// Begins a new history with this node's log and state, after data was abandoned on purpose. The mark and the
-    /// waiting calls belong to the old history: the mark is lifted, and the calls are declined, so that nobody counts
+    /// Begins a new incarnation with this node's log and state, after data was abandoned on purpose. The mark and the
+    /// waiting calls belong to the old incarnation: the mark is lifted, and the calls are refused, so that nobody counts
     /// them.
-    pub(in crate::core) fn adopt_history(&mut self, history: History, effects: &mut Vec<Effect>) {
-        let mut ops = vec![LogOp::History(history)];
-        let declined = Declined::OtherHistory { mine: history };
+    pub(in crate::core) fn adopt_incarnation(
+        &mut self,
+        incarnation: Incarnation,
+        effects: &mut Vec<Effect>,
+    ) {
+        let mut ops = vec![LogOp::Incarnation(incarnation)];
+        let refused = ReplicaRefused::OtherIncarnation { mine: incarnation };
         for round in self.rounds.drain(..) {
-            let reply = ReplicaResponse::Append(Appended::Declined(declined));
+            let reply = ReplicaResponse::Append(Appended::Refused(refused));
             effects.push(Effect::Reply(round.call, reply));
         }
         for (_, call, reply) in self.replies.drain(..) {
             let reply = match reply {
-                ReplicaResponse::Prepare(_) => ReplicaResponse::Prepare(Err(declined)),
-                _ => ReplicaResponse::Append(Appended::Declined(declined)),
+                ReplicaResponse::Prepare(_) => ReplicaResponse::Prepare(Err(refused)),
+                _ => ReplicaResponse::Append(Appended::Refused(refused)),
             };
             effects.push(Effect::Reply(call, reply));
         }
-        if self.log.meta.marked {
+        if self.log.meta.lost_data {
             ops.push(LogOp::Mark(false));
         }
         self.submit(ops, Vec::new(), effects);
@@ -70,15 +74,15 @@ impl Replica {
         order: CopyOrder,
         effects: &mut Vec<Effect>,
     ) {
-        let declined = match self.decline_reason(order.history, order.promise) {
-            // The copy brings the newer history.
-            Some(Declined::OtherHistory { mine }) if order.history > mine => None,
-            declined => declined,
+        let refused = match self.refusal(order.incarnation, order.promise) {
+            // The copy brings the newer incarnation.
+            Some(ReplicaRefused::OtherIncarnation { mine }) if order.incarnation > mine => None,
+            refused => refused,
         };
-        if declined.is_none() {
+        if refused.is_none() {
             self.abort_superseded_copy(order.promise, effects);
         }
-        if declined.is_none() && !self.is_copying() {
+        if refused.is_none() && !self.is_copying() {
             let mut ops = Vec::new();
             self.raise_promise(order.promise, &mut ops);
             self.submit(ops, Vec::new(), effects);
@@ -89,7 +93,7 @@ impl Replica {
             effects.push(Effect::Copy(order));
             self.answer_rounds(effects);
         }
-        let reply = ReplicaResponse::CopyFrom(declined.map_or(Ok(()), Err));
+        let reply = ReplicaResponse::CopyFrom(refused.map_or(Ok(()), Err));
         effects.push(Effect::Reply(call, reply));
     }
 
@@ -115,25 +119,25 @@ impl Replica {
         self.copying = None;
         // The old state was dropped from memory when the copy began.
         self.needs_copy = true;
-        let Some(CopyDone { snapshot, history }) = outcome else { return };
+        let Some(CopyDone { snapshot, incarnation }) = outcome else { return };
         assert!(
-            history >= self.log.meta.history,
-            "no history begins here while a copy of an older one runs"
+            incarnation >= self.log.meta.incarnation,
+            "no incarnation begins here while a copy of an older one runs"
         );
-        let other = history > self.log.meta.history;
-        if !other && snapshot.index < self.log.shape.base().index {
+        let other = incarnation > self.log.meta.incarnation;
+        if !other && snapshot.index < self.log.epochs.base().index {
             // The log begins after the snapshot. Keep the log, because others may count on it, and discard the copy.
             return;
         }
         self.needs_copy = false;
         let mut ops = Vec::new();
         if other {
-            ops.push(LogOp::History(history));
+            ops.push(LogOp::Incarnation(incarnation));
         }
-        if other || !self.log.shape.holds(snapshot) {
+        if other || !self.log.epochs.holds(snapshot) {
             // An empty log after the snapshot replaces ours. Steps in flight make no entry of the new one durable.
             self.durable = snapshot;
-            self.proven = Version::ZERO;
+            self.proven = EntryId::ZERO;
             self.steps.iter_mut().for_each(|(_, last)| *last = snapshot);
             ops.push(LogOp::Rebase(snapshot));
         } else if snapshot > self.log.meta.durable_applied {

@@ -1,4 +1,4 @@
-//! Versions and promises: positions in the log, and which coordinator may write there.
+//! Entry ids and promises: positions in the log, and which coordinator may write there.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,18 +9,18 @@ use crate::ids::{Epoch, Index};
 
 /// The position of an entry: compared by epoch first, then by index.
 ///
-/// No two entries ever share a version (INV-1). Within one log neither part ever falls: the
+/// No two entries ever share an id (INV-1). Within one log neither part ever falls: the
 /// index rises by one per entry, the epoch at each barrier.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Version {
+pub struct EntryId {
     /// The epoch whose coordinator ordered the entry.
     pub epoch: Epoch,
     pub index: Index,
 }
 
-impl Version {
+impl EntryId {
     /// Before every entry.
     pub const ZERO: Self = Self { epoch: Epoch(0), index: Index(0) };
 
@@ -30,22 +30,22 @@ impl Version {
     }
 }
 
-impl fmt::Display for Version {
+impl fmt::Display for EntryId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.epoch.0, self.index.0)
     }
 }
 
-/// The text is not a version.
+/// The text is not an entry id.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("'{0}' is not a version; write EPOCH.INDEX, such as 3.17")]
-pub struct NotAVersion(String);
+#[error("'{0}' is not an entry id; write EPOCH.INDEX, such as 3.17")]
+pub struct NotAnEntryId(String);
 
-impl FromStr for Version {
-    type Err = NotAVersion;
+impl FromStr for EntryId {
+    type Err = NotAnEntryId;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = || NotAVersion(text.to_owned());
+        let wrong = || NotAnEntryId(text.to_owned());
         let (epoch, index) = text.split_once('.').ok_or_else(wrong)?;
         Ok(Self::new(epoch.parse().map_err(|_| wrong())?, index.parse().map_err(|_| wrong())?))
     }
@@ -80,13 +80,13 @@ mod tests {
     use crate::ids::NodeId;
 
     #[test]
-    fn versions_compare_by_epoch_then_index() {
-        assert!(Version::new(1, 9) < Version::new(2, 3));
-        assert!(Version::new(2, 3) < Version::new(2, 4));
-        assert_eq!("2.4".parse(), Ok(Version::new(2, 4)));
-        assert_eq!(Version::new(2, 4).to_string(), "2.4");
-        assert!("2".parse::<Version>().is_err());
-        assert!("2.x".parse::<Version>().is_err());
+    fn entry_ids_compare_by_epoch_then_index() {
+        assert!(EntryId::new(1, 9) < EntryId::new(2, 3));
+        assert!(EntryId::new(2, 3) < EntryId::new(2, 4));
+        assert_eq!("2.4".parse(), Ok(EntryId::new(2, 4)));
+        assert_eq!(EntryId::new(2, 4).to_string(), "2.4");
+        assert!("2".parse::<EntryId>().is_err());
+        assert!("2.x".parse::<EntryId>().is_err());
     }
 
     #[test]

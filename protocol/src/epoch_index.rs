@@ -1,75 +1,75 @@
-//! The shape of a log: which versions it holds, without the entries.
+//! Which entries a log holds, by their ids.
 
+use crate::entry_id::EntryId;
 use crate::ids::Index;
-use crate::version::Version;
 
-/// The versions of a log's entries.
+/// The ids of a log's entries.
 ///
-/// Indexes are contiguous and epochs never fall, so the first version of each epoch is enough. The base is the last
+/// Indexes are contiguous and epochs never fall, so the first id of each epoch is enough. The base is the last
 /// entry *not* in the log. It counts as held, because everything up to it was applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Shape {
+pub struct EpochIndex {
     /// The base, and the first entry of each later epoch. Strictly rising in both parts.
-    firsts: Vec<Version>,
-    last: Version,
+    firsts: Vec<EntryId>,
+    last: EntryId,
 }
 
-impl Default for Shape {
+impl Default for EpochIndex {
     fn default() -> Self {
-        Self::empty(Version::ZERO)
+        Self::empty(EntryId::ZERO)
     }
 }
 
-impl Shape {
+impl EpochIndex {
     /// An empty log after `base`.
     #[must_use]
-    pub fn empty(base: Version) -> Self {
+    pub fn empty(base: EntryId) -> Self {
         Self { firsts: vec![base], last: base }
     }
 
     /// The entry before the first one in the log.
     #[must_use]
-    pub fn base(&self) -> Version {
+    pub fn base(&self) -> EntryId {
         self.firsts[0]
     }
 
     /// The last entry; the base if there is none.
     #[must_use]
-    pub fn last(&self) -> Version {
+    pub fn last(&self) -> EntryId {
         self.last
     }
 
-    /// The version at `index`, from the base to the last entry.
+    /// The id at `index`, from the base to the last entry.
     #[must_use]
-    pub fn version_at(&self, index: Index) -> Option<Version> {
+    pub fn id_at(&self, index: Index) -> Option<EntryId> {
         let run = self.firsts.partition_point(|first| first.index <= index).checked_sub(1)?;
-        (index <= self.last.index).then(|| Version { epoch: self.firsts[run].epoch, index })
+        (index <= self.last.index).then(|| EntryId { epoch: self.firsts[run].epoch, index })
     }
 
     /// Whether the log holds exactly this entry (or has it as its base).
     #[must_use]
-    pub fn holds(&self, version: Version) -> bool {
-        self.version_at(version.index) == Some(version)
+    pub fn holds(&self, entry_id: EntryId) -> bool {
+        self.id_at(entry_id.index) == Some(entry_id)
     }
 
     /// The last entry that may be common with a log that ends in `other`: neither its epoch nor its index is higher.
     /// Each exchange of such hints steps back by at least one epoch.
     #[must_use]
-    pub fn hint(&self, other: Version) -> Version {
+    pub fn hint(&self, other: EntryId) -> EntryId {
         let later = self.firsts.iter().find(|first| first.epoch > other.epoch);
         let end = later.map_or(self.last.index, |first| Index(first.index.0.saturating_sub(1)));
-        self.version_at(end.min(other.index)).unwrap_or(self.base())
+        self.id_at(end.min(other.index)).unwrap_or(self.base())
     }
 
     /// Adds entries of one epoch at the end, up to `last`.
     ///
     /// # Panics
     /// If `last` is not after the last entry, or is of a lower epoch.
-    pub fn extend(&mut self, last: Version) {
+    pub fn extend(&mut self, last: EntryId) {
         assert!(last.index > self.last.index, "new entries follow the last one");
         assert!(last.epoch >= self.last.epoch, "log epochs never fall");
         if last.epoch > self.last.epoch {
-            self.firsts.push(Version { epoch: last.epoch, index: self.last.index.next() });
+            self.firsts.push(EntryId { epoch: last.epoch, index: self.last.index.next() });
         }
         self.last = last;
     }
@@ -80,15 +80,15 @@ impl Shape {
     /// If that would cut below the base.
     pub fn cut_after(&mut self, index: Index) {
         assert!(index >= self.base().index, "what is applied is never cut");
-        if let Some(version) = self.version_at(index) {
+        if let Some(entry_id) = self.id_at(index) {
             self.firsts.retain(|first| first.index <= index);
-            self.last = version;
+            self.last = entry_id;
         }
     }
 
     /// Forgets everything up to `index`, which becomes the base.
     pub fn drop_through(&mut self, index: Index) {
-        if let Some(base) = self.version_at(index) {
+        if let Some(base) = self.id_at(index) {
             self.firsts.retain(|first| first.index > index);
             self.firsts.insert(0, base);
         }
@@ -101,17 +101,17 @@ mod tests {
 
     use super::*;
 
-    fn shape(base: Version, versions: &[(u64, u64)]) -> Shape {
-        let mut shape = Shape::empty(base);
-        for &(epoch, index) in versions {
-            shape.extend(Version::new(epoch, index));
+    fn epochs(base: EntryId, entry_ids: &[(u64, u64)]) -> EpochIndex {
+        let mut epochs = EpochIndex::empty(base);
+        for &(epoch, index) in entry_ids {
+            epochs.extend(EntryId::new(epoch, index));
         }
-        shape
+        epochs
     }
 
     #[test]
     fn hints_step_back_by_epochs() {
-        let log = shape(Version::new(1, 2), &[(1, 3), (1, 4), (3, 5), (3, 6), (4, 7)]);
+        let log = epochs(EntryId::new(1, 2), &[(1, 3), (1, 4), (3, 5), (3, 6), (4, 7)]);
         // (what the other has, what may be common)
         let table = [
             ((4, 9), (4, 7)),
@@ -123,45 +123,45 @@ mod tests {
             ((0, 9), (1, 2)),
         ];
         for (other, common) in table {
-            let hint = log.hint(Version::new(other.0, other.1));
-            assert_eq!(hint, Version::new(common.0, common.1), "against {other:?}");
+            let hint = log.hint(EntryId::new(other.0, other.1));
+            assert_eq!(hint, EntryId::new(common.0, common.1), "against {other:?}");
         }
     }
 
     proptest! {
         #[test]
-        fn a_shape_is_a_list_of_versions(
+        fn an_epoch_index_is_a_list_of_entry_ids(
             steps in prop::collection::vec((0u8..6, 0u64..20, 0u64..3), 0..60)
         ) {
-            let mut shape = Shape::default();
-            let mut base = Version::ZERO;
-            let mut list: Vec<Version> = Vec::new();
+            let mut epochs = EpochIndex::default();
+            let mut base = EntryId::ZERO;
+            let mut list: Vec<EntryId> = Vec::new();
             for (what, at, up) in steps {
                 let last = list.last().copied().unwrap_or(base);
                 match what {
                     0 => {
                         let index = Index(base.index.0 + at % (list.len() as u64 + 1));
-                        shape.cut_after(index);
-                        list.retain(|version| version.index <= index);
+                        epochs.cut_after(index);
+                        list.retain(|entry_id| entry_id.index <= index);
                     }
                     1 => {
                         let index = Index(base.index.0 + at % (list.len() as u64 + 1));
                         base = list.iter().find(|v| v.index == index).copied().unwrap_or(base);
-                        shape.drop_through(index);
-                        list.retain(|version| version.index > index);
+                        epochs.drop_through(index);
+                        list.retain(|entry_id| entry_id.index > index);
                     }
                     _ => {
-                        let next = Version::new(last.epoch.0 + up, last.index.0 + 1);
-                        shape.extend(next);
+                        let next = EntryId::new(last.epoch.0 + up, last.index.0 + 1);
+                        epochs.extend(next);
                         list.push(next);
                     }
                 }
-                prop_assert_eq!(shape.base(), base);
-                prop_assert_eq!(shape.last(), list.last().copied().unwrap_or(base));
-                for version in &list {
-                    prop_assert!(shape.holds(*version));
+                prop_assert_eq!(epochs.base(), base);
+                prop_assert_eq!(epochs.last(), list.last().copied().unwrap_or(base));
+                for entry_id in &list {
+                    prop_assert!(epochs.holds(*entry_id));
                 }
-                prop_assert_eq!(shape.version_at(shape.last().index.next()), None);
+                prop_assert_eq!(epochs.id_at(epochs.last().index.next()), None);
             }
         }
     }

@@ -4,18 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::{Answer, Command, KeyChange, Range, Txn, WatchPosition};
 use crate::entry::Token;
-use crate::ids::{ClusterId, Fingerprint, History, Index, LeaseId, NodeId, Revision, StoreId};
+use crate::entry_id::{EntryId, Promise};
+use crate::ids::{ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision};
 use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
 use crate::time::Millis;
-use crate::version::{Promise, Version};
 use crate::view::{Directory, NODES_MAX, View};
 
 /// The calls that nodes answer for clients.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
-pub trait Store {
+pub trait Kv {
     /// Reads keys, on any node. For a majority read, the node calls the coordinator.
     async fn read(read: Read) -> ReadReply;
     /// Changes the state. Coordinator only.
@@ -77,10 +77,10 @@ impl Read {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadReply {
     /// The result.
-    Found {
+    Served {
         answer: Answer,
         /// The last entry that the node had applied.
-        applied: Version,
+        applied: EntryId,
         /// The answering node.
         by: NodeId,
         /// For a weak read, how long ago the node last knew that it had everything committed.
@@ -100,7 +100,7 @@ pub struct Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChangeReply {
     /// The entry is committed. The command itself may have failed: see `answer`.
-    Applied { version: Version, answer: Answer },
+    Applied { entry_id: EntryId, answer: Answer },
     /// This attempt was not applied. An earlier attempt may have been.
     Refused(Refused),
     /// The outcome is unknown. Retrying with the same token is safe.
@@ -171,7 +171,7 @@ pub struct LeaseInfo {
     pub keys: Vec<Key>,
 }
 
-impl StoreResponse {
+impl KvResponse {
     /// Why the node refused the request, if it did.
     #[must_use]
     pub fn refused(&self) -> Option<&Refused> {
@@ -280,21 +280,21 @@ pub struct NodeStatus {
     /// Its id, once it is registered.
     pub node: Option<NodeId>,
     /// The name of its data directory.
-    pub store: StoreId,
-    /// The history of its data.
-    pub history: History,
+    pub disk_id: DiskId,
+    /// The incarnation of its data.
+    pub incarnation: Incarnation,
     pub role: Role,
     /// The newest active view it knows.
     pub view: Option<View>,
     pub promised: Promise,
     /// The last entry of its durable log.
-    pub position: Version,
-    pub applied: Version,
+    pub position: EntryId,
+    pub applied: EntryId,
     pub revision: Revision,
     /// The last entry in a checkpoint on disk.
-    pub durable_applied: Version,
+    pub durable_applied: EntryId,
     /// It lost data that it had acknowledged.
-    pub marked: bool,
+    pub lost_data: bool,
     /// Its state is missing or differs from the majority's, and is being replaced.
     pub needs_copy: bool,
     #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
