@@ -22,13 +22,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use hdrhistogram::Histogram;
 use rustix::event::{PollFd, PollFlags, poll};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::data::VALUE_BYTES;
 use crate::load::histogram;
 use crate::pace::nanos;
 use crate::processes::Processes;
 use crate::testbed::{Testbed, free_ports};
+
+/// The subcommand of this program that runs [`peer`].
+pub(crate) const PEER: &str = "peer";
 
 /// The length of the preallocated file. Appends start again from its beginning when it is full.
 const FILE_BYTES: u64 = 8 << 20;
@@ -39,18 +42,16 @@ const RECORD_BYTES: usize = 512;
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Medians, in microseconds.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Limit {
     pub(crate) round: u32,
     pub(crate) echo_us: f64,
     pub(crate) fdatasync_us: f64,
     pub(crate) peer_us: f64,
-    /// The minimal replicated write. Older results lack it.
-    #[serde(default)]
-    pub(crate) bare_us: Option<f64>,
-    /// The same with a thread for each log. Older results lack it.
-    #[serde(default)]
-    pub(crate) threaded_us: Option<f64>,
+    /// The minimal replicated write.
+    pub(crate) bare_us: f64,
+    /// The same with a thread for each log.
+    pub(crate) threaded_us: f64,
 }
 
 impl Limit {
@@ -65,7 +66,7 @@ pub(crate) fn measure(testbed: &Testbed, round: u32, window: Duration) -> Result
     let ports = free_ports(8)?;
     let this = std::env::current_exe()?;
     let mut peers = Processes::new(testbed);
-    let command = |port: u16| vec!["peer".to_owned(), port.to_string()];
+    let command = |port: u16| vec![PEER.to_owned(), port.to_string()];
     peers.start(&this, &command(ports[0]), &dir)?;
     let mut durable = command(ports[1]);
     durable.push(dir.join("peer").display().to_string());
@@ -90,26 +91,8 @@ pub(crate) fn measure(testbed: &Testbed, round: u32, window: Duration) -> Result
     let threaded = repeat(window, || round_trip(&mut threaded))?;
     let median = |times: &Histogram<u64>| times.value_at_quantile(0.5) as f64 / 1_000.0;
     let (echo_us, fdatasync_us, peer_us) = (median(&echo), median(&fdatasync), median(&peer));
-    let (bare_us, threaded_us) = (Some(median(&bare)), Some(median(&threaded)));
+    let (bare_us, threaded_us) = (median(&bare), median(&threaded));
     Ok(Limit { round, echo_us, fdatasync_us, peer_us, bare_us, threaded_us })
-}
-
-/// The latency of small appends in sequence.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Syncs {
-    pub(crate) seconds: f64,
-    pub(crate) p50_us: f64,
-    pub(crate) p99_us: f64,
-    pub(crate) max_us: f64,
-}
-
-/// Measures synced appends while nothing else runs.
-pub(crate) fn disk_alone(testbed: &Testbed, window: Duration) -> Result<Syncs> {
-    let mut log = Log::create(&testbed.empty_dir("disk")?.join("log"))?;
-    let times = repeat(window, || log.append())?;
-    let us = |quantile| times.value_at_quantile(quantile) as f64 / 1_000.0;
-    let (p50_us, p99_us, max_us) = (us(0.5), us(0.99), us(1.0));
-    Ok(Syncs { seconds: window.as_secs_f64(), p50_us, p99_us, max_us })
 }
 
 /// Echoes the messages of one connection, and returns when it closes. With a file, a message is synced before the

@@ -1,6 +1,5 @@
 //! The load generator: workers with one request in flight each, in a closed loop or at a fixed rate.
 
-use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
@@ -58,25 +57,6 @@ impl Load {
     }
 }
 
-/// The request with the highest latency.
-#[derive(Clone, Debug)]
-pub(crate) struct Slowest {
-    /// The time that its latency covers.
-    pub(crate) time: Range<Instant>,
-    /// How much of that time it waited for a free worker.
-    pub(crate) unsent: Duration,
-}
-
-impl Slowest {
-    fn none(now: Instant) -> Self {
-        Self { time: now..now, unsent: Duration::ZERO }
-    }
-
-    fn latency(&self) -> Duration {
-        self.time.end - self.time.start
-    }
-}
-
 /// The results of a load in one window.
 #[derive(Debug)]
 pub(crate) struct Measured {
@@ -86,7 +66,6 @@ pub(crate) struct Measured {
     pub(crate) window: Duration,
     /// From the sending of a request; at a fixed rate, from when it was due.
     pub(crate) latency_ns: Histogram<u64>,
-    pub(crate) slowest: Slowest,
     /// At a fixed rate: how late the generator's timer was.
     pub(crate) late_ns: Histogram<u64>,
     /// The longest time without any answer.
@@ -109,9 +88,6 @@ impl Measured {
         self.first_error = self.first_error.take().or(later.first_error);
         self.window += later.window;
         self.latency_ns.add(&later.latency_ns)?;
-        if later.slowest.latency() > self.slowest.latency() {
-            self.slowest = later.slowest;
-        }
         self.late_ns.add(&later.late_ns)?;
         self.silence = self.silence.max(later.silence);
         self.servers_cpu += later.servers_cpu;
@@ -158,7 +134,6 @@ struct Counts {
     from: Option<Instant>,
     to: Option<Instant>,
     latency_ns: Histogram<u64>,
-    slowest: Slowest,
     late_ns: Histogram<u64>,
     errors: u64,
     first_error: Option<String>,
@@ -206,7 +181,6 @@ impl RunningLoad {
                 from: None,
                 to: None,
                 latency_ns: histogram()?,
-                slowest: Slowest::none(now),
                 late_ns: histogram()?,
                 errors: 0,
                 first_error: None,
@@ -235,7 +209,6 @@ impl RunningLoad {
         let cpu = [store.processes().cpu(), own_cpu(), machine_cpu()];
         let at = Instant::now();
         counts.latency_ns.reset();
-        counts.slowest = Slowest::none(at);
         counts.late_ns.reset();
         (counts.from, counts.to) = (Some(at), None);
         (counts.last_answer, counts.silence) = (at, Duration::ZERO);
@@ -280,7 +253,6 @@ impl RunningLoad {
             first_error: counts.first_error.take(),
             window,
             latency_ns,
-            slowest: counts.slowest.clone(),
             late_ns: std::mem::replace(&mut counts.late_ns, histogram()?),
             silence: counts.silence,
             servers_cpu,
@@ -398,9 +370,6 @@ impl Shared {
                 if counts.is_in_window(due.unwrap_or(now)) {
                     let from = due.unwrap_or(sent);
                     counts.latency_ns.saturating_record(nanos(now - from));
-                    if now - from > counts.slowest.latency() {
-                        counts.slowest = Slowest { time: from..now, unsent: sent - from };
-                    }
                 }
                 if counts.is_in_window(now) {
                     counts.silence = counts.silence.max(now - counts.last_answer);

@@ -5,9 +5,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Machine {
     pub(crate) cores: usize,
     pub(crate) processor: String,
@@ -40,7 +40,7 @@ impl Machine {
 }
 
 /// The major and minor number of the block device that holds a directory.
-pub(crate) fn device(dir: &Path) -> Result<(u64, u64)> {
+fn device(dir: &Path) -> Result<(u64, u64)> {
     let device = fs::metadata(dir)?.dev();
     // The encoding of glibc's `makedev`.
     Ok(((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00)))

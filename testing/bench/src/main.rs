@@ -8,12 +8,12 @@
 //!
 //! * `store`: the traits of a store and a connection; `stores`: their implementations; `pipelined`: a pipelined
 //!   connection, for the protocols that are implemented here.
-//! * `data`: keys and values; `load`: the load generator; `pace`: its fixed rate; `rows`: the list of loads;
-//!   `limit`: the latency that kernel and disk allow; `trials`: all other measurements, such as failover.
+//! * `data`: keys and values; `load`: the load generator; `pace`: its fixed rate; `sample`: the figures of one
+//!   load; `rows`: the list of loads; `limit`: the latency that kernel and disk allow; `trials`: all other
+//!   measurements, such as failover.
 //! * `testbed`: scratch directories and free ports; `processes`: the processes of a cluster; `machine`: a
-//!   description of the hardware; `machine_stalls`, `cpu_stalls`: stalls of disk and processors during a long run.
-//! * `results`: the results file; `document`, `goals`, `plots`: tables, targets and charts made from it.
-//! * `perf`, `flame`: the summary and the flame graphs of `testing/bench/profile`.
+//!   description of the hardware.
+//! * `results`: everything that a run measured; `tables`, `picture`: the same as Markdown and as SVG.
 //!
 //! Deliberately absent: several load generators, and real networks.
 
@@ -23,33 +23,29 @@ mod pipelined;
 mod data;
 mod load;
 mod pace;
+mod sample;
 mod rows;
 mod limit;
 mod trials;
 mod testbed;
 mod processes;
 mod machine;
-mod machine_stalls;
-mod cpu_stalls;
 mod results;
-mod document;
-mod goals;
-mod plots;
-mod perf;
-mod flame;
+mod tables;
+mod picture;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
 use crate::data::{Data, KEYS};
 use crate::load::Times;
 use crate::machine::Machine;
-use crate::results::{Results, of_round};
+use crate::results::Results;
 use crate::rows::{LOADS, ROWS, Row};
 use crate::store::{Facts, Store};
 use crate::stores::etcd::Etcd;
@@ -59,9 +55,7 @@ use crate::stores::redis::Redis;
 use crate::stores::zookeeper::ZooKeeper;
 use crate::testbed::Testbed;
 use crate::trials::failover::Loss;
-use crate::trials::{
-    Sizes, TRIALS, catch_up, checkpoint, failover, memory, nodes, pair, restart, stalls,
-};
+use crate::trials::{Sizes, TRIALS, catch_up, checkpoint, failover, memory, nodes, pair, restart};
 
 /// Every store, in the order of the tables.
 const STORES: &[&str] =
@@ -79,18 +73,12 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure, and write the results; if an option is given twice, the last one counts
+    /// Measure, and print the results; if an option is given twice, the last one counts
     #[command(args_override_self = true)]
     Measure(Measure),
-    /// Write the tables of a run into the document
-    Document { results: PathBuf, document: PathBuf },
-    /// Merge rows that were measured again into the results of a full run
-    Again { whole: PathBuf, later: PathBuf },
-    /// Draw a flame graph of profiler samples, and print a summary
-    Flame(flame::Options),
     /// Echo messages on one connection, for the row "limit". With a file, sync it before each answer; with
     /// members, wait for two of the three logs
-    Principal {
+    Peer {
         port: u16,
         file: Option<PathBuf>,
         #[arg(long)]
@@ -109,9 +97,12 @@ struct Measure {
     /// Where the stores keep their data; must be on a disk
     #[arg(long)]
     scratch: PathBuf,
-    /// The file for the results
+    /// The file for the raw results, as JSON
     #[arg(long)]
     out: PathBuf,
+    /// Draw the throughput into this SVG file
+    #[arg(long)]
+    picture: Option<PathBuf>,
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=50))]
     rounds: u32,
     /// How long each row is measured
@@ -125,16 +116,6 @@ struct Measure {
     /// Only these stores
     #[arg(long = "store", value_parser = clap::builder::PossibleValuesParser::new(STORES))]
     stores: Vec<String>,
-    /// A remark for the document, such as what else ran on the machine
-    #[arg(long = "note")]
-    notes: Vec<String>,
-    #[arg(long, default_value = "")]
-    date: String,
-    #[arg(long, default_value = "")]
-    commit: String,
-    /// These results will replace rows of a full run: refuse rows that must be measured together with others
-    #[arg(long, requires = "rows")]
-    again: bool,
     /// Only these rows
     rows: Vec<String>,
 }
@@ -151,18 +132,7 @@ fn main() -> Result<()> {
         Command::Measure(args) => {
             tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(args))
         }
-        Command::Again { whole, later } => {
-            let mut results = read(&whole)?;
-            results.merge_rerun(read(&later)?)?;
-            write(&results, &whole)
-        }
-        Command::Document { results, document } => {
-            let results = read(&results)?;
-            plots::write(&results, &document.with_file_name("images"))?;
-            document::write(&results, &document)
-        }
-        Command::Flame(options) => flame::run(&options),
-        Command::Principal { port, file, member, log_thread } => {
+        Command::Peer { port, file, member, log_thread } => {
             limit::peer(port, file, &member, log_thread)
         }
     }
@@ -174,15 +144,11 @@ async fn run(args: Measure) -> Result<()> {
         let is_load = !TRIALS.contains(&name);
         args.rows.is_empty() || is_named(name) || is_load && is_named(LOADS)
     };
-    // Rows that can be measured again without the others.
-    let alone: Vec<_> = [LOADS].into_iter().chain(TRIALS.iter().copied()).collect();
-    let known: Vec<_> =
-        ROWS.iter().map(|row| row.name).chain([LIMIT]).chain(alone.iter().copied()).collect();
+    let mut known: Vec<_> = ROWS.iter().map(|row| row.name).collect();
+    known.extend([LIMIT, LOADS]);
+    known.extend(TRIALS);
     if let Some(row) = args.rows.iter().find(|row| !known.contains(&row.as_str())) {
         bail!("there is no row '{row}'; there are {}", known.join(", "));
-    }
-    if let Some(row) = args.rows.iter().find(|row| args.again && !alone.contains(&row.as_str())) {
-        bail!("'{row}' cannot be measured again alone; these can: {}", alone.join(", "));
     }
     let rows: Vec<_> = ROWS.iter().copied().filter(|row| wants(row.name)).collect();
     let testbed = Testbed::new(&args.scratch, &args.quorate)?;
@@ -200,9 +166,6 @@ async fn run(args: Measure) -> Result<()> {
         },
         results: Results {
             machine,
-            date: args.date,
-            commit: args.commit,
-            notes: args.notes,
             rounds: args.rounds,
             window_seconds: args.seconds,
             warm_seconds: args.warm,
@@ -226,11 +189,16 @@ async fn run(args: Measure) -> Result<()> {
         run.trial(trial, &stores, &args.sizes).await;
         write(&run.results, &args.out)?;
     }
+    print!("{}", tables::markdown(&run.results)?);
+    if let Some(path) = &args.picture {
+        ensure!(
+            !run.results.samples.is_empty(),
+            "no load was measured, so there is nothing to draw"
+        );
+        fs::write(path, picture::draw(&run.results))
+            .with_context(|| format!("{}", path.display()))?;
+    }
     Ok(())
-}
-
-fn read(path: &Path) -> Result<Results> {
-    serde_json::from_str(&fs::read_to_string(path)?).with_context(|| format!("{}", path.display()))
 }
 
 fn write(results: &Results, path: &Path) -> Result<()> {
@@ -242,7 +210,7 @@ fn write(results: &Results, path: &Path) -> Result<()> {
 }
 
 /// Evaluates an expression with the type of a store, chosen by name.
-macro_rules! with_disk {
+macro_rules! with_store {
     ($name:expr, $store:ident => $call:expr) => {
         match $name {
             Etcd::NAME => {
@@ -284,7 +252,7 @@ struct Run {
 impl Run {
     /// Records the version and settings of a store. Returns `false` if it cannot be measured.
     fn probe(&mut self, name: &str) -> bool {
-        let facts: Result<Facts> = with_disk!(name, S => S::facts(&self.testbed));
+        let facts: Result<Facts> = with_store!(name, S => S::facts(&self.testbed));
         match facts {
             Ok(facts) => self.results.stores.push(facts),
             Err(error) => {
@@ -300,11 +268,12 @@ impl Run {
             return;
         }
         let Self { testbed, data, rows, times, results } = self;
-        let done = with_disk!(name, S => {
-            rows::round::<S>(testbed, data, rows, *times, round, results).await
+        let done = with_store!(name, S => {
+            rows::round::<S>(testbed, data, rows, *times, round, &mut results.samples).await
         });
-        if let Err(error) = done {
-            self.leave_out(&(name.to_owned() + &of_round(round)), &error);
+        match done {
+            Ok(memory) => self.results.memory.push(memory),
+            Err(error) => self.leave_out(&format!("{name}, round {round}"), &error),
         }
     }
 
@@ -324,7 +293,6 @@ impl Run {
             trials::CATCH_UP => self.catch_up(sizes).await,
             trials::MEMORY => self.memory(stores, sizes).await,
             trials::NODES => self.nodes().await,
-            trials::STALLS => self.stalls(sizes).await,
             trials::CHECKPOINT => self.checkpoints(sizes).await,
             trials::TLS => self.tls().await,
             trials::RESTART => self.restarts(sizes).await,
@@ -347,7 +315,7 @@ impl Run {
         for name in stores {
             let (testbed, data) = (&self.testbed, &self.data);
             let done =
-                with_disk!(*name, S => failover::measure::<S>(testbed, data, rounds, loss).await);
+                with_store!(*name, S => failover::measure::<S>(testbed, data, rounds, loss).await);
             match done {
                 Ok(gaps) => {
                     eprintln!("{row}  {name}: {:?} ms", gaps.gaps_ms);
@@ -376,7 +344,7 @@ impl Run {
         let many = Arc::new(Data::new(usize::try_from(keys)?));
         for name in stores.iter().filter(|name| [Quorate::NAME, Etcd::NAME].contains(name)) {
             let testbed = &self.testbed;
-            let done = with_disk!(*name, S => memory::measure::<S>(testbed, &many, keys).await);
+            let done = with_store!(*name, S => memory::measure::<S>(testbed, &many, keys).await);
             match done {
                 Ok(measured) => {
                     eprintln!("memory  {measured:?}");
@@ -398,14 +366,6 @@ impl Run {
                 self.results.nodes.push(cost);
             }
         }
-        Ok(())
-    }
-
-    async fn stalls(&mut self, sizes: &Sizes) -> Result<()> {
-        let Self { testbed, data, times, .. } = self;
-        let stalls = stalls::measure(testbed, data, *times, sizes).await?;
-        eprintln!("stalls  {stalls:?}");
-        self.results.stalls = Some(stalls);
         Ok(())
     }
 
@@ -438,5 +398,17 @@ impl Run {
     fn leave_out(&mut self, what: &str, why: &anyhow::Error) {
         eprintln!("left out: {what}: {why:#}");
         self.results.left_out.push((what.to_owned(), format!("{why:#}")));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_row_limit_can_start_its_peers() {
+        let args = ["quorate-bench", limit::PEER, "7000", "log", "--member=7001", "--log-thread"];
+        let cli = Cli::try_parse_from(args).unwrap();
+        assert!(matches!(cli.command, Command::Peer { port: 7000, log_thread: true, .. }));
     }
 }

@@ -139,20 +139,11 @@ pub(crate) fn own_cpu() -> Duration {
 
 /// The processor time that the machine was busy, including steal time.
 pub(crate) fn machine_cpu() -> Duration {
-    // user nice system idle iowait irq softirq steal
-    machine_ticks(|at| ![3, 4].contains(&at))
-}
-
-/// The processor time that the host took from this virtual machine.
-pub(crate) fn stolen_cpu() -> Duration {
-    machine_ticks(|at| at == 7)
-}
-
-fn machine_ticks(is_wanted: impl Fn(usize) -> bool) -> Duration {
     let text = fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = text.lines().next().unwrap_or_default().split_whitespace().skip(1);
     let times = fields.map_while(|field| field.parse::<u64>().ok()).take(8).enumerate();
-    let ticks: u64 = times.filter(|(at, _)| is_wanted(*at)).map(|(_, ticks)| ticks).sum();
+    // The fields: user, nice, system, idle, iowait, irq, softirq, steal.
+    let ticks: u64 = times.filter(|(at, _)| ![3, 4].contains(at)).map(|(_, ticks)| ticks).sum();
     Duration::from_millis(10 * ticks)
 }
 

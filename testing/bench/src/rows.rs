@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use serde::Serialize;
 
 use crate::data::{Data, Filling, fill};
-use crate::load::{Action, Load, Measured, Times, drive};
-use crate::results::{Memory, Results, Sample};
+use crate::load::{Action, Load, Times, drive};
+use crate::sample::Sample;
 use crate::store::Store;
 use crate::testbed::Testbed;
 
@@ -38,7 +39,7 @@ impl Row {
 /// A rate that every store can sustain.
 const RATE: u32 = 5_000;
 
-/// Selects all rows below and "limit". They are compared with one another, so they must come from the same run.
+/// Selects all rows below and "limit".
 pub(crate) const LOADS: &str = "loads";
 
 pub(crate) const ROWS: &[Row] = &[
@@ -100,22 +101,34 @@ pub(crate) const ROWS: &[Row] = &[
     },
 ];
 
-/// Starts a store, fills it, runs the loads, and stops it.
+/// The resident memory of a store in one round: after it was filled, and after all loads.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Memory {
+    pub(crate) round: u32,
+    pub(crate) store: String,
+    pub(crate) filled_largest_mb: f64,
+    pub(crate) filled_total_mb: f64,
+    pub(crate) after_largest_mb: f64,
+    pub(crate) after_total_mb: f64,
+}
+
+/// Starts a store, fills it, runs the loads, and stops it. Appends to `samples` after each load, so that a later
+/// failure loses nothing.
 pub(crate) async fn round<S: Store>(
     testbed: &Testbed,
     data: &Arc<Data>,
     rows: &[Row],
     times: Times,
     round: u32,
-    results: &mut Results,
-) -> Result<()> {
+    samples: &mut Vec<Sample>,
+) -> Result<Memory> {
     let mut store = S::start(testbed).await.context("starting")?;
     fill(&store, data, Filling::Separate).await?;
     let filled = store.processes().resident();
     warm_up(&mut store, data, times.warm).await?;
     for row in rows {
         let measured = drive(&mut store, data, row.load(round), times).await.context(row.name)?;
-        let sample = sample(S::NAME, row.name, round, measured);
+        let sample = Sample::new(S::NAME, row.name, round, measured);
         eprintln!(
             "round {round}  {:<10} {:<13} {:>9.0}/s  p50 {:>7.0} us  p99 {:>7.0} us  {} errors",
             sample.store,
@@ -125,58 +138,25 @@ pub(crate) async fn round<S: Store>(
             sample.p99_us,
             sample.errors
         );
-        results.samples.push(sample);
+        samples.push(sample);
     }
     let after = store.processes().resident();
     let mb = |kb: u64| kb as f64 / 1_024.0;
-    results.memory.push(Memory {
+    Ok(Memory {
         round,
         store: S::NAME.to_owned(),
         filled_largest_mb: mb(filled.largest_kb),
         filled_total_mb: mb(filled.total_kb),
         after_largest_mb: mb(after.largest_kb),
         after_total_mb: mb(after.total_kb),
-    });
-    Ok(())
+    })
 }
 
 /// Runs unmeasured reads and writes, mainly for the JIT compiler of ZooKeeper's JVM.
-pub(crate) async fn warm_up<S: Store>(
-    store: &mut S,
-    data: &Arc<Data>,
-    warm: Duration,
-) -> Result<()> {
+async fn warm_up<S: Store>(store: &mut S, data: &Arc<Data>, warm: Duration) -> Result<()> {
     let times = Times { warm: Duration::ZERO, window: warm };
     for action in [Action::Write, Action::Read] {
         drive(store, data, Load::separate(action), times).await.context("warming up")?;
     }
     Ok(())
-}
-
-/// Converts the results of a load for the results file.
-pub(crate) fn sample(store: &str, row: &str, round: u32, measured: Measured) -> Sample {
-    let busy = |cpu: Duration| cpu.as_secs_f64() / measured.window.as_secs_f64();
-    let late_us = |quantile| measured.late_ns.value_at_quantile(quantile) as f64 / 1_000.0;
-    Sample {
-        round,
-        store: store.to_owned(),
-        row: row.to_owned(),
-        operations: measured.operations,
-        errors: measured.errors,
-        per_second: measured.per_second(),
-        p50_us: measured.us(0.5),
-        p99_us: measured.us(0.99),
-        p999_us: measured.us(0.999),
-        p9999_us: measured.us(0.9999),
-        max_us: measured.us(1.0),
-        silence_us: measured.silence.as_secs_f64() * 1e6,
-        late_p99_us: late_us(0.99),
-        late_max_us: late_us(1.0),
-        servers_us_per_operation: measured.servers_cpu.as_secs_f64() * 1e6
-            / measured.operations as f64,
-        servers_busy: busy(measured.servers_cpu),
-        generator_busy: busy(measured.generator_cpu),
-        others_busy: busy(measured.others_cpu),
-        first_error: measured.first_error,
-    }
 }

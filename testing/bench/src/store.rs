@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::processes::Processes;
 use crate::testbed::Testbed;
@@ -61,8 +61,8 @@ pub(crate) trait Connection: Clone + Send + 'static {
     }
 }
 
-/// The description of a store in the document.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// The description of a store in the tables.
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Facts {
     /// The name on the command line and in the samples.
     pub(crate) name: String,

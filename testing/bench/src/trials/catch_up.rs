@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::data::{Data, Filling, fill};
@@ -27,7 +27,7 @@ const WRITES_PER_SECOND_MIN: u64 = 2_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The results. Rates are in writes per second.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct CatchUp {
     pub(crate) missed_writes: u64,
     /// The entries that its log lacked when it started again.

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::data::{Data, Filling, fill};
 use crate::load::{Measured, RunningLoad};
-use crate::results::Sample;
-use crate::rows::{ROWS, sample};
+use crate::rows::ROWS;
+use crate::sample::Sample;
 use crate::store::Store;
 use crate::stores::quorate::Quorate;
 use crate::testbed::Testbed;
@@ -24,7 +24,7 @@ pub(super) const AFTERMATH: Duration = Duration::from_secs(2);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// One load, split by whether any node was writing a checkpoint.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Checkpoints {
     pub(crate) between: Sample,
     pub(crate) during: Sample,
@@ -64,7 +64,7 @@ pub(crate) async fn measure(
                 none => *none = Some(measured),
             }
         }
-        let [between, during] = sums.map(|sum| Some(sample(Quorate::NAME, row.name, 1, sum?)));
+        let [between, during] = sums.map(|sum| Some(Sample::new(Quorate::NAME, row.name, 1, sum?)));
         let both = between.zip(during).map(|(between, during)| Checkpoints { between, during });
         all.push(both.context("no checkpoint began or ended; raise --checkpoint-minutes")?);
     }

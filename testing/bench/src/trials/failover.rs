@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use rustix::process::Signal;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::data::{Data, Filling, Rng, fill};
@@ -23,15 +23,13 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// The gaps of one store, one for each round.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct Failover {
     pub(crate) store: String,
     pub(crate) gaps_ms: Vec<f64>,
     /// The longest gap until the cluster was healthy again.
-    #[serde(default)]
     pub(crate) with_return_ms: Vec<f64>,
     /// How long the leader's process took to end.
-    #[serde(default)]
     pub(crate) ended_ms: Vec<f64>,
 }
 

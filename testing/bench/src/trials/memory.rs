@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::sleep;
 
 use crate::data::{Data, Filling, fill};
 use crate::store::Store;
 use crate::testbed::Testbed;
 
-/// How long a disk idles after it was filled.
+/// How long a store idles after it was filled.
 const REST: Duration = Duration::from_secs(10);
 
 /// The resident memory of one store. Each pair of figures is from right after it was filled, and after an idle time.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct ManyKeys {
     pub(crate) store: String,
     pub(crate) keys: u32,

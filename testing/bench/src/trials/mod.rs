@@ -6,8 +6,7 @@
 //! * `restart`: how soon a node serves after its start;
 //! * `pair`: what ten million keys cost, and what TLS costs;
 //! * `checkpoint`: what a checkpoint adds to the latency;
-//! * `nodes`: the cost of a write with seven nodes;
-//! * `stalls`: the slowest write in ten minutes at half load.
+//! * `nodes`: the cost of a write with seven nodes.
 
 pub(crate) mod catch_up;
 pub(crate) mod checkpoint;
@@ -16,7 +15,6 @@ pub(crate) mod memory;
 pub(crate) mod nodes;
 pub(crate) mod pair;
 pub(crate) mod restart;
-pub(crate) mod stalls;
 
 use clap::Args;
 
@@ -27,7 +25,6 @@ pub(crate) const HANG: &str = "hang";
 pub(crate) const CATCH_UP: &str = "catch-up";
 pub(crate) const MEMORY: &str = "memory";
 pub(crate) const NODES: &str = "nodes";
-pub(crate) const STALLS: &str = "stalls";
 pub(crate) const KEYS: &str = "keys";
 pub(crate) const TLS: &str = "tls";
 pub(crate) const RESTART: &str = "restart";
@@ -35,7 +32,7 @@ pub(crate) const CHECKPOINT: &str = "checkpoint";
 
 /// All trials, in running order.
 pub(crate) const TRIALS: &[&str] =
-    &[FAILOVER, HAND_OVER, HANG, CATCH_UP, MEMORY, NODES, STALLS, CHECKPOINT, TLS, RESTART, KEYS];
+    &[FAILOVER, HAND_OVER, HANG, CATCH_UP, MEMORY, NODES, CHECKPOINT, TLS, RESTART, KEYS];
 
 /// Sizes and durations of the trials.
 #[derive(Clone, Debug, Args)]
@@ -52,15 +49,9 @@ pub(crate) struct Sizes {
     /// With how many keys throughput is measured (rows "keys" and "restart")
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1_000..=20_000_000))]
     pub(crate) keys_many: u32,
-    /// How many minutes the run at half load takes (row "stalls")
-    #[arg(long, default_value_t = 10.0, value_parser = minutes)]
-    pub(crate) stall_minutes: f64,
     /// How many minutes each load takes (row "checkpoint")
     #[arg(long, default_value_t = 4.0, value_parser = minutes)]
     pub(crate) checkpoint_minutes: f64,
-    /// Skip Redis in the row "stalls", which halves its time
-    #[arg(long)]
-    pub(crate) stalls_alone: bool,
 }
 
 fn minutes(text: &str) -> Result<f64, String> {

@@ -3,12 +3,11 @@
 use std::sync::Arc;
 
 use anyhow::Result;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::data::{Data, Filling, fill};
 use crate::load::{Action, Load, Times, drive};
-use crate::results::Sample;
-use crate::rows::sample;
+use crate::sample::Sample;
 use crate::store::Store;
 use crate::stores::quorate::{Quorate, Setup};
 use crate::testbed::Testbed;
@@ -18,7 +17,7 @@ pub(crate) const FEW: usize = 3;
 pub(crate) const MANY: usize = 7;
 
 /// The writes of 64 clients on a cluster of this size.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Nodes {
     pub(crate) nodes: usize,
     pub(crate) sample: Sample,
@@ -34,5 +33,5 @@ pub(crate) async fn measure(
     let mut store = Quorate::start_with(testbed, Setup { nodes, ..Setup::default() }).await?;
     fill(&store, data, Filling::Separate).await?;
     let measured = drive(&mut store, data, Load::separate(Action::Write), times).await?;
-    Ok(Nodes { nodes, sample: sample(Quorate::NAME, super::NODES, round, measured) })
+    Ok(Nodes { nodes, sample: Sample::new(Quorate::NAME, super::NODES, round, measured) })
 }

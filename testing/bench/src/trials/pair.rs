@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use crate::data::{Data, Filling, KEYS, fill};
 use crate::load::{Times, drive};
-use crate::results::{Sample, Spread};
-use crate::rows::{ROWS, sample};
+use crate::rows::ROWS;
+use crate::sample::{Sample, Spread};
 use crate::store::Store;
 use crate::stores::quorate::{Quorate, Setup};
 use crate::testbed::Testbed;
@@ -26,7 +26,7 @@ const TURN_DIVISOR: u32 = 5;
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The same loads on two clusters.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Pair {
     /// With [`KEYS`] keys, and without TLS.
     pub(crate) usual: Side,
@@ -34,7 +34,7 @@ pub(crate) struct Pair {
 }
 
 /// The results of one cluster.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Side {
     pub(crate) keys: usize,
     pub(crate) samples: Vec<Sample>,
@@ -81,7 +81,7 @@ pub(crate) async fn measure(
                 let Cluster { store, data, samples } = &mut turns[turn];
                 let measured =
                     drive(store, data, row.load(round), times).await.context(row.name)?;
-                samples.push(sample(Quorate::NAME, row.name, round, measured));
+                samples.push(Sample::new(Quorate::NAME, row.name, round, measured));
             }
             turns.reverse();
         }

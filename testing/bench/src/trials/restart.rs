@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use tokio::time::timeout;
 
 use crate::data::{Data, Filling, Rng, VALUE_BYTES, fill};
@@ -21,7 +21,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(50);
 const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The time until the first majority read was answered, in each round.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize)]
 pub(crate) struct Restarts {
     pub(crate) keys: u32,
     pub(crate) seconds: Vec<f64>,

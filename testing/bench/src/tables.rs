@@ -1,37 +1,22 @@
-//! Writes the tables between the markers in `docs/performance.md`. The rest of the document is written by hand.
+//! Formats the results as Markdown tables. A row that was not measured gets no table.
 
 mod trials;
 
 use std::fmt::Write;
-use std::fs;
-use std::path::Path;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 
 use crate::data::{KEYS, VALUE_BYTES};
-use crate::goals::{goals, ratio};
-use crate::machine::Machine;
-use crate::results::{Memory, Rerun, Results, Sample, Spread};
-use crate::rows::{ROWS, Row};
+use crate::limit::Limit;
+use crate::results::Results;
+use crate::rows::{Memory, ROWS, Row};
+use crate::sample::{Sample, Spread};
 use crate::store::Facts;
 
-const BEGIN: &str = "<!-- begin: written by testing/bench/run -->";
-const END: &str = "<!-- end: written by testing/bench/run -->";
-
-/// Replaces the tables in the document.
-pub(crate) fn write(results: &Results, document: &Path) -> Result<()> {
-    let text = fs::read_to_string(document).with_context(|| format!("{}", document.display()))?;
-    let (before, rest) = text.split_once(BEGIN).context("the document has no begin marker")?;
-    let (_, after) = rest.split_once(END).context("the document has no end marker")?;
-    fs::write(document, format!("{before}{BEGIN}\n\n{}{END}{after}", tables(results)?))?;
-    Ok(())
-}
-
-fn tables(results: &Results) -> Result<String> {
+pub(crate) fn markdown(results: &Results) -> Result<String> {
     let mut text = String::new();
     run(&mut text, results)?;
     stores(&mut text, results)?;
-    goals_table(&mut text, results)?;
     limit(&mut text, results)?;
     for row in ROWS {
         if results.samples.iter().any(|sample| sample.row == row.name) {
@@ -52,7 +37,6 @@ fn run(text: &mut String, results: &Results) -> Result<()> {
     let machine = &results.machine;
     writeln!(text, "### The run\n")?;
     writeln!(text, "| | |\n| --- | --- |")?;
-    writeln!(text, "| when | {}, commit {} |", results.date, results.commit)?;
     let (cores, gb) = (machine.cores, machine.memory_gb);
     writeln!(text, "| machine | {cores} cores ({}), {gb} GB |", machine.processor)?;
     writeln!(text, "| kernel | {} |", machine.kernel)?;
@@ -67,18 +51,6 @@ fn run(text: &mut String, results: &Results) -> Result<()> {
         "| data | {} keys with values of {VALUE_BYTES} bytes, in random order |",
         count(KEYS as f64)
     )?;
-    for Rerun { rows, date, commit, notes, machine: later } in &results.again {
-        let mut cells = vec![format!("{}: {date}, commit {commit}", rows.join(", "))];
-        let other = later.as_ref().filter(|later| *later != machine);
-        cells.extend(other.map(|Machine { cores, processor, memory_gb, kernel, .. }| {
-            format!("on {cores} cores ({processor}), {memory_gb} GB, kernel {kernel}")
-        }));
-        cells.extend_from_slice(notes);
-        writeln!(text, "| **measured later** | {} |", cells.join("; "))?;
-    }
-    for note in &results.notes {
-        writeln!(text, "| note | {note} |")?;
-    }
     for (what, why) in &results.left_out {
         writeln!(text, "| **not measured** | {what}: {} |", why.replace(['|', '\n'], " "))?;
     }
@@ -96,29 +68,8 @@ fn stores(text: &mut String, results: &Results) -> Result<()> {
     Ok(())
 }
 
-fn goals_table(text: &mut String, results: &Results) -> Result<()> {
-    let goals = goals(results);
-    writeln!(text, "### The goals\n")?;
-    writeln!(
-        text,
-        "Ratios are computed within each round, since the speed of the machine varies: the median, \
-         with the lowest and the highest in brackets. For latency and processor time lower is \
-         better, for the rest higher.\n"
-    )?;
-    writeln!(text, "| | minimum | goal | measured | |\n| --- | --- | --- | --- | --- |")?;
-    for goal in &goals {
-        let (at_least, aim) = (goal.at_least.shown(), goal.aim.shown());
-        let (measured, verdict) = (goal.shown(), goal.verdict());
-        writeln!(text, "| {} | {at_least} | {aim} | {measured} | {verdict} |", goal.what)?;
-    }
-    let missed = goals.iter().filter(|goal| goal.is_missed()).count();
-    let measured = goals.iter().filter(|goal| goal.measured.is_some()).count();
-    writeln!(text, "\n{measured} of {} measured, {missed} missed the minimum.\n", goals.len())?;
-    Ok(())
-}
-
 fn limit(text: &mut String, results: &Results) -> Result<()> {
-    let of = |figure: fn(&crate::limit::Limit) -> f64| {
+    let of = |figure: fn(&Limit) -> f64| {
         Spread::of(results.limits.iter().map(figure)).map_or_else(String::new, us)
     };
     if results.limits.is_empty() {
@@ -131,16 +82,12 @@ fn limit(text: &mut String, results: &Results) -> Result<()> {
     let fdatasync = of(|limit| limit.fdatasync_us);
     writeln!(text, "| one fdatasync into a preallocated file | {fdatasync} |")?;
     writeln!(text, "| one peer round trip with fdatasync | {} |", of(|limit| limit.peer_us))?;
-    let total = of(crate::limit::Limit::total_us);
+    let total = of(Limit::total_us);
     writeln!(text, "| **limit**: the echo plus the slower of the other two | {total} |")?;
-    let bare = results.limits.iter().filter_map(|limit| limit.bare_us);
-    if let Some(bare) = Spread::of(bare) {
-        writeln!(text, "| a write replicated by three minimal processes | {} |", us(bare))?;
-    }
-    let threaded = results.limits.iter().filter_map(|limit| limit.threaded_us);
-    if let Some(threaded) = Spread::of(threaded) {
-        writeln!(text, "| the same with a thread for each log | {} |", us(threaded))?;
-    }
+    let bare = of(|limit| limit.bare_us);
+    writeln!(text, "| a write replicated by three minimal processes | {bare} |")?;
+    let threaded = of(|limit| limit.threaded_us);
+    writeln!(text, "| the same with a thread for each log | {threaded} |")?;
     writeln!(text)?;
     Ok(())
 }
@@ -166,7 +113,7 @@ fn load(text: &mut String, results: &Results, row: &str) -> Result<()> {
             .filter(|sample| sample.store == *name && sample.row == row)
             .map(|sample| sample.errors)
             .sum();
-        let against = match ratio(results, row, name, |sample| sample.per_second) {
+        let against = match results.ratio(row, name, |sample| sample.per_second) {
             Some(ratio) if name != "quorate" => format!("{:.2}x", ratio.median),
             _ => String::new(),
         };
@@ -275,6 +222,33 @@ pub(crate) fn count(figure: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_of_one_row_prints_only_its_table() {
+        let facts = |name: &str| Facts {
+            name: name.to_owned(),
+            store: name.to_owned(),
+            ..Facts::default()
+        };
+        let sample = |store: &str, per_second| Sample {
+            round: 1,
+            store: store.to_owned(),
+            row: "write-64".to_owned(),
+            per_second,
+            ..Sample::default()
+        };
+        let results = Results {
+            rounds: 1,
+            stores: vec![facts("quorate"), facts("etcd")],
+            samples: vec![sample("quorate", 3_000.0), sample("etcd", 1_500.0)],
+            ..Results::default()
+        };
+        let text = markdown(&results).unwrap();
+        let headings: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("### ")).collect();
+        assert_eq!(headings, ["The run", "Write, 64 clients, one connection for each"]);
+        let etcd = text.lines().find(|line| line.starts_with("| etcd | 1,500 ")).unwrap();
+        assert!(etcd.ends_with("| 2.00x |"), "{etcd}");
+    }
 
     #[test]
     fn thousands_are_separated() {

@@ -6,13 +6,12 @@ use anyhow::Result;
 
 use super::count;
 use crate::data::{KEYS, VALUE_BYTES};
-use crate::goals::{CPU, RATE};
-use crate::results::{Results, Sample, Spread};
+use crate::results::Results;
 use crate::rows::ROWS;
+use crate::sample::{Sample, Spread};
 use crate::trials::checkpoint::Checkpoints;
 use crate::trials::failover::Failover;
 use crate::trials::pair::Pair;
-use crate::trials::stalls::{OtherDisk, Part};
 
 pub(super) fn write(text: &mut String, results: &Results) -> Result<()> {
     gaps(
@@ -43,7 +42,6 @@ pub(super) fn write(text: &mut String, results: &Results) -> Result<()> {
     catch_up(text, results)?;
     memory(text, results)?;
     nodes(text, results)?;
-    stalls(text, results)?;
     checkpoints(text, results)?;
     restarts(text, results)?;
     if let Some(tls) = &results.tls {
@@ -137,7 +135,7 @@ fn memory(text: &mut String, results: &Results) -> Result<()> {
     writeln!(
         text,
         "Resident memory in MB. Every key is written once, in order, over one connection with 256 \
-         requests in flight. The goal is about the memory 10 s later (\"idle\"). \"Anonymous\" \
+         requests in flight. \"Idle\" is 10 s later. \"Anonymous\" \
          excludes mapped files, such as the database of etcd.\n"
     )?;
     writeln!(
@@ -200,121 +198,8 @@ fn nodes(text: &mut String, results: &Results) -> Result<()> {
     Ok(())
 }
 
-fn stalls(text: &mut String, results: &Results) -> Result<()> {
-    let Some(stalls) = &results.stalls else { return Ok(()) };
-    let sample = &stalls.sample;
-    writeln!(text, "### {} minutes at half load\n", stalls.minutes)?;
-    writeln!(
-        text,
-        "64 connections write at a fixed rate: half of the maximum, which is measured again before \
-         each minute, since the speed of the machine varies. Latency counts from when a write was \
-         due. \"Timer delay\" is how late the generator's own timer was, which counts in the \
-         latencies. \"The disk alone\" is a sequence of small synced writes before the cluster was \
-         started.\n"
-    )?;
-    if let Some(beside) = &stalls.beside {
-        writeln!(
-            text,
-            "{} runs at half of its own maximum, in alternate minutes.\n",
-            beside.store
-        )?;
-    }
-    writeln!(text, "| | |\n| --- | --- |")?;
-    writeln!(text, "| writes/s answered, on average | {} |", count(sample.per_second))?;
-    writeln!(text, "| p50, p99 | {}, {} |", ms(sample.p50_us), ms(sample.p99_us))?;
-    writeln!(text, "| p99.9, p99.99 | {}, {} |", ms(sample.p999_us), ms(sample.p9999_us))?;
-    writeln!(text, "| **worst** | {} |", ms(sample.max_us))?;
-    if let Some(OtherDisk { store, sample, .. }) = &stalls.beside {
-        let (typical, slow) = (ms(sample.p50_us), ms(sample.p99_us));
-        let (rate, worst) = (count(sample.per_second), ms(sample.max_us));
-        writeln!(
-            text,
-            "| {store}: writes/s, p50, p99, **worst** | {rate}, {typical}, {slow}, {worst} |"
-        )?;
-    }
-    writeln!(text, "| longest time without an answer | {} |", ms(sample.silence_us))?;
-    if let Some(disk) = &stalls.disk {
-        let (typical, slow, worst) = (ms(disk.p50_us), ms(disk.p99_us), ms(disk.max_us));
-        let seconds = disk.seconds;
-        writeln!(
-            text,
-            "| the disk alone for {seconds:.0} s: p50, p99, worst | {typical}, {slow}, {worst} |"
-        )?;
-    }
-    writeln!(
-        text,
-        "| timer delay: p99, worst | {}, {} |",
-        ms(sample.late_p99_us),
-        ms(sample.late_max_us)
-    )?;
-    writeln!(
-        text,
-        "| busy: servers, generator, others | {:.2}, {:.2}, {:.2} |",
-        sample.servers_busy, sample.generator_busy, sample.others_busy
-    )?;
-    writeln!(text, "| errors | {} |\n", sample.errors)?;
-    minutes_table(text, &stalls.parts)?;
-    stalls.beside.iter().try_for_each(|beside| {
-        writeln!(text, "{}, minute by minute:\n", beside.store)?;
-        minutes_rows(text, &beside.parts)
-    })
-}
-
 fn ms(us: f64) -> String {
     format!("{:.1} ms", us / 1_000.0)
-}
-
-fn minutes_table(text: &mut String, parts: &[Part]) -> Result<()> {
-    if parts.is_empty() {
-        return Ok(());
-    }
-    writeln!(
-        text,
-        "Each minute, with the stalls of the machine that no store can avoid:\n\n\
-         * *unsent*: how long the worst write waited for a free connection;\n\
-         * *CPU stalled*: how long a processor did not run a thread with real-time priority: \
-         during the worst write, in the worst second, and at once;\n\
-         * *CPU slowed*: the time of a fixed piece of work, relative to the fastest second: during \
-         the worst write, and in the slowest second;\n\
-         * *steal*: how many processors the host took away on average, by its own account;\n\
-         * *disk stalled*: the longest time in which the disk was busy and completed nothing, to 5 \
-         ms.\n\n\
-         The warm-up before each minute is included.\n"
-    )?;
-    minutes_rows(text, parts)
-}
-
-fn minutes_rows(text: &mut String, parts: &[Part]) -> Result<()> {
-    writeln!(
-        text,
-        "| minute | maximum, writes/s | **worst write** | unsent | CPU stalled: worst write, \
-         second, at once | CPU slowed: worst write, second | steal | disk stalled |\n\
-         | --- | --- | --- | --- | --- | --- | --- | --- |"
-    )?;
-    for (minute, Part { closed_per_second, worst_us, unsent_us, hangs }) in (1..).zip(parts) {
-        let (cpu, in_worst) = (hangs.absence, hangs.in_slowest);
-        let time = |us: Option<f64>| us.map_or("?".to_owned(), ms);
-        let times = |ratio: Option<f64>| ratio.map_or("?".to_owned(), |it| format!("{it:.2}x"));
-        let stalled = [
-            in_worst.map(|cpu| cpu.away_us),
-            cpu.map(|cpu| cpu.in_a_second_us),
-            cpu.map(|cpu| cpu.at_once_us),
-        ];
-        let slowed = [in_worst.and_then(|cpu| cpu.slowed), cpu.map(|cpu| cpu.slowed)];
-        writeln!(
-            text,
-            "| {minute} | {} | {} | {} | {} | {} | {:.2} | {} |",
-            count(*closed_per_second),
-            ms(*worst_us),
-            time(*unsent_us),
-            stalled.map(time).join(", "),
-            slowed.map(times).join(", "),
-            hangs.stolen,
-            time(hangs.disk_us),
-        )?;
-    }
-    writeln!(text)?;
-    Ok(())
 }
 
 fn checkpoints(text: &mut String, results: &Results) -> Result<()> {
@@ -381,14 +266,16 @@ fn pair(text: &mut String, pair: &Pair, other: &str, usual: &str) -> Result<()> 
         sides.map(|side| count(side.largest_mb)).join(" against "),
     )?;
     for row in ROWS.iter().map(|row| row.name) {
-        let cells = |figure, show: fn(f64) -> String| {
+        let cells = |figure: fn(&Sample) -> f64, show: fn(f64) -> String| {
             let [other, usual] = sides.map(|side| Spread::of(side.figures(row, figure)));
             let (other, usual) = (show(other?.median), show(usual?.median));
             let Spread { median, least, most } = pair.ratio(row, figure)?;
             Some(format!("{other} against {usual} | {median:.2}x ({least:.2} to {most:.2})"))
         };
         let errors = sides.iter().flat_map(|side| side.figures(row, |it| it.errors as f64));
-        if let Some((rate, cpu)) = cells(RATE, count).zip(cells(CPU, |us| format!("{us:.1}"))) {
+        let rate = cells(|sample| sample.per_second, count);
+        let cpu = cells(|sample| sample.servers_us_per_operation, |us| format!("{us:.1}"));
+        if let Some((rate, cpu)) = rate.zip(cpu) {
             writeln!(text, "| {row} | {rate} | {cpu} | {} |", errors.sum::<f64>())?;
         }
     }
