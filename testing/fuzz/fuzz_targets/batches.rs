@@ -27,7 +27,7 @@ fuzz_target!(|data: &[u8]| {
     let (mut before, mut end) = (prev, 0);
     let mut again = BytesMut::new();
     for frame in &frames {
-        let entry_id = frame.entry.entry_id;
+        let entry_id = frame.entry.id;
         assert!(entry_id.index.follows(before.index) && entry_id.epoch >= before.epoch);
         assert_eq!(frame.start, end);
         let from = again.len();

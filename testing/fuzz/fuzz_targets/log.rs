@@ -7,16 +7,16 @@
 
 use bytes::{Bytes, BytesMut};
 use libfuzzer_sys::fuzz_target;
+use quorate_faulty_disk::{TornDisk, TornFiles};
 use quorate_fuzz::directory;
 use quorate_node::log::disk::{DiskLog, DiskOptions};
-use quorate_node::log::error::OpenError;
 use quorate_node::log::epoch_index::EpochIndex;
+use quorate_node::log::error::OpenError;
 use quorate_node::log::{Keep, LogOp, Meta, ReadError};
 use quorate_protocol::entry::{Entry, decode_batch};
-use quorate_protocol::ids::{Epoch, NodeId, DiskId};
+use quorate_protocol::entry_id::{EntryId, Promise};
+use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::entry_id::{Promise, EntryId};
-use quorate_faulty_disk::{TornDisk, TornFiles};
 
 const OPTIONS: DiskOptions =
     DiskOptions { segment_bytes: 8192, ..DiskOptions::new(DiskId(directory::DISK_ID)) };
@@ -42,7 +42,7 @@ fn check_entries(log: &DiskLog<TornFiles>) {
         match log.read(log.epochs().base().index, bytes_max) {
             Ok(batch) => match decode_batch(log.epochs().base(), &batch) {
                 Ok(frames) if bytes_max > 1 => {
-                    let last = frames.last().map(|frame| frame.entry.entry_id);
+                    let last = frames.last().map(|frame| frame.entry.id);
                     assert_eq!(last.unwrap_or(log.epochs().base()), log.epochs().last());
                 }
                 // The log only checks checksums and entry ids, so an entry may still be invalid.

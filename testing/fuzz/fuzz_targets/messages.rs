@@ -14,14 +14,14 @@ use quorate_heap_meter as heap;
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
-use quorate_transport::trace_context::LoggedMessage;
-use quorate_transport::wire::{Reply, Call, Wire};
-use quorate_transport::{FrameError, frame};
 use quorate_traces::record::EVENT_BYTES_MAX;
 use quorate_traces::{Fields, Stamp};
+use quorate_transport::trace_context::LoggedMessage;
+use quorate_transport::wire::{Call, Reply, Wire};
+use quorate_transport::{FrameError, frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -106,17 +106,17 @@ fuzz_target!(|data: &[u8]| {
     let frame = if choice & 0x80 == 0 { rest.to_vec() } else { checksums::frame(rest) };
     match choice & 0x7f {
         0 => check::<Call<RegistryRequest>>(&frame),
-        1 => check::<Answer<RegistryResponse>>(&frame),
+        1 => check::<Reply<RegistryResponse>>(&frame),
         2 => check::<Call<AppointeeRequest>>(&frame),
-        3 => check::<Answer<AppointeeResponse>>(&frame),
+        3 => check::<Reply<AppointeeResponse>>(&frame),
         4 => check::<Call<ReplicaRequest>>(&frame),
-        5 => check::<Answer<ReplicaResponse>>(&frame),
+        5 => check::<Reply<ReplicaResponse>>(&frame),
         6 => check::<Call<BulkRequest>>(&frame),
-        7 => check::<Answer<BulkResponse>>(&frame),
+        7 => check::<Reply<BulkResponse>>(&frame),
         8 => check::<Call<HeartbeatRequest>>(&frame),
-        9 => check::<Answer<HeartbeatResponse>>(&frame),
+        9 => check::<Reply<HeartbeatResponse>>(&frame),
         10 => check::<Call<KvRequest>>(&frame),
-        11 => check::<Answer<KvResponse>>(&frame),
+        11 => check::<Reply<KvResponse>>(&frame),
         12 => check_plain::<Stamp>(rest),
         _ => {}
     }

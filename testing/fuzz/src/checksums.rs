@@ -80,7 +80,8 @@ pub fn server_state(file: &mut [u8]) {
     let length = u32::try_from(body.len()).expect("inputs are short");
     header[12..16].copy_from_slice(&length.to_le_bytes());
     let version = u32::from_le_bytes(*header[8..].first_chunk().expect("of 20 bytes"));
-    header[16..20].copy_from_slice(&quorate_server::shell::state_file::checksum(version, body).to_le_bytes());
+    header[16..20]
+        .copy_from_slice(&quorate_server::shell::state_file::checksum(version, body).to_le_bytes());
 }
 
 /// `payload` as one frame of the transport.

@@ -45,7 +45,7 @@ impl Store for ZooKeeper {
         if !Path::new(CLASSES).exists() {
             bail!("{CLASSES} is not there");
         }
-        let ask = Command::new("dpkg-query").args(["-W", "-f=${EntryId}", "zookeeper"]).output();
+        let ask = Command::new("dpkg-query").args(["-W", "-f=${Version}", "zookeeper"]).output();
         let version = ask.map(|ran| String::from_utf8_lossy(&ran.stdout).into_owned());
         Ok(Facts {
             name: Self::NAME.to_owned(),

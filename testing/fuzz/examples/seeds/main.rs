@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use bytes::{Bytes, BytesMut};
+use quorate_faulty_disk::TornDisk;
 use quorate_fuzz::{directory, snapshot};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::{Keep, LogOp};
@@ -15,21 +16,20 @@ use quorate_protocol::command::{
     Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
 };
 use quorate_protocol::entry::{Entry, Token};
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{
-    ClientId, ClusterId, Epoch, Incarnation, Index, LeaseId, NodeId, ProcessId, RequestNumber,
-    Revision, DiskId,
+    ClientId, ClusterId, DiskId, Epoch, Incarnation, Index, LeaseId, NodeId, ProcessId,
+    RequestNumber, Revision,
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
-use quorate_transport::{Hello, Service};
-use quorate_protocol::entry_id::{Promise, EntryId};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};
 use quorate_server::seat::record::Record;
 use quorate_server::shell::state_file;
 use quorate_store::Store;
-use quorate_faulty_disk::TornDisk;
+use quorate_transport::{Hello, Service};
 
 /// The directory of the seeds.
 struct Seeds(PathBuf);
@@ -72,7 +72,7 @@ fn nodes() -> Directory {
     let registration = |node: u32| Registration {
         public_address: None,
         address: format!("10.0.0.{node}:7000"),
-        store: DiskId(u128::from(node)),
+        disk_id: DiskId(u128::from(node)),
         floor: version(7),
         lost_data: node == 3,
         counted: true,
@@ -106,7 +106,7 @@ fn entry(index: u64) -> Entry {
         done: RequestNumber(1),
         born: Index(1),
     };
-    Entry { version: version(index), token: Some(token), command: Command::Txn(txn()) }
+    Entry { id: version(index), token: Some(token), command: Command::Txn(txn()) }
 }
 
 /// An entry for every command, from this index on. Each has an effect, even on an empty store.
@@ -181,7 +181,7 @@ fn logs(seeds: &Seeds) {
     let append = |prev: EntryId, entries: &[Entry]| LogOp::Append {
         prev,
         batch: batch(entries),
-        last: entries.last().map_or(prev, |entry| entry.version),
+        last: entries.last().map_or(prev, |entry| entry.id),
     };
     let mut write = |log: &mut DiskLog<_>, ops: &[LogOp]| {
         log.write(ops).expect("a valid log");
@@ -218,7 +218,7 @@ fn logs(seeds: &Seeds) {
 /// A snapshot after each entry.
 fn snapshots(seeds: &Seeds) {
     let mut store = Store::new();
-    for Entry { version, token, command } in entries(1) {
+    for Entry { id: version, token, command } in entries(1) {
         store.apply(version, token, command).expect("it is short");
         let bytes = snapshot(&mut store);
         for mended in [0, 1] {

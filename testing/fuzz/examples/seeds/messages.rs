@@ -3,10 +3,12 @@
 use bytes::BytesMut;
 use quorate_fuzz::snapshot;
 use quorate_protocol::command::{
-    Answer, CommandError, GetResult, Item, KeyChange, OperationResult, TxnResult, Range, Txn, WatchPosition,
+    Answer, CommandError, GetResult, Item, KeyChange, OperationResult, Range, Txn, TxnResult,
+    WatchPosition,
 };
+use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{
-    ClusterId, Epoch, Fingerprint, Incarnation, LeaseId, NodeId, ProcessId, Revision, DiskId,
+    ClusterId, DiskId, Epoch, Fingerprint, Incarnation, LeaseId, NodeId, ProcessId, Revision,
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::ReplicaRefused;
@@ -17,6 +19,10 @@ use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
 };
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
+use quorate_protocol::rpc::kv::{
+    Change, ChangeReply, KeepAliveReply, KvRequest, KvResponse, Level, Read, ReadReply, Refused,
+    Watch, WatchReply,
+};
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Identity as Known, Live, Proposal, RegisterRequest, Registered, RegistryError,
     RegistryRequest, RegistryResponse, Report, SeatStatus, ServerStatus, SettingChange,
@@ -25,18 +31,13 @@ use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
     ReplicaResponse, RoundReply,
 };
-use quorate_protocol::rpc::kv::{
-    Change, ChangeReply, KeepAliveReply, Level, Read, ReadReply, Refused, KvRequest,
-    KvResponse, Watch, WatchReply,
-};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
-use quorate_transport::wire::{Reply, Call, Wire};
-use quorate_transport::{Traced, frame};
-use quorate_protocol::entry_id::Promise;
 use quorate_protocol::view::Members;
 use quorate_store::Store;
 use quorate_traces::{Host, Stamp, VectorClock};
+use quorate_transport::wire::{Call, Reply, Wire};
+use quorate_transport::{Traced, frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -88,7 +89,7 @@ fn registry_requests(seeds: &Seeds) {
     let registering = RegisterRequest {
         public_address: None,
         address: "10.0.0.1:7000".to_owned(),
-        store: DiskId(2),
+        disk_id: DiskId(2),
         process: ProcessId(3),
         identity: Some(known),
         proof: 7,
@@ -184,7 +185,7 @@ fn kv_requests(seeds: &Seeds) {
 fn beat() -> Beat {
     Beat {
         node: NodeId(1),
-        store: DiskId(2),
+        disk_id: DiskId(2),
         address: "10.0.0.1:7000".to_owned(),
         incarnation: Incarnation(1),
         promised: promise(),
@@ -206,8 +207,12 @@ fn replica_requests(seeds: &Seeds) {
         committed: version(7),
         round: Some(6),
     };
-    let pull =
-        Pull { incarnation: Incarnation(1), promise: promise(), after: version(3), bytes_max: 65_536 };
+    let pull = Pull {
+        incarnation: Incarnation(1),
+        promise: promise(),
+        after: version(3),
+        bytes_max: 65_536,
+    };
     let order = CopyOrder {
         incarnation: Incarnation(1),
         promise: promise(),
@@ -285,7 +290,7 @@ pub(crate) fn answers(seeds: &Seeds) {
     registry_answers(seeds);
     let survey = Survey {
         node: Some(NodeId(1)),
-        store: DiskId(2),
+        disk_id: DiskId(2),
         incarnation: Incarnation(1),
         promised: promise(),
         position: version(7),
@@ -313,7 +318,9 @@ pub(crate) fn answers(seeds: &Seeds) {
                 round: Some(RoundReply { epoch: Epoch(2), number: 6, holds }),
                 room: true,
             }),
-            ReplicaResponse::Append(Appended::Refused(ReplicaRefused::Fenced { promised: promise() })),
+            ReplicaResponse::Append(Appended::Refused(ReplicaRefused::Fenced {
+                promised: promise(),
+            })),
             ReplicaResponse::Pull(Pulled::Entries { batch: batch(&[entry(4)]) }),
             ReplicaResponse::Confirm(Ok(Confirmed { applied: version(7), fingerprint })),
         ],
@@ -351,9 +358,12 @@ fn kv_answers(seeds: &Seeds) {
         }),
         OperationResult::Put { previous: Some(Box::new(item.clone())) },
         OperationResult::Delete { count: 1, previous: vec![item.clone()] },
-        OperationResult::Txn { held: false, results: vec![OperationResult::Get(GetResult::default())] },
+        OperationResult::Txn {
+            succeeded: false,
+            results: vec![OperationResult::Get(GetResult::default())],
+        },
     ];
-    let outcome = Answer::Txn(TxnResult { revision: Revision(3), held: true, results });
+    let outcome = Answer::Txn(TxnResult { revision: Revision(3), succeeded: true, results });
     let found = ReadReply::Served {
         answer: outcome.clone(),
         applied: version(7),
@@ -370,12 +380,10 @@ fn kv_answers(seeds: &Seeds) {
         11,
         vec![
             KvResponse::Read(found),
-            KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator {
-                hint: coordinator(),
-            })),
+            KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator { hint: coordinator() })),
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
-            KvResponse::Change(ChangeReply::Applied { version: version(8), answer: outcome }),
-            KvResponse::Change(ChangeReply::Applied { version: version(8), answer: failed }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: version(8), answer: outcome }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: version(8), answer: failed }),
             KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to }),
             KvResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
             KvResponse::Coordinator(coordinator_info()),
