@@ -10,7 +10,7 @@ use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 /// the cluster keeps only a limited number of answers for each client.
 const OPEN_MAX: u64 = 16_384;
 
-/// Makes tokens. The `done` of each allows the cluster to drop older answers.
+/// Issues tokens. Each token's `done` allows the cluster to drop older answers.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     client: ClientId,
@@ -29,7 +29,7 @@ impl Tokens {
         Self { client, issued: Mutex::default() }
     }
 
-    /// A token for the next request.
+    /// Opens the next request and returns its token. `born` is the newest committed index that we know.
     pub(crate) fn mint(&self, born: Index) -> Token {
         let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
         issued.last += 1;
@@ -40,11 +40,15 @@ impl Tokens {
         }
         let done = issued.open.first().copied().unwrap_or(request);
         drop(issued);
-        let (request, done) = (RequestNumber(request), RequestNumber(done));
-        Token { client: self.client, request, done, born }
+        Token {
+            client: self.client,
+            request: RequestNumber(request),
+            done: RequestNumber(done),
+            born,
+        }
     }
 
-    /// Guards an open request.
+    /// Returns a guard that closes the request. [`mint`](Self::mint) has already opened it.
     pub(crate) fn open(&self, token: Token) -> OpenRequest<'_> {
         OpenRequest { tokens: self, request: token.request, keep: false }
     }

@@ -22,16 +22,16 @@ pub enum Effect {
         to: NodeId,
         sequence: Sequence,
         append: Append,
-        /// The last entry of its batch. Without entries, the one that it follows.
+        /// The last entry of its batch. If the batch is empty, `append.prev`.
         last: EntryId,
     },
-    /// The same for a receiver that lags: the shell reads the batch from our own log, about
+    /// An `Append` for a receiver that lags: the shell reads the batch from our own log, about
     /// `FEED_BYTES_MAX` of what follows `append.prev`. Answered by `Appended`.
     Feed { to: NodeId, sequence: Sequence, append: Append },
     /// Ask the winner of a takeover for entries. Answered by `Pulled`.
     Pull { from: NodeId, pull: Pull },
-    /// Order a node to copy a state; the shell fills in the source's address. Answered by `Copied` if it is this node
-    /// itself, otherwise not.
+    /// Order a node to copy a state; the shell fills in the source's address. Answered by `Copied` only if `to` is
+    /// this node.
     CopyFrom { to: NodeId, order: CopyOrder },
     /// Our view is active. The server announces it to every node, and our own node's heartbeats tell
     /// those that missed it.
@@ -40,7 +40,7 @@ pub enum Effect {
     AskServer(RegistryRequest),
     /// Answer a client.
     Reply { call: CallId, reply: KvResponse },
-    /// Answer a node that answers reads itself.
+    /// Answer a node that asked us to confirm the reads it serves.
     Confirm { call: CallId, reply: Result<Confirmed, Refused> },
     /// Discard our own state, which is damaged or differs from the majority's. It must not be used
     /// until a copy has replaced it.

@@ -26,7 +26,7 @@ use crate::log::LogState;
 use crate::log::disk::DiskLog;
 use crate::log::error::OpenError;
 use crate::log::files::Files;
-use crate::log::recover::{check_store, io_error};
+use crate::log::recover::{check_disk, io_error};
 
 const NAME: &str = "checkpoint";
 const MAGIC: &[u8; 8] = b"quorckp1";
@@ -40,7 +40,7 @@ const FREE_BYTES: u64 = 4 << 20;
 const READ_BYTES: usize = 1 << 20;
 
 /// Loads the state of the newest checkpoint; `None` if there is none.
-pub fn load(dir: &Path, store: DiskId) -> Result<Option<Store>, OpenError> {
+pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
     let path = dir.join(NAME);
     let name = path.display().to_string();
     let failed = |source| io_error(&name, source);
@@ -54,7 +54,7 @@ pub fn load(dir: &Path, store: DiskId) -> Result<Option<Store>, OpenError> {
     (&file).take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is cut short"))?;
     let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
-    check_store(&name, found, store)?;
+    check_disk(&name, found, disk_id)?;
     let (mut loading, mut part) = (Loading::default(), Vec::with_capacity(READ_BYTES));
     while (&file).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
         loading.take(&part).map_err(|why| damaged(&why.to_string()))?;
@@ -89,10 +89,10 @@ pub fn reconcile_log(log: &mut DiskLog<impl Files>, state: &Store) -> io::Result
     Ok(Recovered { log, applied, needs_copy })
 }
 
-fn header(store: DiskId) -> [u8; HEADER_BYTES] {
+fn header(disk_id: DiskId) -> [u8; HEADER_BYTES] {
     let mut head = [0; HEADER_BYTES];
     head[..8].copy_from_slice(MAGIC);
-    head[8..24].copy_from_slice(&store.0.to_le_bytes());
+    head[8..24].copy_from_slice(&disk_id.0.to_le_bytes());
     let checksum = crc32c::crc32c(&head[..24]);
     head[24..].copy_from_slice(&checksum.to_le_bytes());
     head
@@ -100,12 +100,12 @@ fn header(store: DiskId) -> [u8; HEADER_BYTES] {
 
 /// The disk that a header names; `None` if the header is damaged.
 fn owner(head: &[u8; HEADER_BYTES]) -> Option<DiskId> {
-    let store = DiskId(u128::from_le_bytes(*head[8..].first_chunk()?));
-    (*head == header(store)).then_some(store)
+    let disk_id = DiskId(u128::from_le_bytes(*head[8..].first_chunk()?));
+    (*head == header(disk_id)).then_some(disk_id)
 }
 
 /// Writes a checkpoint, either of our own state or of another node's. The latter is also loaded into memory on the way.
-pub(crate) struct Writer {
+pub struct Writer {
     dir: PathBuf,
     file: File,
     unsynced: usize,
@@ -113,20 +113,20 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    pub(crate) fn begin(dir: &Path, store: DiskId) -> io::Result<Self> {
+    pub fn begin(dir: &Path, disk_id: DiskId) -> io::Result<Self> {
         let mut file = File::create(dir.join(format!("{NAME}.next")))?;
-        file.write_all(&header(store))?;
+        file.write_all(&header(disk_id))?;
         Ok(Self { dir: dir.to_owned(), file, unsynced: 0, copied: None })
     }
 
-    pub(crate) fn write_part(&mut self, part: &Part) -> io::Result<()> {
+    pub fn write_part(&mut self, part: &Part) -> io::Result<()> {
         let mut bytes = Vec::new();
         part.encode(&mut bytes);
         self.write(&bytes)
     }
 
     /// Writes parts of another node's state, and loads them.
-    pub(crate) fn write_copied(&mut self, parts: &[u8]) -> io::Result<()> {
+    pub fn write_copied(&mut self, parts: &[u8]) -> io::Result<()> {
         let copied = self.copied.get_or_insert_default();
         copied.take(parts).map_err(|why: BadSnapshot| io::Error::other(why))?;
         self.write(parts)
@@ -143,7 +143,7 @@ impl Writer {
     }
 
     /// Makes it the newest checkpoint, durably. Returns the loaded state if it was a copy, and the old checkpoint.
-    pub(crate) fn end(self) -> io::Result<(Option<Store>, Option<Replaced>)> {
+    pub fn end(self) -> io::Result<(Option<Store>, Option<Replaced>)> {
         let store = self.copied.map(Loading::finish).transpose().map_err(io::Error::other)?;
         self.file.sync_all()?;
         let old = File::options().write(true).open(self.dir.join(NAME)).ok();
@@ -156,11 +156,11 @@ impl Writer {
 /// A checkpoint that has lost its name to a newer one. Dropping it frees all its blocks at once, and a disk that is told
 /// of freed blocks (`discard`) then stalls the log: by a tenth of a second for 250 MiB. Another program that still
 /// reads it sees it cut short.
-pub(crate) struct Replaced(File);
+pub struct Replaced(File);
 
 impl Replaced {
     /// Frees a piece, and returns the rest. Gives up after an error, and spares a file to which somebody made a link.
-    pub(crate) fn shrink(self) -> Option<Self> {
+    pub fn shrink(self) -> Option<Self> {
         let unnamed = self.0.metadata().ok().filter(|it| it.nlink() == 0)?;
         self.0.set_len(unnamed.len().checked_sub(FREE_BYTES)?).ok()?;
         self.0.sync_data().ok()?;

@@ -130,12 +130,12 @@ pub struct Store {
     turn: Turn,
 }
 
-/// The time since the node last did its other work. Reads may cost only so much in it.
+/// The period since the node last did its other work. Reads have a cost limit per turn.
 #[derive(Debug, Default)]
 struct Turn {
-    /// The cost of all work before it.
+    /// The cost of all work before this turn.
     cost_before: u64,
-    /// What applying entries has cost in it. That never makes the store refuse a read.
+    /// The cost of applying entries in this turn. It does not count towards the limit.
     apply_cost: u64,
 }
 
@@ -184,14 +184,17 @@ impl Store {
             self.finish_entry(entry_id);
             return Some(result);
         }
-        let begun = self.cost();
+        let cost_before = self.cost();
         let answer = match command {
             Command::Txn(txn) => {
-                return self.run(begun, Execution::of_txn(self, entry_id, token, txn));
+                return self.run_slice(cost_before, Execution::of_txn(self, entry_id, token, txn));
             }
             Command::Revoke { lease, granted_at } => match self.leases.get(&lease) {
                 Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                    return self.run(begun, Execution::of_revoke(self, entry_id, token, lease));
+                    return self.run_slice(
+                        cost_before,
+                        Execution::of_revoke(self, entry_id, token, lease),
+                    );
                 }
                 _ => Answer::Failed(CommandError::NoLease { lease }),
             },
@@ -205,10 +208,10 @@ impl Store {
         Some(self.record_answer(entry_id, token, answer))
     }
 
-    /// Runs a slice that began at the cost `begun`.
-    fn run(&mut self, begun: u64, mut execution: Execution) -> Option<ApplyResult> {
+    /// Runs one slice, and charges all cost since `cost_before` to applying.
+    fn run_slice(&mut self, cost_before: u64, mut execution: Execution) -> Option<ApplyResult> {
         let answer = execution.advance(self);
-        self.turn.apply_cost += self.cost() - begun;
+        self.turn.apply_cost += self.cost() - cost_before;
         let Some(answer) = answer else {
             self.execution = Some(Box::new(execution));
             return None;
@@ -219,7 +222,7 @@ impl Store {
     /// Runs the next slice of the entry under way. Returns `None` if there are more.
     pub fn apply_more(&mut self) -> Option<ApplyResult> {
         let execution = self.execution.take()?;
-        self.run(self.cost(), *execution)
+        self.run_slice(self.cost(), *execution)
     }
 
     fn open_epoch(&mut self, barrier: &Barrier) -> Answer {
@@ -237,12 +240,12 @@ impl Store {
         token: Option<Token>,
         answer: Answer,
     ) -> ApplyResult {
-        let answered = Arc::new(StoredAnswer { entry_id, answer });
+        let stored = Arc::new(StoredAnswer { entry_id, answer });
         if let Some(token) = token {
-            self.sessions.keep(token, &answered);
+            self.sessions.keep(token, &stored);
         }
         self.finish_entry(entry_id);
-        ApplyResult::Answer(answered)
+        ApplyResult::Answer(stored)
     }
 
     fn finish_entry(&mut self, entry_id: EntryId) {
@@ -299,7 +302,7 @@ impl Store {
         self.cost.update(|spent| spent + cost);
     }
 
-    /// All work so far, counted in bytes that take as long to hash.
+    /// The cost of all work so far. One unit is the time it takes to hash one byte.
     #[must_use]
     pub fn cost(&self) -> u64 {
         self.cost.get()
@@ -372,7 +375,7 @@ impl Store {
         self.live_bytes() + self.changes.bytes()
     }
 
-    /// The same without the history.
+    /// Like [`bytes`](Self::bytes), but without the history.
     #[must_use]
     pub fn live_bytes(&self) -> usize {
         self.records.bytes() + self.sessions.bytes()

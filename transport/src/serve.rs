@@ -24,8 +24,7 @@ use tokio::sync::mpsc;
 use crate::Message;
 use crate::connection::ServerConnection;
 use crate::connection_limit::Slot;
-use crate::frame::FrameError;
-use crate::frame::IN_FLIGHT_MAX;
+use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
 /// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
@@ -45,7 +44,7 @@ const ANSWERS_PER_TURN_MAX: usize = 64;
 pub struct Responder<Resp> {
     id: u64,
     /// The length of the request's frame.
-    bytes: usize,
+    request_bytes: usize,
     deadline: Instant,
     answers: Arc<ReplyQueue<Resp>>,
     is_used: bool,
@@ -65,6 +64,7 @@ struct QueuedReply<Resp> {
     deadline: Instant,
     /// The length of the request's frame.
     request_bytes: usize,
+    /// The encoded length of `body`.
     bytes: usize,
     /// `None` if the request was dropped.
     body: Option<Resp>,
@@ -75,9 +75,12 @@ impl<Resp: Serialize> Responder<Resp> {
     pub fn send(mut self, answer: Resp) {
         // Measuring does not read the contents of byte strings. If it fails, so does encoding, which reports the error.
         let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
-        let add =
-            |held| (held == 0 || held + bytes <= QUEUED_ANSWER_BYTES_MAX).then_some(held + bytes);
-        if self.answers.bytes.fetch_update(Relaxed, Relaxed, add).is_ok() {
+        let reserve = |held: usize| {
+            // An empty queue takes an answer of any length.
+            let fits = held == 0 || held + bytes <= QUEUED_ANSWER_BYTES_MAX;
+            fits.then_some(held + bytes)
+        };
+        if self.answers.bytes.fetch_update(Relaxed, Relaxed, reserve).is_ok() {
             self.put(Some(answer), bytes);
         }
         // Otherwise `drop` sends the error.
@@ -100,7 +103,7 @@ impl<Resp> Responder<Resp> {
 
     fn put(&mut self, body: Option<Resp>, bytes: usize) {
         self.is_used = true;
-        let (id, deadline, request_bytes) = (self.id, self.deadline, self.bytes);
+        let Self { id, deadline, request_bytes, .. } = *self;
         let answer = QueuedReply { id, deadline, request_bytes, bytes, body };
         // Fails if the connection has ended.
         let _ = self.answers.sender.send(answer);
@@ -144,9 +147,14 @@ where
 {
     let (sender, answered) = mpsc::unbounded_channel();
     let answers = Arc::new(ReplyQueue { sender, bytes: AtomicUsize::new(0) });
-    let (unanswered, unanswered_bytes) = (0, 0);
-    let mut served =
-        ServedConnection { connection, inbox, answers, answered, unanswered, unanswered_bytes };
+    let mut served = ServedConnection {
+        connection,
+        inbox,
+        answers,
+        answered,
+        unanswered: 0,
+        unanswered_bytes: 0,
+    };
     poll_fn(|cx| served.poll(cx)).await
 }
 
@@ -160,6 +168,12 @@ struct ServedConnection<Req, Resp, S, F> {
     unanswered: usize,
     /// The length of their frames.
     unanswered_bytes: usize,
+}
+
+/// The state of a connection's output buffer.
+enum OutputBuffer {
+    HasSpace,
+    Full,
 }
 
 impl<Req, Resp, S, F> ServedConnection<Req, Resp, S, F>
@@ -176,28 +190,34 @@ where
             let why = "it was idle longest, and closed to make room for another connection";
             return Poll::Ready(Err(FrameError(why.to_owned())));
         }
-        if !self.send_answers(cx)? {
-            self.connection.pause_reading();
-        } else if self.read_requests(cx)?.is_ready() {
-            return Poll::Ready(Ok(()));
+        match self.send_answers(cx)? {
+            OutputBuffer::Full => self.connection.pause_reading(),
+            OutputBuffer::HasSpace => {
+                if self.read_requests(cx)?.is_ready() {
+                    return Poll::Ready(Ok(()));
+                }
+            }
         }
-        // If the socket is full, the task is woken when it is not.
+        // If the socket is full, the task is woken when it has space again.
         let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
         Poll::Pending
     }
 
-    /// Writes answers to the output buffer. `false` if it is full.
-    fn send_answers(&mut self, cx: &mut Context<'_>) -> Result<bool, FrameError> {
-        let (mut sent, mut request_bytes) = (0, 0);
-        let has_space = loop {
+    /// Writes answers to the output buffer.
+    fn send_answers(&mut self, cx: &mut Context<'_>) -> Result<OutputBuffer, FrameError> {
+        let mut sent = 0;
+        let mut request_bytes = 0;
+        let buffer = loop {
             if Pin::new(&mut self.connection).poll_ready(cx)?.is_pending() {
-                break false;
+                break OutputBuffer::Full;
             }
             if sent == ANSWERS_PER_TURN_MAX {
                 cx.waker().wake_by_ref();
-                break true;
+                break OutputBuffer::HasSpace;
             }
-            let Poll::Ready(Some(answer)) = self.answered.poll_recv(cx) else { break true };
+            let Poll::Ready(Some(answer)) = self.answered.poll_recv(cx) else {
+                break OutputBuffer::HasSpace;
+            };
             sent += 1;
             request_bytes += answer.request_bytes;
             self.answers.bytes.fetch_sub(answer.bytes, Relaxed);
@@ -205,16 +225,18 @@ where
         };
         self.unanswered -= sent;
         self.unanswered_bytes -= request_bytes;
-        if let (1.., Some(slot)) = (sent, self.slot()) {
+        if sent > 0
+            && let Some(slot) = self.slot()
+        {
             slot.end_calls(sent, request_bytes, Instant::now());
         }
-        Ok(has_space)
+        Ok(buffer)
     }
 
     /// An answer that cannot be encoded fails its own request, not the connection.
     fn send(&mut self, answer: QueuedReply<Resp>) -> Result<(), FrameError> {
         let QueuedReply { id, deadline, bytes, body, .. } = answer;
-        // The client has stopped waiting, or is about to. A long answer would only delay the next ones.
+        // After the deadline the client no longer waits, so a long answer would only delay the next ones.
         let body = body.filter(|_| bytes <= LATE_BYTES_MAX || Instant::now() < deadline);
         let mut connection = Pin::new(&mut self.connection);
         let detail = match body {
@@ -237,10 +259,12 @@ where
 
     /// Reads all requests that have arrived. Ready at the end of the input.
     fn read_requests(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
-        // `may_hold` takes a lock: call it again only after a `false`.
+        // `Slot::may_hold` takes a lock, so skip it while `accept` reports that there is room.
         let mut may_hold = false;
         loop {
-            may_hold = may_hold || self.slot().is_none_or(|slot| slot.may_hold(1, cx));
+            if !may_hold {
+                may_hold = self.slot().is_none_or(|slot| slot.may_hold(1, cx));
+            }
             let rate_limit = self.connection.rate_limit.as_mut();
             let may_ask = rate_limit.is_none_or(|limit| limit.may_ask(cx));
             if !may_hold || !may_ask || !self.has_room() {
@@ -266,8 +290,14 @@ where
         self.unanswered += 1;
         self.unanswered_bytes += bytes;
         let may_hold = self.slot().is_none_or(|slot| slot.begin_call(bytes));
-        let (deadline, answers) = (Instant::now() + timeout, Arc::clone(&self.answers));
-        (self.inbox)(request, Responder { id, bytes, deadline, answers, is_used: false });
+        let responder = Responder {
+            id,
+            request_bytes: bytes,
+            deadline: Instant::now() + timeout,
+            answers: Arc::clone(&self.answers),
+            is_used: false,
+        };
+        (self.inbox)(request, responder);
         may_hold
     }
 }
@@ -292,9 +322,11 @@ mod tests {
 
     /// The client's end of a connection that buffers this many bytes, the requests that arrive, and the server's end.
     fn connect(bytes: usize) -> (DuplexStream, Inbox, Serving) {
-        let ((client, stream), inbox) = (duplex(bytes), Inbox::default());
+        let (client, stream) = duplex(bytes);
+        let inbox = Inbox::default();
         let hello = Hello::new(Service::Kv, ClusterId(1));
-        let (connection, arrived) = (ServerConnection::new(stream, hello, None), Rc::clone(&inbox));
+        let connection = ServerConnection::new(stream, hello, None);
+        let arrived = Rc::clone(&inbox);
         let arrive = move |request, responder| arrived.borrow_mut().push((request, responder));
         (client, inbox, Box::pin(serve_channel(connection, arrive)))
     }

@@ -168,7 +168,7 @@ pub(crate) struct Delete {
     pub(crate) common: Common,
 }
 
-/// An unset variable of a script must not delete everything.
+/// Rejects an empty prefix, so that an unset variable in a script does not delete everything.
 pub(crate) fn parse_delete_prefix(text: &str) -> Result<String, String> {
     match text {
         "" => Err("it is empty; to delete all keys, use --all".to_owned()),

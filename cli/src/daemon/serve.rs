@@ -30,19 +30,20 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
     let seats = seats(&args.cluster)?;
     check_ports(&seats)?;
     let address = own_address(args, &seats)?;
-    let next = |address: &str| {
+    let node_address = |address: &str| {
         node_beside(address).ok_or_else(|| {
             Failure::usage(format!("{address}: the node needs the port after it; take a lower one"))
         })
     };
     let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
     let port = port.unwrap_or(DEFAULT_PORT);
-    let listen = args.listen.as_deref().map(|at| with_port(at, port));
-    let listen = listen.unwrap_or_else(|| address.clone());
-    let (advertise, node_listen) = (next(&address)?, next(&listen)?);
+    let server_listen = args.listen.as_deref().map(|at| with_port(at, port));
+    let server_listen = server_listen.unwrap_or_else(|| address.clone());
+    let advertise = node_address(&address)?;
+    let node_listen = node_address(&server_listen)?;
     let _trace = logging::start("machine", &address, &args.process)?;
-    let tls = open_tls(&args.secure, &args.process, &listen)?;
-    let (listener, server_bound) = self::listen(&listen, "--listen")?;
+    let tls = open_tls(&args.secure, &args.process, &server_listen)?;
+    let (listener, server_bound) = listen(&server_listen, "--listen")?;
     let config = quorate_server::Config {
         data: args.data.join("server"),
         tls: tls.clone(),
@@ -60,8 +61,9 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
         return server_alone(&config, listener, server_bound, args.process.child);
     }
     // Open both ports before `Server::open` may create a cluster.
-    let (node_listener, bound) = self::listen(&node_listen, "--listen")?;
+    let (node_listener, node_bound) = listen(&node_listen, "--listen")?;
     let server = quorate_server::Server::open(&config).map_err(server_failure)?;
+    // Both channels signal by dropping their sender.
     let (stop_server, stopped) = oneshot::channel::<()>();
     let (alive, ended) = oneshot::channel::<()>();
     // On its own thread, so that it never delays the node.
@@ -93,7 +95,7 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
                 _ = ended => print_message("stopping: the server ended"),
             }
         };
-        announce("node", bound, args.process.child)?;
+        announce("node", node_bound, args.process.child)?;
         run_node(node, node_listener, stop).await
     });
     // Stop the server last: the node needs the registry to hand over its role.
@@ -134,14 +136,14 @@ fn cluster_of_node(node: &Path) -> Option<ClusterId> {
     identity.map(|(cluster, _)| cluster)
 }
 
-/// The address of this machine: `--advertise` or `--listen`, else the one in the list that is local, else the one from
-/// which it reaches the others.
+/// The address of this machine. In order of preference: `--advertise`, `--listen`, the local address in the list, the
+/// address that routes to the others.
 fn own_address(args: &Serve, seats: &[String]) -> Result<String, Failure> {
     if let Some(given) = &args.process.advertise {
         return server_address(given);
     }
     let listen = args.listen.as_deref().map(server_address).transpose()?;
-    // A wildcard such as `0.0.0.0` is no address for others.
+    // Other machines cannot connect to a wildcard such as `0.0.0.0`.
     let is_wildcard =
         |at: &String| at.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified());
     if let Some(given) = listen.filter(|at| !is_wildcard(at)) {

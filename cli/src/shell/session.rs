@@ -3,16 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::Client;
-use quorate_client::Health;
+use quorate_client::{Client, Health};
 
 use super::grammar::Step;
 use crate::admin::status;
 use crate::args::{ConnectArgs, Consistency, Format, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_data;
-use crate::connect::STATUS_TIMEOUT;
-use crate::connect::Target;
+use crate::connect::{STATUS_TIMEOUT, Target};
 use crate::data::{Input, answer};
 use crate::supervisor::control;
 
@@ -41,7 +39,8 @@ impl Session {
         match step {
             Step::Data(mut command) => {
                 let format = command.common().request.format();
-                let input = Input::take(&command, false)?;
+                let stdin_is_free = false;
+                let input = Input::take(&command, stdin_is_free)?;
                 let Some(reply) = answer(&self.client, *command, input).await? else {
                     return Ok(());
                 };

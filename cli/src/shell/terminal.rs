@@ -37,9 +37,9 @@ impl TerminalGuard {
 
 impl Drop for TerminalGuard {
     fn drop(&mut self) {
-        if let Some(found) = &self.0 {
+        if let Some(saved) = &self.0 {
             // If the terminal is gone, there is nothing to restore.
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, found);
+            let _ = tcsetattr(io::stdin(), OptionalActions::Now, saved);
         }
     }
 }
@@ -72,7 +72,7 @@ impl LineReader {
     /// Adds a line to the history, unless it repeats the last one or begins with a space. Ignores errors.
     fn save(&mut self, line: &str) {
         let is_new = self.editor.add_history_entry(line).unwrap_or(false);
-        if let Some(file) = self.history.as_ref().filter(|_| is_new) {
+        if is_new && let Some(file) = &self.history {
             if let Some(dir) = file.parent() {
                 let _ = std::fs::create_dir_all(dir);
             }
@@ -118,13 +118,13 @@ impl Completer for CommandNames {
         at: usize,
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
-        let args = line.get(..at).unwrap_or_default();
-        let word = args.trim_start();
+        let before_cursor = line.get(..at).unwrap_or_default();
+        let word = before_cursor.trim_start();
         if word.contains(char::is_whitespace) {
             return Ok((at, Vec::new()));
         }
-        let fitting = self.0.iter().filter(|name| name.starts_with(&word.to_ascii_lowercase()));
-        Ok((args.len() - word.len(), fitting.map(|name| format!("{name} ")).collect()))
+        let matching = self.0.iter().filter(|name| name.starts_with(&word.to_ascii_lowercase()));
+        Ok((before_cursor.len() - word.len(), matching.map(|name| format!("{name} ")).collect()))
     }
 }
 

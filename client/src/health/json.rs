@@ -45,12 +45,13 @@ impl Health {
     /// One object for each of `found.nodes`.
     pub fn nodes_json(&self) -> Vec<Json> {
         let coordinator = self.view.as_ref().map(|view| view.coordinator);
-        let leader =
-            self.found.nodes.iter().find(|node| node.node == coordinator && node.node.is_some());
-        let log_end = leader.and_then(|node| Some(node.status.as_ref().ok()?.position.index.0));
+        let coordinator =
+            coordinator.and_then(|id| self.found.nodes.iter().find(|node| node.node == Some(id)));
+        let log_end =
+            coordinator.and_then(|node| Some(node.status.as_ref().ok()?.position.index.0));
         let last_heard_ms = |id: Option<NodeId>| {
             let heard = &self.server()?.heard_ms_ago;
-            heard.iter().find(|(heard, _)| Some(*heard) == id).map(|(_, ms)| *ms)
+            heard.iter().find(|(node, _)| Some(*node) == id).map(|(_, ms)| *ms)
         };
         let nodes = self.found.nodes.iter().map(|node| {
             let known = node.status.as_ref().ok();
@@ -79,7 +80,7 @@ impl Health {
     }
 
     /// The role of a node in the view shown. The view overrides what the node reports: a deposed coordinator may not
-    /// know yet that it is one.
+    /// know yet that it was deposed.
     fn role(&self, id: Option<NodeId>, status: Option<&NodeStatus>) -> &'static str {
         let says = |role| status.is_some_and(|status| status.role == role);
         match id.zip(self.view.as_ref()) {

@@ -17,12 +17,12 @@ pub struct Warning {
 }
 
 impl Health {
-    /// How many machines may be lost right now, whichever they are, while the cluster goes on and loses nothing.
+    /// How many arbitrary machines may be lost right now without an outage or data loss.
     pub fn may_lose(&self) -> usize {
         self.serving_view().map_or(0, |view| self.spare_seats().min(self.spare_nodes(view)))
     }
 
-    /// The same in words, with the number of machines.
+    /// [`may_lose`](Self::may_lose) in words, with the number of machines.
     pub fn tolerance(&self) -> String {
         let Some(server) = self.server() else {
             return "unknown: no server answers".to_owned();
@@ -45,7 +45,9 @@ impl Health {
         let Some(view) = self.serving_view() else { return false };
         let votes = self.seats().iter().any(|it| it.votes && Some(it.address.as_str()) == server);
         let is_present = node.is_some_and(|node| self.present(view).contains(node));
-        (!votes || self.spare_seats() > 0) && (!is_present || self.spare_nodes(view) > 0)
+        let needs_server = votes && self.spare_seats() == 0;
+        let needs_node = is_present && self.spare_nodes(view) == 0;
+        !needs_server && !needs_node
     }
 
     /// What is missing, if the cluster serves but would not survive another loss. `None` if nothing is missing, even if
@@ -55,22 +57,27 @@ impl Health {
         if self.server().is_some_and(ServerStatus::is_leaderless) {
             return Some("no server leads: until that is fixed, no machine may be lost".to_owned());
         }
-        let seats = self.seats().iter().filter(|seat| !seat.votes);
-        let seats: Vec<_> = seats.map(|seat| format!("the server at {}", seat.address)).collect();
+        let not_voting = self.seats().iter().filter(|seat| !seat.votes);
+        let absent_servers: Vec<_> =
+            not_voting.map(|seat| format!("the server at {}", seat.address)).collect();
         let present = self.present(view);
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
-        let nodes: Vec<_> = nodes.filter(|node| !present.contains(*node)).collect();
-        let few_seats = !seats.is_empty() && self.spare_seats() == 0;
-        let few_nodes = !nodes.is_empty() && self.spare_nodes(view) == 0;
-        if !few_seats && !few_nodes {
-            let (one, other) =
-                self.broken_links(view).pop().filter(|_| self.spare_nodes(view) == 0)?;
+        let absent_nodes: Vec<_> = nodes.filter(|node| !present.contains(*node)).collect();
+        let lacks_servers = !absent_servers.is_empty() && self.spare_seats() == 0;
+        let lacks_nodes = !absent_nodes.is_empty() && self.spare_nodes(view) == 0;
+        if !lacks_servers && !lacks_nodes {
+            if self.spare_nodes(view) > 0 {
+                return None;
+            }
+            let (one, other) = self.broken_links(view).pop()?;
             return Some(format!(
                 "{one} and {other} do not reach each other: until that is fixed, no machine may be lost"
             ));
         }
-        let missing: Vec<_> =
-            seats.into_iter().chain(nodes.iter().map(ToString::to_string)).collect();
+        let missing: Vec<_> = absent_servers
+            .into_iter()
+            .chain(absent_nodes.iter().map(ToString::to_string))
+            .collect();
         let verb = if missing.len() == 1 { "does" } else { "do" };
         Some(format!(
             "{} {verb} not take part: until that is fixed, no other machine may be lost",
@@ -106,7 +113,7 @@ impl Health {
         self.view.as_ref().is_some_and(|view| view.members.len() == 1)
     }
 
-    /// Where the seats and the `--cluster` lists do not agree.
+    /// Warns of mismatches between the seats and the `--cluster` lists.
     pub fn list_warnings(&self) -> impl Iterator<Item = Warning> {
         self.alone_in_list().into_iter().chain(self.seatless())
     }
@@ -129,10 +136,10 @@ impl Health {
         let server = self.server().filter(|server| !server.is_leaderless())?;
         let has_seat = |address: &String| self.seats().iter().any(|seat| seat.address == *address);
         let listed = server.listed.iter().filter(|it| !has_seat(it)).map(String::as_str);
-        let listed: Vec<_> = listed.collect();
-        if !listed.is_empty() {
-            let run = listed.iter().any(|at| server.applicants.iter().any(|it| it == at));
-            let remedy = match run {
+        let seatless: Vec<_> = listed.collect();
+        if !seatless.is_empty() {
+            let any_running = seatless.iter().any(|at| server.applicants.iter().any(|it| it == at));
+            let remedy = match any_running {
                 true => "give them seats with `quorate machine add`, or take them out of the list",
                 false => {
                     "take them out of the list at the next restart; if they are new, start them and \
@@ -140,13 +147,14 @@ impl Health {
                 }
             };
             return Some(Warning {
-                what: format!("--cluster names machines without a seat: {}", listed.join(" ")),
+                what: format!("--cluster names machines without a seat: {}", seatless.join(" ")),
                 remedy: remedy.to_owned(),
             });
         }
         // More than five seats are rarely worth their cost.
         let tolerates = |seats: usize| seats.min(5).saturating_sub(1) / 2;
-        let (seats, applicants) = (self.seats().len(), server.applicants.join(" "));
+        let seats = self.seats().len();
+        let applicants = server.applicants.join(" ");
         (tolerates(seats + server.applicants.len()) > tolerates(seats)).then(|| Warning {
             what: format!("machines run without a seat: {applicants}"),
             remedy: format!("to survive more losses, run `quorate machine add {applicants}`"),
@@ -167,7 +175,7 @@ impl Health {
         votes.saturating_sub(self.seats().len() / 2 + 1)
     }
 
-    /// How many more members are present than an election needs.
+    /// How many more members are present than a takeover and the required copies need.
     fn spare_nodes(&self, view: &View) -> usize {
         let copies = self.server().map_or(0, |server| server.copies as usize);
         let needed = view.members.takeover_quorum().max(copies);
@@ -175,7 +183,7 @@ impl Health {
         self.present(view).len().saturating_sub(needed + self.broken_links(view).len())
     }
 
-    /// The pairs of present members of which one does not hear the other.
+    /// The pairs of present members in which at least one suspects the other.
     fn broken_links(&self, view: &View) -> Vec<(NodeId, NodeId)> {
         let present = self.present(view);
         let suspects =

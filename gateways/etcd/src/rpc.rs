@@ -41,7 +41,7 @@ pub(crate) type HttpResponse = Response<ResponseBody>;
 
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
-/// Turns a request into a response with its prefix.
+/// Turns an encoded request into a length-prefixed response.
 type Handler =
     Box<dyn FnOnce(Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>> + Send>;
 
@@ -112,8 +112,8 @@ impl Call {
         self.respond(Box::new(|request| match decode(request) {
             Err(status) => Box::pin(ready(Err(status))),
             Ok(request) => {
-                let answer = method(backend, request);
-                Box::pin(async { Ok(frame(&answer.await?)) })
+                let response = method(backend, request);
+                Box::pin(async { Ok(frame(&response.await?)) })
             }
         }))
     }
@@ -122,11 +122,12 @@ impl Call {
     fn respond(self, handler: Handler) -> ResponseFuture {
         let Self { mut frames, encoding, .. } = self;
         Box::pin(async move {
-            let answered = async {
-                let answer = handler(frames.next().await?.unwrap_or_default()).await?;
-                encoding.encode(answer)
+            let result = async {
+                let request = frames.next().await?.unwrap_or_default();
+                let response = handler(request).await?;
+                encoding.encode(response)
             };
-            match answered.await {
+            match result.await {
                 Ok(bytes) => encoding.response(ResponseBody::One(Some(bytes), encoding.trailers())),
                 Err(status) => encoding.error_response(&status),
             }
@@ -150,17 +151,17 @@ impl Call {
                 Ok(caller) => caller,
                 Err(status) => return encoding.error_response(&status),
             };
-            let (answers, mut rest) = mpsc::channel(RESPONSES_QUEUED_MAX);
+            let (sender, mut rest) = mpsc::channel(RESPONSES_QUEUED_MAX);
             tokio::spawn(async move {
                 let requests = Requests { frames, of: PhantomData };
-                let replies = Replies { answers: answers.clone(), of: PhantomData };
+                let replies = Replies { sender: sender.clone(), of: PhantomData };
                 let ended = tokio::select! {
-                    () = answers.closed() => return,
+                    () = sender.closed() => return,
                     ended = method(backend, caller, requests, replies) => ended,
                 };
                 if let Err(status) = ended {
                     // This fails only if the client has disconnected.
-                    let _ = answers.send(Err(status)).await;
+                    let _ = sender.send(Err(status)).await;
                 }
             });
             // In JSON the HTTP status depends on the first response.
@@ -171,8 +172,11 @@ impl Call {
             match first {
                 Some(Err(status)) => encoding.error_response(&status),
                 first => {
-                    let (first, rest) = (first.and_then(Result::ok), Some(rest));
-                    let body = ResponseBody::Many { first, rest, encoding: encoding.clone() };
+                    let body = ResponseBody::Many {
+                        first: first.and_then(Result::ok),
+                        rest: Some(rest),
+                        encoding: encoding.clone(),
+                    };
                     encoding.response(body)
                 }
             }
@@ -224,21 +228,21 @@ impl Encoding {
     }
 
     fn response(&self, body: ResponseBody) -> HttpResponse {
-        let mut answer = Response::new(body);
+        let mut response = Response::new(body);
         let kind = match self {
             Self::Protobuf => GRPC,
             Self::Json(_) => gateway::JSON,
         };
-        answer.headers_mut().insert(CONTENT_TYPE, kind);
-        answer
+        response.headers_mut().insert(CONTENT_TYPE, kind);
+        response
     }
 
     pub(crate) fn error_response(&self, status: &Status) -> HttpResponse {
         match self {
             Self::Protobuf => {
-                let mut answer = self.response(ResponseBody::One(None, None));
-                add_status(status, answer.headers_mut());
-                answer
+                let mut response = self.response(ResponseBody::One(None, None));
+                add_status(status, response.headers_mut());
+                response
             }
             Self::Json(_) => json_error_response(status),
         }
@@ -252,17 +256,17 @@ pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
 }
 
 pub(crate) fn text_response(text: String) -> HttpResponse {
-    let mut answer = Response::new(ResponseBody::One(Some(text.into()), None));
+    let mut response = Response::new(ResponseBody::One(Some(text.into()), None));
     let kind = HeaderValue::from_static("text/plain; version=0.0.4");
-    answer.headers_mut().insert(CONTENT_TYPE, kind);
-    answer
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
 }
 
 pub(crate) fn json_response(code: StatusCode, body: &Value) -> HttpResponse {
-    let mut answer = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
-    *answer.status_mut() = code;
-    answer.headers_mut().insert(CONTENT_TYPE, gateway::JSON);
-    answer
+    let mut response = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, gateway::JSON);
+    response
 }
 
 /// Adds an error to the headers or trailers of a response.
@@ -314,10 +318,11 @@ impl Frames {
             let Some(frame) = self.body.frame().await else { return Ok(None) };
             let frame = frame.map_err(|why| Status::new(Code::Unknown, why.to_string()))?;
             if let Ok(data) = frame.into_data() {
-                // Avoids a copy: most requests arrive in one piece.
-                match self.bytes.is_empty() {
-                    true => self.bytes = data.into(),
-                    false => self.bytes.extend_from_slice(&data),
+                if self.bytes.is_empty() {
+                    // Avoids a copy: most requests arrive in one piece.
+                    self.bytes = data.into();
+                } else {
+                    self.bytes.extend_from_slice(&data);
                 }
             }
         }
@@ -339,13 +344,13 @@ impl<Req: Message + Default> Requests<Req> {
 
 /// Sends the responses of a stream.
 pub(crate) struct Replies<Resp> {
-    answers: mpsc::Sender<Result<Bytes, Status>>,
+    sender: mpsc::Sender<Result<Bytes, Status>>,
     of: PhantomData<fn(Resp)>,
 }
 
 impl<Resp> Clone for Replies<Resp> {
     fn clone(&self) -> Self {
-        Self { answers: self.answers.clone(), of: PhantomData }
+        Self { sender: self.sender.clone(), of: PhantomData }
     }
 }
 
@@ -361,13 +366,13 @@ impl From<ClientGone> for Status {
 
 impl<Resp: Message> Replies<Resp> {
     /// Queues a response. Waits while the queue is full.
-    pub(crate) async fn send(&self, answer: &Resp) -> Result<(), ClientGone> {
-        self.answers.send(Ok(frame(answer))).await.map_err(|_| ClientGone)
+    pub(crate) async fn send(&self, response: &Resp) -> Result<(), ClientGone> {
+        self.sender.send(Ok(frame(response))).await.map_err(|_| ClientGone)
     }
 
     /// Waits until the client disconnects.
     pub(crate) async fn closed(&self) {
-        self.answers.closed().await;
+        self.sender.closed().await;
     }
 }
 

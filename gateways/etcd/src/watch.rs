@@ -41,7 +41,7 @@ pub(crate) async fn watch(
     mut requests: Requests<pb::WatchRequest>,
     replies: Replies<pb::WatchResponse>,
 ) -> Result<(), Status> {
-    let mut watches = Watches { backend, replies, open: BTreeMap::new(), next: 0 };
+    let mut watches = Watches { backend, replies, open: BTreeMap::new(), next_id: 0 };
     while let Some(request) = requests.next().await? {
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => watches.create(&caller, request).await?,
@@ -60,7 +60,7 @@ struct Watches {
     backend: Arc<Backend>,
     replies: Replies<pb::WatchResponse>,
     open: BTreeMap<i64, OpenWatch>,
-    next: i64,
+    next_id: i64,
 }
 
 struct OpenWatch {
@@ -94,7 +94,7 @@ impl Watches {
         // An empty key means the first possible key.
         let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key };
         let range = convert::range(key, &request.range_end)?;
-        let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
+        let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
         let refusal = if caller.may_read(&range).is_err() {
             Some("etcdserver: permission denied")
         } else if self.open.contains_key(&id) {
@@ -127,19 +127,19 @@ impl Watches {
             replies: self.replies.clone(),
             backend: self.backend.clone(),
             wants_progress: request.progress_notify,
-            fragments: request.fragment,
+            accepts_fragments: request.fragment,
         };
         let task = tokio::spawn(watch.run(flushes)).abort_handle();
         self.open.insert(id, OpenWatch { task, flush });
         Ok(())
     }
 
-    fn unused_id(&mut self) -> i64 {
-        while self.open.contains_key(&self.next) {
-            self.next += 1;
+    fn allocate_id(&mut self) -> i64 {
+        while self.open.contains_key(&self.next_id) {
+            self.next_id += 1;
         }
-        let id = self.next;
-        self.next += 1;
+        let id = self.next_id;
+        self.next_id += 1;
         id
     }
 
@@ -163,21 +163,21 @@ impl Watches {
         self.open.retain(|_, open| !open.task.is_finished());
         let mut flushed = Vec::new();
         for open in self.open.values() {
-            let (done, is_done) = oneshot::channel();
+            let (done, receiver) = oneshot::channel();
             if open.flush.send((newest, done)).await.is_ok() {
-                flushed.push(is_done);
+                flushed.push(receiver);
             }
         }
-        for is_done in flushed {
+        for receiver in flushed {
             // This fails if the watch has ended meanwhile.
-            let _ = is_done.await;
+            let _ = receiver.await;
         }
         self.send(pb::WatchResponse { header: Some(header), watch_id: ALL, ..Default::default() })
             .await
     }
 
-    async fn send(&self, answer: pb::WatchResponse) -> Result<(), Status> {
-        Ok(self.replies.send(&answer).await?)
+    async fn send(&self, response: pb::WatchResponse) -> Result<(), Status> {
+        Ok(self.replies.send(&response).await?)
     }
 }
 
@@ -199,7 +199,7 @@ struct Watch {
     backend: Arc<Backend>,
     wants_progress: bool,
     /// Whether the client accepts a revision in several responses.
-    fragments: bool,
+    accepts_fragments: bool,
 }
 
 /// Why a watch ends.
@@ -212,8 +212,8 @@ enum End {
 
 impl Watch {
     async fn run(mut self, mut flushes: mpsc::Receiver<(Revision, oneshot::Sender<()>)>) {
-        let ended = self.forward(&mut flushes).await;
-        let (why, oldest) = match ended {
+        let result = self.forward(&mut flushes).await;
+        let (why, oldest) = match result {
             // As in etcd: `compact_revision` is the reason.
             Err(End::Failed(Error::Compacted { oldest })) => (String::new(), signed(oldest.0)),
             Err(End::Failed(error)) => (errors::of(error).message, 0),
@@ -244,9 +244,10 @@ impl Watch {
                 changes = self.changes.next() => {
                     is_idle = false;
                     let changes = changes.map_err(End::Failed)?;
-                    // These may end within a revision. `next` would not return if the rest is of other keys.
-                    let WatchPosition { revision, changes: begun } = self.changes.position();
-                    let through = if begun == 0 { revision } else { revision.next() };
+                    // The batch may end within a revision. Finish that with `flush`: `next` would keep waiting if the
+                    // remaining changes are all outside the range.
+                    let WatchPosition { revision, changes: partial } = self.changes.position();
+                    let through = if partial == 0 { revision } else { revision.next() };
                     self.flush(through, changes).await?;
                 }
                 Some((through, done)) = flushes.recv() => {
@@ -271,8 +272,9 @@ impl Watch {
         loop {
             // Only the last revision may be incomplete.
             let whole = self.changes.position().revision;
-            let rest = pending.split_off(pending.partition_point(|it| it.revision <= whole));
-            self.send_changes(std::mem::replace(&mut pending, rest)).await?;
+            let incomplete = pending.split_off(pending.partition_point(|it| it.revision <= whole));
+            self.send_changes(pending).await?;
+            pending = incomplete;
             match self.changes.next_until(through).await.map_err(End::Failed)? {
                 Some(changes) => pending.extend(changes),
                 None => return self.send_changes(pending).await,
@@ -283,8 +285,8 @@ impl Watch {
     async fn send_changes(&mut self, changes: Vec<KeyChange>) -> Result<(), End> {
         let Some(last) = changes.last().map(|change| change.revision) else { return Ok(()) };
         self.caller.may_read(&self.range).map_err(End::Denied)?;
-        let without = |filter| self.filters.contains(&filter);
-        let (no_puts, no_deletes) = (without(FilterType::Noput), without(FilterType::Nodelete));
+        let no_puts = self.filters.contains(&FilterType::Noput);
+        let no_deletes = self.filters.contains(&FilterType::Nodelete);
         let wanted = changes.into_iter().filter(|change| match change.item {
             Some(_) => !no_puts,
             None => !no_deletes,
@@ -293,7 +295,8 @@ impl Watch {
         let mut bytes = 0;
         for event in wanted.map(event) {
             let length = event.encoded_len();
-            if self.fragments && !events.is_empty() && bytes + length > FRAGMENT_BYTES {
+            let is_full = !events.is_empty() && bytes + length > FRAGMENT_BYTES;
+            if self.accepts_fragments && is_full {
                 self.send(std::mem::take(&mut events), last, true).await?;
                 bytes = 0;
             }
@@ -303,6 +306,7 @@ impl Watch {
         if events.is_empty() { Ok(()) } else { self.send(events, last, false).await }
     }
 
+    /// Sends one response. `fragment` tells the client that the next response continues this one.
     async fn send(
         &self,
         events: Vec<pb::Event>,
@@ -310,14 +314,14 @@ impl Watch {
         fragment: bool,
     ) -> Result<(), End> {
         let header = pb::ResponseHeader { revision: signed(revision.0), ..self.header };
-        let answer = pb::WatchResponse {
+        let response = pb::WatchResponse {
             header: Some(header),
             watch_id: self.id,
             events,
             fragment,
             ..Default::default()
         };
-        self.replies.send(&answer).await.map_err(|ClientGone| End::Gone)
+        self.replies.send(&response).await.map_err(|ClientGone| End::Gone)
     }
 }
 

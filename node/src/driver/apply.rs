@@ -44,7 +44,7 @@ pub(super) struct Applying {
     unfinished: Option<EntryId>,
     /// Applying goes on at the next `ApplyMore`, after other work.
     pub(super) is_paused: bool,
-    /// The [cost](Store::cost) of applying since the last [`rest`](Driver::rest).
+    /// The [cost](Store::cost) of applying in this [turn](Driver::begin_turn).
     cost: u64,
     /// Something was applied since the process started, or since the state was copied.
     has_begun: bool,
@@ -89,7 +89,7 @@ impl Driver {
         (has_more || unfinished.is_some()) && !is_paused
     }
 
-    /// Gives reading and applying their full share of cost again.
+    /// Gives reading and applying their full share again.
     pub(super) fn begin_turn(&mut self) {
         self.applying.cost = 0;
         if let Some(store) = &mut self.store {

@@ -39,7 +39,7 @@ struct IncomingCopy {
     /// Incremented with each copy. Replies for older numbers are ignored.
     number: u64,
     address: String,
-    store: DiskId,
+    disk_id: DiskId,
     incarnation: Incarnation,
     /// Zero until the source has opened the copy.
     session: u64,
@@ -180,18 +180,18 @@ impl Driver {
         // The order has the newest address, the directory has the disk.
         let is_named = !order.address.is_empty();
         let address = if is_named { order.address } else { known.address.clone() };
-        let (store, incarnation) = (known.disk_id, order.incarnation);
+        let (disk_id, incarnation) = (known.disk_id, order.incarnation);
         let copying =
-            IncomingCopy { number, address, store, incarnation, ..IncomingCopy::default() };
+            IncomingCopy { number, address, disk_id, incarnation, ..IncomingCopy::default() };
         self.copies.copying = Some(copying);
         let open = OpenCopy { node: self.me(), incarnation };
         self.ask_source(BulkRequest::Open { open }, CallPurpose::Copy(number));
     }
 
     fn ask_source(&mut self, request: BulkRequest, then: CallPurpose) {
-        if let Some(IncomingCopy { address, store, .. }) = &self.copies.copying {
-            let (address, store) = (address.clone(), *store);
-            self.out.push(Output::CallBulk { address, store, request, then });
+        if let Some(IncomingCopy { address, disk_id, .. }) = &self.copies.copying {
+            let (address, disk_id) = (address.clone(), *disk_id);
+            self.out.push(Output::CallBulk { address, disk_id, request, then });
         }
     }
 

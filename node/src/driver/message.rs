@@ -29,7 +29,7 @@ pub enum Request {
     Bulk(BulkRequest),
 }
 
-/// Its answer.
+/// The answer to a [`Request`].
 #[derive(Clone, Debug)]
 pub enum Response {
     /// To a coordinator, or another node.
@@ -42,10 +42,10 @@ pub enum Response {
     Bulk(BulkResponse),
 }
 
-/// Something that happens.
+/// An event for the driver to handle.
 #[derive(Debug)]
 pub enum Input {
-    /// The server has registered this node: the first thing to happen.
+    /// The server has registered this node: always the first input.
     Registered(Box<Registered>),
     /// A call to this node. After the deadline, the caller no longer waits.
     Request { call: CallId, request: Request, deadline: Moment },
@@ -55,18 +55,18 @@ pub enum Input {
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
     /// The log was written or shortened.
     LogChanged {
-        /// It has finished this step and every one before it.
+        /// This write and all earlier ones are durable.
         persisted: Option<Ticket>,
-        /// It begins here now.
+        /// The log was shortened and now begins here.
         dropped: Option<EntryId>,
-        /// Its size now.
+        /// The current size of the log.
         bytes: u64,
     },
-    /// The log was read. Without a batch, it cannot be read.
+    /// A read of the log has finished. `batch` is `None` if the entries could not be read.
     LogRead { then: ReadPurpose, batch: Option<Bytes> },
-    /// The outcome of a step of the checkpoint with this number.
+    /// The result of a step of the checkpoint with this number.
     CheckpointReply(u64, CheckpointReply),
-    /// A heartbeat of another node came, or its address refuses connections.
+    /// Another node's heartbeat arrived, or its address refuses connections.
     Heard(Event),
     /// The answer to [`Output::ApplyMore`].
     ApplyMore,
@@ -74,7 +74,7 @@ pub enum Input {
     Tick,
 }
 
-/// Something to be done, in the order given.
+/// An action for the shell. It performs them in order.
 #[derive(Debug)]
 pub enum Output {
     /// Answer a call.
@@ -84,7 +84,7 @@ pub enum Output {
     /// Call another node. Calls to one node arrive in the order they were made. Answered by `Answered`.
     Call { to: NodeId, request: ReplicaRequest, then: CallPurpose },
     /// Ask the node with this disk for part of its state. Answered by `Answered`.
-    CallBulk { address: String, store: DiskId, request: BulkRequest, then: CallPurpose },
+    CallBulk { address: String, disk_id: DiskId, request: BulkRequest, then: CallPurpose },
     /// Ask the server. Only a resignation is repeated until a server answers. Answered by `ServerAnswered`.
     AskServer(RegistryRequest),
     /// Use the log, after the jobs before this one.
@@ -95,12 +95,12 @@ pub enum Output {
     Identify(ClusterId, NodeId),
     /// Send heartbeats to these nodes from now on.
     Peers(Directory),
-    /// Answer with the input `ApplyMore`, but only after all inputs that are ready now. They must not wait until long
-    /// entries are applied.
+    /// Answer with the input `ApplyMore`, but only after all inputs that are ready now, so that a long entry does not
+    /// delay them.
     ApplyMore,
     /// End the process: going on would break a promise.
     Fail(String),
-    /// Begin again with what is on disk: something in memory is damaged.
+    /// Restart from what is on disk: something in memory is damaged.
     Reopen(String),
 }
 
@@ -111,16 +111,16 @@ pub enum LogJob {
     Write { ticket: Ticket, ops: Vec<LogOp> },
     /// Read about `bytes_max` of what follows this entry. Answered by `LogRead`.
     Read { after: Index, bytes_max: usize, then: ReadPurpose },
-    /// Shorten it, up to this entry at most. Answered by `LogChanged`.
+    /// Shorten the log, up to this entry at most. Answered by `LogChanged`.
     Shorten { through: Index, keep: Keep },
 }
 
-/// The outcome of a step of a checkpoint.
+/// The result of a step of a checkpoint.
 #[derive(Debug)]
 pub enum CheckpointReply {
     /// The step is done, and the next one may follow.
     More,
-    /// It is on disk, up to this entry. If it was a copy, this is the loaded state.
+    /// The checkpoint is on disk, up to this entry. If it was a copy, this is the loaded state.
     Done { at: EntryId, copied: Option<Box<Store>> },
     /// It was given up, for this reason.
     Failed(String),
@@ -130,7 +130,7 @@ pub enum CheckpointReply {
 /// step says otherwise.
 #[derive(Debug)]
 pub enum CheckpointStep {
-    /// Begin a new one beside the old one.
+    /// Begin a new checkpoint beside the old one.
     Begin,
     /// Write this part of our own state. `urgent`: the log is nearly full, so other disk accesses must wait.
     Part { part: Part, urgent: bool },
@@ -166,11 +166,11 @@ pub enum CallPurpose {
 pub enum ReadPurpose {
     /// To answer a pull.
     Pull(CallId),
-    /// To send entries to a node that lags, with this append, which has none yet.
+    /// To fill this empty append with entries, and send it to a node that lags.
     Feed { to: NodeId, sequence: Sequence, epoch: Epoch, append: Box<Append> },
     /// To apply the entries between these two.
     Apply { after: EntryId, through: Index },
 }
 
-/// The coordinator's events, under another name than the node's.
+/// An alias that tells the coordinator's events from the node's.
 pub(super) type CoordinatorEvent = coordination::Event;

@@ -22,7 +22,7 @@ impl Driver {
         match request {
             Request::Replica(request) => self.take_replica(call, request, deadline),
             Request::Appoint(request) => self.take_appoint(call, *request),
-            Request::Kv(request) => self.take_store(call, request, deadline),
+            Request::Kv(request) => self.take_kv(call, request, deadline),
             Request::Bulk(request) => self.take_bulk(call, &request),
         }
     }
@@ -73,7 +73,7 @@ impl Driver {
         self.work.push_back(Work::Node(event));
     }
 
-    fn take_store(&mut self, call: CallId, request: KvRequest, deadline: Moment) {
+    fn take_kv(&mut self, call: CallId, request: KvRequest, deadline: Moment) {
         let response = match request {
             KvRequest::Read { read } => return self.read(call, read, deadline),
             KvRequest::Watch { watch } => return self.watch(call, watch, deadline),

@@ -20,7 +20,7 @@ use super::{LogOp, group};
 pub struct OpenReport {
     /// How many bytes of an unfinished write were cut off.
     pub torn_bytes: u64,
-    /// The first damage to acknowledged data. The log ends before it and is marked.
+    /// The first damage to acknowledged data. The log ends before it, and `lost_data` is set.
     pub rot: Option<Rot>,
     /// The new names of the segments that were set aside.
     pub set_aside: Vec<String>,
@@ -46,7 +46,7 @@ pub(super) struct Segment<File> {
     pub(super) bytes: u64,
     /// Where its last group ends.
     pub(super) used: u64,
-    /// Before here, every block of the file was written before, or is taken for it.
+    /// Every block before this offset has been written at least once, or is assumed to have been.
     pub(super) touched: u64,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct RecoveredLog<File> {
     pub(super) report: OpenReport,
 }
 
-/// Reads everything in the directory.
+/// Reads everything in the directory. `begun` says that a log was created here earlier, so finding none is data loss.
 pub(super) fn recover<F: Files>(
     files: &F,
     disk_id: DiskId,
@@ -88,7 +88,8 @@ pub(super) fn recover<F: Files>(
         others: Vec::new(),
         report: OpenReport::default(),
     };
-    let (mut numbers, mut found) = (Vec::new(), Vec::new());
+    let mut numbers = Vec::new();
+    let mut found = Vec::new();
     for name in names {
         if let FileName::Segment(number) = name {
             numbers.push(number);
@@ -98,12 +99,15 @@ pub(super) fn recover<F: Files>(
         }
     }
 
-    // The chain, newest first. It has only segments that are older than every one with a bad header.
-    let (mut chain, mut bad_header) = (Vec::<(Segment<F::File>, SegmentHeader)>::new(), None);
+    // The chain, newest first. A bad header discards all newer segments.
+    let mut chain: Vec<(Segment<F::File>, SegmentHeader)> = Vec::new();
+    let mut bad_header = None;
     for (segment, header) in found.into_iter().rev() {
-        match header {
+        if chain.last().is_some_and(|(_, next)| next.previous != segment.number) {
             // The next segment names another predecessor.
-            _ if chain.last().is_some_and(|(_, next)| next.previous != segment.number) => {}
+            continue;
+        }
+        match header {
             Ok(header) => chain.push((segment, header)),
             Err(rot) => {
                 chain.clear();
@@ -136,7 +140,7 @@ pub(super) fn recover<F: Files>(
     };
     log.report.rot = log.report.rot.take().or(bad_header).or(lost);
     if log.report.rot.is_some() {
-        // The next segment's header carries the mark, so it is as durable as the loss.
+        // The next segment's header carries this flag, so it is as durable as the loss.
         meta.lost_data = true;
         // The base never passes durable applied, so the group that recorded the higher value was lost.
         meta.durable_applied = meta.durable_applied.max(epochs.base());
@@ -159,8 +163,8 @@ fn open_segment<F: Files>(
     let failed = |source| io_error(&name, source);
     let file = files.open(&name).map_err(failed)?;
     let bytes = file.bytes().map_err(failed)?;
-    let there = usize::try_from(bytes).unwrap_or(usize::MAX).min(segment::HEADER_BYTES);
-    let mut header = vec![0; there];
+    let header_bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(segment::HEADER_BYTES);
+    let mut header = vec![0; header_bytes];
     file.read_at(0, &mut header).map_err(failed)?;
     let rot = |offset, what: String| {
         Err(Rot { file: name.clone(), offset, what: format!("{name} is damaged: {what}") })
@@ -168,7 +172,7 @@ fn open_segment<F: Files>(
     let header = match SegmentHeader::decode(&header, &name)? {
         None => rot(0, "its header".to_owned()),
         Some(header) => {
-            check_store(&name, header.disk_id, disk_id)?;
+            check_disk(&name, header.disk_id, disk_id)?;
             if header.number != number {
                 let written = FileName::Segment(header.number);
                 let why = format!("{name} was written as {written}; give it that name back");
@@ -196,8 +200,8 @@ fn check_start(
         // An unfinished first start leaves only `new-` files. With any other file there was a log.
         // Its newest segment had a higher number than all of these files, and is missing.
         None if numbers.is_empty() => {
-            let was = others.iter().filter(|name| !matches!(name, FileName::New(_)));
-            match was.map(|name| name.number()).max() {
+            let leftovers = others.iter().filter(|name| !matches!(name, FileName::New(_)));
+            match leftovers.map(|name| name.number()).max() {
                 Some(number) => number.saturating_add(1),
                 None => return Ok(()),
             }
@@ -246,7 +250,8 @@ impl<File: LogFile> RecoveredLog<File> {
         segment.file.read_at(0, &mut content).map_err(failed)?;
         let content = Bytes::from(content);
         let salt = segment::salt(header.disk_id, header.number);
-        let (mut at, mut last_group) = (segment::HEADER_BYTES, None);
+        let mut at = segment::HEADER_BYTES;
+        let mut last_group = None;
         while end.is_none_or(|end| self.sequence < end) {
             let rest = &content[at..];
             let next = group::Header::find(rest, salt).filter(|it| it.sequence == self.sequence);
@@ -296,7 +301,7 @@ impl<File: LogFile> RecoveredLog<File> {
 }
 
 /// Fails if a file belongs to another disk.
-pub(crate) fn check_store(file: &str, found: DiskId, expected: DiskId) -> Result<(), OpenError> {
+pub(crate) fn check_disk(file: &str, found: DiskId, expected: DiskId) -> Result<(), OpenError> {
     if found == expected {
         return Ok(());
     }

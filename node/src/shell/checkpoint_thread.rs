@@ -23,7 +23,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 pub(super) fn run(
     steps: &Receiver<(u64, CheckpointStep)>,
     dir: &Path,
-    store: DiskId,
+    disk_id: DiskId,
     inbox: &Inbox,
 ) {
     let mut writer: Option<Writer> = None;
@@ -33,7 +33,7 @@ pub(super) fn run(
         // Without a writer, the checkpoint has failed. Ignore the parts that were still on their way.
         let result = match step {
             CheckpointStep::Begin => {
-                Writer::begin(dir, store).map(|begun| writer = Some(begun)).map(more)
+                Writer::begin(dir, disk_id).map(|begun| writer = Some(begun)).map(more)
             }
             CheckpointStep::Part { part, urgent } => {
                 let begun = Instant::now();

@@ -17,7 +17,7 @@ use crate::driver;
 /// One thing for the core thread.
 pub(super) enum Input {
     /// From a client.
-    Store(Arc<Principal>, KvRequest, Responder<KvResponse>),
+    Kv(Arc<Principal>, KvRequest, Responder<KvResponse>),
     /// From the server or another node, with the time until which it waits.
     Call(driver::Request, Instant, PendingCall),
     /// From our own threads and calls.

@@ -154,9 +154,9 @@ impl Meter {
         let total = asked.at.elapsed();
         record(histogram, total);
         let (mut queue, mut commit) = (Duration::ZERO, Duration::ZERO);
-        if let KvResponse::Change(ChangeReply::Applied { entry_id: version, .. }) = response {
+        if let KvResponse::Change(ChangeReply::Applied { entry_id, .. }) = response {
             // Changes are answered in order. A retry names the entry of its first attempt, so its phases are rough.
-            while self.batches.pop_front_if(|batch| batch.last < *version).is_some() {}
+            while self.batches.pop_front_if(|batch| batch.last < *entry_id).is_some() {}
             if let Some(Batch { ordered, committed: Some(committed), .. }) = self.batches.front() {
                 queue = ordered.saturating_duration_since(asked.at).min(total);
                 commit = committed.saturating_duration_since(*ordered).min(total - queue);

@@ -160,11 +160,11 @@ async fn run_once(
     }
     let Opened { directory, log, state, found } = open::open(directory, config.log_segment_bytes)?;
     let (inbox, inputs) = Inbox::new();
-    let (store, dir) = (directory.disk_id, directory.path().to_owned());
+    let (disk_id, dir) = (directory.disk_id, directory.path().to_owned());
     let myself = NodeIdentity {
         address: config.advertise.clone(),
         public_address: config.public_address.clone(),
-        disk_id: store,
+        disk_id,
         identity: directory.identity,
     };
     let found = InitialState {
@@ -181,7 +181,7 @@ async fn run_once(
             log_thread::run(log, jobs, inbox);
         })?,
         checkpoint_thread: JobThread::start("checkpoint", inbox.clone(), move |steps, inbox| {
-            checkpoint_thread::run(steps, &dir, store, inbox);
+            checkpoint_thread::run(steps, &dir, disk_id, inbox);
         })?,
         heartbeats: HeartbeatThread::start(inbox.clone(), cluster.clone())?,
         server,
@@ -197,7 +197,7 @@ async fn run_once(
         is_short_of_memory: false,
         failed: None,
     };
-    let listener = Listener::from_tcp(listener, Service::OF_NODE, shell.cluster.clone(), store);
+    let listener = Listener::from_tcp(listener, Service::OF_NODE, shell.cluster.clone(), disk_id);
     let sentinel = shell.inbox.sentinel("the task that accepts connections");
     let accepting = serve::accept(listener, shell.inbox.clone(), {
         let (runtime, beats) = (shell.heartbeats.runtime.clone(), shell.heartbeats.beats.clone());
@@ -219,7 +219,7 @@ enum PendingCall {
     Replica(Responder<ReplicaResponse>),
     Appoint(Responder<AppointeeResponse>),
     /// The flag says whether the client is a machine of the cluster.
-    Store(Responder<KvResponse>, PendingRequest, bool),
+    Kv(Responder<KvResponse>, PendingRequest, bool),
     Bulk(Responder<BulkResponse>),
 }
 
@@ -328,7 +328,7 @@ impl Shell {
     fn take(&mut self, input: Input) {
         match input {
             Input::Call(request, deadline, caller) => self.request(request, deadline, caller),
-            Input::Store(who, request, responder) => {
+            Input::Kv(who, request, responder) => {
                 let asked = PendingRequest::new(&request);
                 if let Some(refusal) = self.guard(&who, &request) {
                     self.timeline.meter.answered(asked, &refusal);
@@ -338,7 +338,7 @@ impl Shell {
                 let is_long = matches!(request, KvRequest::Read { .. } | KvRequest::Watch { .. });
                 if !is_long || responder.has_room() {
                     let deadline = responder.deadline();
-                    let caller = PendingCall::Store(responder, asked, *who == Principal::Machine);
+                    let caller = PendingCall::Kv(responder, asked, *who == Principal::Machine);
                     self.request(Request::Kv(request), deadline, caller);
                 }
             }
@@ -359,7 +359,7 @@ impl Shell {
         match (self.pending_calls.remove(&call), response) {
             (Some(PendingCall::Replica(to)), Response::Replica(response)) => to.send(response),
             (Some(PendingCall::Appoint(to)), Response::Appoint(response)) => to.send(response),
-            (Some(PendingCall::Store(to, asked, is_machine)), Response::Kv(mut response)) => {
+            (Some(PendingCall::Kv(to, asked, is_machine)), Response::Kv(mut response)) => {
                 if !is_machine {
                     response.use_public_addresses(self.driver.node().nodes());
                 }
@@ -387,8 +387,8 @@ impl Shell {
             Output::Answer { call, response } => self.answer(call, response),
             Output::Forget(call) => drop(self.pending_calls.remove(&call)),
             Output::Call { to, request, then } => self.call(to, request, then),
-            Output::CallBulk { address, store, request, then } => {
-                self.call_bulk(address, store, request, then);
+            Output::CallBulk { address, disk_id, request, then } => {
+                self.call_bulk(address, disk_id, request, then);
             }
             Output::AskServer(request) => {
                 let (server, inbox) = (self.server.clone(), self.inbox.clone());
@@ -429,10 +429,9 @@ impl Shell {
     /// to the node, never another one at that address.
     fn link(&mut self, to: NodeId) -> Option<&Link<ReplicaRequest, ReplicaResponse>> {
         if !self.links.contains_key(&to) {
-            let Registration { address, disk_id: store, .. } =
-                self.driver.node().nodes().get(&to)?;
+            let Registration { address, disk_id, .. } = self.driver.node().nodes().get(&to)?;
             let cluster = self.cluster.clone();
-            let link = Link::to_disk(*store, address.clone(), Service::Replica, cluster);
+            let link = Link::to_disk(*disk_id, address.clone(), Service::Replica, cluster);
             self.links.insert(to, link);
         }
         self.links.get(&to)
@@ -469,14 +468,15 @@ impl Shell {
     fn call_bulk(
         &mut self,
         address: String,
-        store: DiskId,
+        disk_id: DiskId,
         request: BulkRequest,
         then: CallPurpose,
     ) {
         let open = self.source.take();
-        let open = open.filter(|link| link.disk_id() == store && link.address() == address);
-        let link = open
-            .unwrap_or_else(|| Link::to_disk(store, address, Service::Bulk, self.cluster.clone()));
+        let open = open.filter(|link| link.disk_id() == disk_id && link.address() == address);
+        let link = open.unwrap_or_else(|| {
+            Link::to_disk(disk_id, address, Service::Bulk, self.cluster.clone())
+        });
         self.source = Some(link.clone());
         let inbox = self.inbox.clone();
         tokio::spawn(async move {

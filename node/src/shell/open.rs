@@ -35,9 +35,9 @@ pub(super) struct Opened {
 
 /// Opens what is in a data directory.
 pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
-    let (store, identity) = (directory.disk_id, directory.identity);
+    let (disk_id, identity) = (directory.disk_id, directory.identity);
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
-    let state = match checkpoint::load(directory.path(), store) {
+    let state = match checkpoint::load(directory.path(), disk_id) {
         Ok(state) => state.unwrap_or_default(),
         Err(error @ OpenError::Damaged { .. }) => {
             let kept = checkpoint::set_aside(directory.path()).map_err(failed)?;
@@ -48,7 +48,7 @@ pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opene
     };
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
-        disk_id: store,
+        disk_id,
         segment_bytes: log_segment_bytes,
         // A node begins its log before it gets an id, so one with an id must have a log.
         begun: identity.is_some(),

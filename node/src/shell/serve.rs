@@ -41,7 +41,7 @@ fn route(
         }
         Service::Kv => {
             let who = Arc::new(accepted.peer().clone());
-            let input = move |request, responder| Input::Store(who.clone(), request, responder);
+            let input = move |request, responder| Input::Kv(who.clone(), request, responder);
             serve(accepted, inbox, connections, input);
         }
         Service::Bulk => {

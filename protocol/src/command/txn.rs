@@ -131,14 +131,17 @@ impl Txn {
     /// What is wrong, if it has too many operations or nests too deep.
     #[must_use]
     pub fn excess(&self) -> Option<String> {
-        let (count, max) = (self.count(), OPERATIONS_MAX);
-        if count > max {
+        let count = self.count();
+        if count > OPERATIONS_MAX {
             return Some(format!(
-                "the transaction has {count} operations; the limit is {max}, so split it"
+                "the transaction has {count} operations; the limit is {OPERATIONS_MAX}, so split it"
             ));
         }
-        let (depth, max) = (self.depth(), TXN_DEPTH_MAX);
-        (depth > max).then(|| format!("transactions nest {depth} deep; the limit is {max}"))
+        let depth = self.depth();
+        if depth > TXN_DEPTH_MAX {
+            return Some(format!("transactions nest {depth} deep; the limit is {TXN_DEPTH_MAX}"));
+        }
+        None
     }
 }
 
@@ -152,7 +155,7 @@ pub struct Compare {
     pub target: Target,
 }
 
-/// How the stored side relates to the other.
+/// How the stored property relates to the value in the [`Target`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relation {
     Equal,
@@ -185,7 +188,7 @@ pub enum Operation {
     Txn(Box<Txn>),
 }
 
-/// What an operation is, for everything that does not execute it.
+/// Describes an operation for code that inspects it without executing it.
 #[derive(Clone, Debug)]
 pub enum Description<'a> {
     Keys(Footprint<'a>),

@@ -18,13 +18,13 @@ pub trait Heartbeat {
 pub struct Beat {
     /// The sender.
     pub node: NodeId,
-    /// The name of its data directory.
+    /// Identifies its data directory.
     pub disk_id: DiskId,
     pub address: String,
     /// The incarnation of its data.
     pub incarnation: Incarnation,
     pub promised: Promise,
-    /// The newest active view it knows. So nodes that missed the announcement learn of it.
+    /// The newest active view it knows, so that nodes that missed the announcement learn of it.
     pub view: View,
     /// The last entry of its durable log.
     pub position: EntryId,

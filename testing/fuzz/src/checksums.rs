@@ -32,7 +32,7 @@ pub fn batch(batch: &mut [u8]) {
 }
 
 /// Corrects the header and the groups of a log segment with this disk id and number.
-pub fn segment(file: &mut [u8], store: u128, segment: u64) {
+pub fn segment(file: &mut [u8], disk_id: u128, segment: u64) {
     if file.len() < SEGMENT_HEADER_BYTES {
         return;
     }
@@ -44,7 +44,7 @@ pub fn segment(file: &mut [u8], store: u128, segment: u64) {
     );
     header[16..20].copy_from_slice(&sum.to_le_bytes());
     let mut name = [0; 24];
-    name[..16].copy_from_slice(&store.to_le_bytes());
+    name[..16].copy_from_slice(&disk_id.to_le_bytes());
     name[16..].copy_from_slice(&segment.to_le_bytes());
     mend_groups(groups, xxh3_64(&name));
 }

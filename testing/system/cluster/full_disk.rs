@@ -137,6 +137,7 @@ async fn every_disk_is_full() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn one_node_on_a_full_disk_stops_and_the_others_go_on() {
     // The first node is the coordinator, the last one a follower.
     for small in [1, 3] {

@@ -208,6 +208,7 @@ async fn nonsense(address: &str, services: &[Service]) {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
     alone(async {
         let cluster = Cluster::start(3).await;
@@ -310,6 +311,7 @@ fn hashes_everything(times: usize) -> Vec<Compare> {
 
 /// Each of these requests is short, but takes a node much work. Without a limit, each kind would block it for seconds.
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn costly_requests_stop_no_heartbeat() {
     const KEYS: usize = 80;
     alone(async {

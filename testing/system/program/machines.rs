@@ -52,6 +52,7 @@ impl Writer {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
     let mut fleet = Fleet::new(5);
     let all = fleet.addresses.clone();

@@ -65,7 +65,7 @@ impl Stamp {
     }
 }
 
-/// The name of the send event, `HOST:COUNT`. A receipt logs it, so that readers can pair the two.
+/// The name of the send event, `HOST:COUNT`. The receiver logs it, so that readers can pair send and receive.
 impl fmt::Display for Stamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.host, self.count())
@@ -152,9 +152,9 @@ mod tests {
 
     #[test]
     fn a_sender_with_a_count_of_zero_is_refused() {
-        let none = std::collections::BTreeMap::from([("b", 0)]);
+        let others = std::collections::BTreeMap::from([("b", 0)]);
         let decode = |count: u64| {
-            let bytes = postcard::to_allocvec(&("a", count, &none)).unwrap();
+            let bytes = postcard::to_allocvec(&("a", count, &others)).unwrap();
             postcard::from_bytes::<Stamp>(&bytes)
         };
         assert!(decode(0).is_err());

@@ -41,13 +41,13 @@ fn open_log(dir: &Path) -> DiskLog<RealFiles> {
 }
 
 /// Writes a checkpoint of all entries up to this one.
-fn save(dir: &Path, store: DiskId, through: u64) {
+fn save(dir: &Path, disk_id: DiskId, through: u64) {
     let mut state = Store::new();
     for Entry { id: entry_id, token, command } in (1..=through).map(entry) {
         state.apply(entry_id, token, command).unwrap();
     }
     let snapshot = state.snapshot().unwrap();
-    let mut writer = Writer::begin(dir, store).unwrap();
+    let mut writer = Writer::begin(dir, disk_id).unwrap();
     while let Some(part) = state.part(snapshot, 1_000) {
         writer.write_part(&part).unwrap();
     }

@@ -55,7 +55,7 @@ fn main() {
     identities(&seeds);
 }
 
-fn version(index: u64) -> EntryId {
+fn entry_id(index: u64) -> EntryId {
     EntryId::new(2, index)
 }
 
@@ -73,7 +73,7 @@ fn nodes() -> Directory {
         public_address: None,
         address: format!("10.0.0.{node}:7000"),
         disk_id: DiskId(u128::from(node)),
-        floor: version(7),
+        floor: entry_id(7),
         lost_data: node == 3,
         counted: true,
         removed: node == 2,
@@ -106,7 +106,7 @@ fn entry(index: u64) -> Entry {
         done: RequestNumber(1),
         born: Index(1),
     };
-    Entry { id: version(index), token: Some(token), command: Command::Txn(txn()) }
+    Entry { id: entry_id(index), token: Some(token), command: Command::Txn(txn()) }
 }
 
 /// An entry for every command, from this index on. Each has an effect, even on an empty store.
@@ -135,8 +135,8 @@ fn batch(entries: &[Entry]) -> Bytes {
 
 fn hellos(seeds: &Seeds) {
     for service in Service::ALL {
-        for (name, cluster, store) in [("peer", 1, 2), ("client", 0, 0), ("stranger", 8, 9)] {
-            let hello = Hello::new(service, ClusterId(cluster)).with_disk(DiskId(store));
+        for (name, cluster, disk_id) in [("peer", 1, 2), ("client", 0, 0), ("stranger", 8, 9)] {
+            let hello = Hello::new(service, ClusterId(cluster)).with_disk(DiskId(disk_id));
             let name = format!("{service}-{name}");
             seeds.put(
                 "hello",
@@ -150,7 +150,7 @@ fn hellos(seeds: &Seeds) {
 fn batches(seeds: &Seeds) {
     let prev = [1u64.to_le_bytes(), 4u64.to_le_bytes()].concat();
     let table = [
-        ("barrier", vec![Entry::barrier(version(5))]),
+        ("barrier", vec![Entry::barrier(entry_id(5))]),
         ("commands", entries(5)),
         ("none", Vec::new()),
     ];
@@ -187,20 +187,20 @@ fn logs(seeds: &Seeds) {
         log.write(ops).expect("a valid log");
         put(&disk);
     };
-    let barrier = Entry::barrier(version(1));
+    let barrier = Entry::barrier(entry_id(1));
     write(&mut log, &[LogOp::Promise(promise()), append(EntryId::ZERO, &[barrier, entry(2)])]);
-    write(&mut log, &[append(version(2), &[entry(3), entry(4)]), LogOp::Mark(true)]);
-    write(&mut log, &[append(version(3), &[]), LogOp::DurableApplied(version(2))]);
+    write(&mut log, &[append(entry_id(2), &[entry(3), entry(4)]), LogOp::Mark(true)]);
+    write(&mut log, &[append(entry_id(3), &[]), LogOp::DurableApplied(entry_id(2))]);
     let large = |index| Entry {
         command: Command::Txn(Txn::put("large", Value::from(vec![7; 3000]))),
         ..entry(index)
     };
-    write(&mut log, &[append(version(3), &[large(4)])]);
-    write(&mut log, &[append(version(4), &[large(5)])]);
-    write(&mut log, &[LogOp::DurableApplied(version(5)), LogOp::Incarnation(Incarnation(1))]);
+    write(&mut log, &[append(entry_id(3), &[large(4)])]);
+    write(&mut log, &[append(entry_id(4), &[large(5)])]);
+    write(&mut log, &[LogOp::DurableApplied(entry_id(5)), LogOp::Incarnation(Incarnation(1))]);
     let keep = Keep { tail_bytes: 0, bytes_max: u64::MAX };
     log.shorten(Index(4), keep).expect("a valid log");
-    write(&mut log, &[append(version(5), &[Entry::barrier(EntryId::new(3, 6))])]);
+    write(&mut log, &[append(entry_id(5), &[Entry::barrier(EntryId::new(3, 6))])]);
     write(&mut log, &[LogOp::Rebase(EntryId::new(3, 9))]);
     drop(log);
     // Damage the first segment, so that the log sets the others aside.
@@ -218,11 +218,11 @@ fn logs(seeds: &Seeds) {
 /// A snapshot after each entry.
 fn snapshots(seeds: &Seeds) {
     let mut store = Store::new();
-    for Entry { id: version, token, command } in entries(1) {
-        store.apply(version, token, command).expect("it is short");
+    for Entry { id: entry_id, token, command } in entries(1) {
+        store.apply(entry_id, token, command).expect("it is short");
         let bytes = snapshot(&mut store);
         for mended in [0, 1] {
-            let name = format!("{}-{mended}", version.index);
+            let name = format!("{}-{mended}", entry_id.index);
             seeds.put("snapshots", &name, &[&[mended], &bytes]);
         }
     }

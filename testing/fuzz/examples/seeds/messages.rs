@@ -41,7 +41,7 @@ use quorate_transport::{Traced, frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Seeds, batch, entries, entry, nodes, promise, version, view};
+use crate::{Seeds, batch, entries, entry, entry_id, nodes, promise, view};
 
 fn stamp() -> Stamp {
     let host = Host::new("node-1.2").expect("a host");
@@ -83,7 +83,7 @@ fn registry_requests(seeds: &Seeds) {
         cluster: ClusterId(1),
         incarnation: Incarnation(1),
         promised: promise(),
-        position: version(7),
+        position: entry_id(7),
         lost_data: false,
     };
     let registering = RegisterRequest {
@@ -111,7 +111,7 @@ fn registry_requests(seeds: &Seeds) {
             RegistryRequest::ReportLive {
                 live: Live {
                     claim,
-                    positions: vec![(NodeId(1), version(7)), (NodeId(2), version(6))],
+                    positions: vec![(NodeId(1), entry_id(7)), (NodeId(2), entry_id(6))],
                 },
             },
             RegistryRequest::Set { change },
@@ -190,7 +190,7 @@ fn beat() -> Beat {
         incarnation: Incarnation(1),
         promised: promise(),
         view: view(),
-        position: version(7),
+        position: entry_id(7),
         leaving: false,
         settings: 3,
         state_bytes_max: 1 << 30,
@@ -202,15 +202,15 @@ fn replica_requests(seeds: &Seeds) {
     let append = Append {
         incarnation: Incarnation(1),
         promise: promise(),
-        prev: version(7),
+        prev: entry_id(7),
         batch: batch(&[entry(8), entry(9)]),
-        committed: version(7),
+        committed: entry_id(7),
         round: Some(6),
     };
     let pull = Pull {
         incarnation: Incarnation(1),
         promise: promise(),
-        after: version(3),
+        after: entry_id(3),
         bytes_max: 65_536,
     };
     let order = CopyOrder {
@@ -293,7 +293,7 @@ pub(crate) fn answers(seeds: &Seeds) {
         disk_id: DiskId(2),
         incarnation: Incarnation(1),
         promised: promise(),
-        position: version(7),
+        position: entry_id(7),
         lost_data: false,
         leaving: false,
     };
@@ -307,14 +307,14 @@ pub(crate) fn answers(seeds: &Seeds) {
     );
     let fingerprint = Fingerprint(5);
     let holds = Holds::State(fingerprint);
-    let prepared = Prepared { position: version(7), log_base: version(1), applied: version(6) };
+    let prepared = Prepared { position: entry_id(7), log_base: entry_id(1), applied: entry_id(6) };
     answer(
         seeds,
         5,
         vec![
             ReplicaResponse::Prepare(Ok(prepared)),
             ReplicaResponse::Append(Appended::Held {
-                last: version(9),
+                last: entry_id(9),
                 round: Some(RoundReply { epoch: Epoch(2), number: 6, holds }),
                 room: true,
             }),
@@ -322,10 +322,10 @@ pub(crate) fn answers(seeds: &Seeds) {
                 promised: promise(),
             })),
             ReplicaResponse::Pull(Pulled::Entries { batch: batch(&[entry(4)]) }),
-            ReplicaResponse::Confirm(Ok(Confirmed { applied: version(7), fingerprint })),
+            ReplicaResponse::Confirm(Ok(Confirmed { applied: entry_id(7), fingerprint })),
         ],
     );
-    let opened = CopyOpened { session: 4, snapshot: version(7) };
+    let opened = CopyOpened { session: 4, snapshot: entry_id(7) };
     let page = Page { parts: snapshot(&mut Store::new()).into(), is_last: true };
     answer(
         seeds,
@@ -366,7 +366,7 @@ fn kv_answers(seeds: &Seeds) {
     let outcome = Answer::Txn(TxnResult { revision: Revision(3), succeeded: true, results });
     let found = ReadReply::Served {
         answer: outcome.clone(),
-        applied: version(7),
+        applied: entry_id(7),
         by: NodeId(1),
         heard_ms_ago: Some(20),
     };
@@ -382,8 +382,8 @@ fn kv_answers(seeds: &Seeds) {
             KvResponse::Read(found),
             KvResponse::Read(ReadReply::Refused(Refused::NotCoordinator { hint: coordinator() })),
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
-            KvResponse::Change(ChangeReply::Applied { entry_id: version(8), answer: outcome }),
-            KvResponse::Change(ChangeReply::Applied { entry_id: version(8), answer: failed }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome }),
+            KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed }),
             KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to }),
             KvResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
             KvResponse::Coordinator(coordinator_info()),

@@ -64,7 +64,7 @@ pub(crate) struct Host {
     checkpoint: Option<Vec<u8>>,
     /// The checkpoint before, which a fault may bring back.
     old_checkpoint: Option<Vec<u8>>,
-    store: DiskId,
+    disk_id: DiskId,
     identity: Option<(ClusterId, NodeId)>,
     /// A sync will fail, or the disk is full.
     disk_fails: bool,
@@ -98,15 +98,15 @@ impl Host {
             disk: TornDisk::default(),
             checkpoint: None,
             old_checkpoint: None,
-            store: new_disk_id(rng),
+            disk_id: new_disk_id(rng),
             identity: None,
             disk_fails: false,
             last_meta: None,
         }
     }
 
-    pub(crate) fn store(&self) -> DiskId {
-        self.store
+    pub(crate) fn disk_id(&self) -> DiskId {
+        self.disk_id
     }
 
     pub(crate) fn address(&self) -> String {
@@ -177,8 +177,8 @@ impl Host {
                 .collect(),
             applied: state.applied(),
         };
-        let (address, store, identity) = (self.address(), self.store, self.identity);
-        let myself = NodeIdentity { address, public_address: None, disk_id: store, identity };
+        let (address, disk_id, identity) = (self.address(), self.disk_id, self.identity);
+        let myself = NodeIdentity { address, public_address: None, disk_id, identity };
         let settings = Settings { version: 0, ..plan.settings.clone() };
         let found = InitialState {
             node: Core::new(myself, settings, recovered),
@@ -194,7 +194,7 @@ impl Host {
 
     fn log_options(&self) -> DiskOptions {
         // A registered node must have a log.
-        DiskOptions { begun: self.identity.is_some(), ..DiskOptions::new(self.store) }
+        DiskOptions { begun: self.identity.is_some(), ..DiskOptions::new(self.disk_id) }
     }
 
     /// Kills the process. Its log writes in flight may be lost or torn.
@@ -234,7 +234,7 @@ impl Host {
     pub(crate) fn wipe(&mut self, rng: &mut SeededRng) {
         self.disk = TornDisk::default();
         self.discard_checkpoints();
-        (self.store, self.identity, self.last_meta) = (new_disk_id(rng), None, None);
+        (self.disk_id, self.identity, self.last_meta) = (new_disk_id(rng), None, None);
     }
 
     /// Flips a bit of the checkpoint. False if there is none.

@@ -249,12 +249,12 @@ impl Process {
                     None => self.call(String::new(), node, driver::Request::Replica(request), then),
                 }
             }
-            Output::CallBulk { address, store, request, then } => {
+            Output::CallBulk { address, disk_id, request, then } => {
                 if matches!(request, BulkRequest::Open { .. }) {
                     self.out.push(Out::Count("copy"));
                 }
                 let nodes = self.driver.node().nodes().iter();
-                let node = nodes.into_iter().find(|(_, known)| known.disk_id == store);
+                let node = nodes.into_iter().find(|(_, known)| known.disk_id == disk_id);
                 let node = node.map(|(node, _)| *node).unwrap_or_default();
                 self.call(address, node, driver::Request::Bulk(request), then);
             }

@@ -93,7 +93,7 @@ impl World {
             self.schedule(at, Due::Fails { context: context.clone(), to, failure });
         }
         // A connection between peers names the disk that it is for (INV-9).
-        let store = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
+        let disk_id = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
         let arrivals = self.net.arrivals(self.now, caller.end, to, &mut self.rng);
@@ -102,7 +102,7 @@ impl World {
         }
         for at in arrivals {
             let (context, request) = (context.clone(), request.clone());
-            let due = Due::Request { call, context, to, life, store, generation, request };
+            let due = Due::Request { call, context, to, life, disk_id, generation, request };
             self.schedule(at, due);
         }
     }
@@ -132,7 +132,7 @@ impl World {
         context: Context,
         to: Endpoint,
         life: u64,
-        store: Option<DiskId>,
+        disk_id: Option<DiskId>,
         generation: u64,
         request: Request,
     ) {
@@ -157,11 +157,11 @@ impl World {
             return self.send_failure(context, to, failure);
         }
         if let Some(until) = self.paused_until(to) {
-            let due = Due::Request { call, context, to, life, store, generation, request };
+            let due = Due::Request { call, context, to, life, disk_id, generation, request };
             return self.schedule(until, due);
         }
         if let Endpoint::Host(host) = to
-            && store.is_some_and(|store| store != self.hosts[&host].store())
+            && disk_id.is_some_and(|disk_id| disk_id != self.hosts[&host].disk_id())
         {
             return self.send_failure(context, to, CommandError::Lost);
         }

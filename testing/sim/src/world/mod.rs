@@ -55,7 +55,7 @@ pub(crate) enum Due {
         to: Endpoint,
         life: u64,
         /// The disk that the receiver must have.
-        store: Option<DiskId>,
+        disk_id: Option<DiskId>,
         generation: u64,
         request: Request,
     },
@@ -343,8 +343,8 @@ impl World {
         (self.now, self.checks.now) = (at.0, at.0);
         self.figures.steps += 1;
         match due {
-            Due::Request { call, context, to, life, store, generation, request } => {
-                self.request_arrives(call, context, to, life, store, generation, request);
+            Due::Request { call, context, to, life, disk_id, generation, request } => {
+                self.request_arrives(call, context, to, life, disk_id, generation, request);
             }
             Due::Response { context, from, generation, response } => {
                 self.response_arrives(context, from, generation, response);

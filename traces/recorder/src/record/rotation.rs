@@ -1,4 +1,4 @@
-//! Log rotation: a process writes one file of bounded size after the other, and removes the oldest.
+//! Log rotation: a process writes a series of files of bounded size, and removes the oldest.
 
 use std::fs::{self, File};
 use std::io;
@@ -14,7 +14,7 @@ pub enum TraceError {
     Unwritable {
         /// The directory or the file.
         path: PathBuf,
-        /// Why not.
+        /// The error from the operating system.
         #[source]
         why: io::Error,
     },
@@ -47,8 +47,8 @@ impl Default for Bounds {
 /// Claims a name that no process has had in `dir`: `NAME.1`, or the next number. Creating the file
 /// makes the claim, so two processes cannot get the same name.
 pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, File), TraceError> {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@:[]%".contains(&b);
-    if name.is_empty() || name.starts_with('.') || !name.bytes().all(plain) {
+    let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"._-@:[]%".contains(&b);
+    if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_allowed) {
         return Err(TraceError::BadName { name: name.to_owned() });
     }
     let unwritable = |path: &Path| {
@@ -56,21 +56,21 @@ pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, Fi
         move |why| TraceError::Unwritable { path, why }
     };
     fs::create_dir_all(dir).map_err(unwritable(dir))?;
-    let mut incarnation = 1 + last_incarnation(dir, name).map_err(unwritable(dir))?;
+    let mut run = 1 + last_run(dir, name).map_err(unwritable(dir))?;
     loop {
-        let host = Host::new(&format!("{name}.{incarnation}"))
+        let host = Host::new(&format!("{name}.{run}"))
             .map_err(|_| TraceError::BadName { name: name.to_owned() })?;
         let path = dir.join(file_name(host.as_str(), 1, extension));
         match File::options().append(true).create_new(true).open(&path) {
             Ok(file) => return Ok((host, file)),
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => incarnation += 1,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => run += 1,
             Err(error) => return Err(unwritable(&path)(error)),
         }
     }
 }
 
-/// The highest incarnation that has any file left. Its first part may have been removed.
-fn last_incarnation(dir: &Path, name: &str) -> io::Result<u64> {
+/// The highest run that has any file left. Its first part may have been removed.
+fn last_run(dir: &Path, name: &str) -> io::Result<u64> {
     let mut last = 0;
     for entry in fs::read_dir(dir)? {
         let file = entry?.file_name();
@@ -121,9 +121,10 @@ impl Parts {
         let path = self.path_of(self.part + 1);
         let file = File::options().append(true).create_new(true).open(path)?;
         self.part += 1;
-        if let Some(old @ 1..) = self.part.checked_sub(self.bounds.parts.max(1)) {
+        let kept = self.bounds.parts.max(1);
+        if self.part > kept {
             // The user may have removed it already.
-            let _ = fs::remove_file(self.path_of(old));
+            let _ = fs::remove_file(self.path_of(self.part - kept));
         }
         Ok(file)
     }
@@ -134,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_incarnation_gets_a_new_name() {
+    fn every_run_gets_a_new_name() {
         let dir = tempfile::tempdir().unwrap();
         let claim = || claim(dir.path(), "node-1", "govec").unwrap().0;
         assert_eq!((claim().as_str(), claim().as_str()), ("node-1.1", "node-1.2"));

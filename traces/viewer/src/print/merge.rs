@@ -24,7 +24,7 @@ const THREADS_FROM: u64 = 10;
 /// How much a merged trace contains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Merged {
-    /// Processes. Every incarnation counts.
+    /// Processes. Every run counts.
     pub processes: usize,
     /// Events of their logs.
     pub events: usize,

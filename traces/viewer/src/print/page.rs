@@ -90,7 +90,7 @@ fn process(process: &crate::read::Process) -> Value {
     json!({
         "name": process.host,
         "host": process.name,
-        "incarnation": process.incarnation,
+        "run": process.run,
         "role": process.role,
         "node": process.node,
         "lostHead": process.lost_head > 0,

@@ -199,8 +199,7 @@ fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
         if process.lost_head == 0 {
             add(process.events.start, "started");
         }
-        let was_restarted =
-            |other: &Process| other.name == process.name && other.incarnation > process.incarnation;
+        let was_restarted = |other: &Process| other.name == process.name && other.run > process.run;
         let what = match (process.lost_tail, trace.processes.iter().any(was_restarted)) {
             (false, _) => "stopped",
             (true, true) => "was killed",

@@ -195,7 +195,7 @@ impl Trace {
         events: std::ops::Range<usize>,
         torn: bool,
     ) -> Process {
-        let (name, incarnation) = split_host(host.split('~').next().unwrap_or(&host));
+        let (name, run) = split_host(host.split('~').next().unwrap_or(&host));
         let first = &self.events[events.start];
         let last = &self.events[events.end - 1];
         let lost_head = first.count - 1;
@@ -204,7 +204,7 @@ impl Trace {
         let mut process = Process {
             host,
             name,
-            incarnation,
+            run,
             role: String::new(),
             address: None,
             cluster: None,

@@ -94,10 +94,10 @@ pub struct Process {
     /// Its name in all clocks, `node-1.2`. A second process of that name, from another directory, gets the
     /// suffix `~2`.
     pub host: String,
-    /// The name without the incarnation: `node-1`.
+    /// The name without the number of its run: `node-1`.
     pub name: String,
     /// Counts the starts under this name: 2.
-    pub incarnation: u32,
+    pub run: u32,
     /// Its role: `node`, `server`, `client`.
     pub role: String,
     /// Where others reached it.

@@ -33,12 +33,12 @@ pub(crate) fn order(trace: &mut Trace) {
             event.at -= first;
         }
     }
-    for (process, (events, most)) in moved {
+    for (process, moved) in moved {
         let host = &trace.processes[process as usize].host;
         let text = format!(
             "{} moved by up to {}, to come after their causes",
-            plural(events, "event"),
-            duration(most)
+            plural(moved.events, "event"),
+            duration(moved.farthest_ns)
         );
         trace.findings.push(Finding::of(FindingKind::Alignment, host, text));
     }
@@ -54,9 +54,17 @@ pub(crate) fn order(trace: &mut Trace) {
     verify(trace);
 }
 
+/// The time of an event, corrected by the clock offset of its process.
 fn aligned(trace: &Trace, event: &super::Event) -> i64 {
     let offset = trace.processes[event.process as usize].offset_ns;
     i64::try_from(event.unix_ns).unwrap_or(i64::MAX).saturating_add(offset)
+}
+
+/// How many events of a process were moved, and by how much at most.
+#[derive(Default)]
+struct Moved {
+    events: usize,
+    farthest_ns: i64,
 }
 
 struct Sorter<'a> {
@@ -69,8 +77,8 @@ struct Sorter<'a> {
     ready: BinaryHeap<Reverse<(i64, u32)>>,
     /// Processes whose next event has a cause that is not in the order yet, by the index of that cause.
     waiting: BTreeMap<u32, Vec<u32>>,
-    /// How many events of each process were moved, and by how much at most.
-    moved: BTreeMap<u32, (usize, i64)>,
+    /// The moves to report, by process.
+    moved: BTreeMap<u32, Moved>,
     /// The receipts of each process that were detached from their sends to break a cycle.
     detached: BTreeMap<u32, Tally>,
 }
@@ -100,9 +108,8 @@ impl<'a> Sorter<'a> {
                 self.append(process, at);
             }
             // The remaining processes wait for each other.
-            if !self.break_cycle() {
-                return;
-            }
+            let Some(process) = self.earliest_waiting() else { return };
+            self.break_cycle(process);
         }
     }
 
@@ -134,24 +141,26 @@ impl<'a> Sorter<'a> {
         }
         let own =
             aligned(self.trace, &self.trace.events[index]).saturating_sub(self.trace.start_unix_ns);
-        let known =
+        let cause_times =
             self.trace.causes(index as u32).map(|cause| self.trace.events[cause as usize].at);
-        let at = known.map(|at| at.saturating_add(AFTER_NS)).max().unwrap_or(own).max(own);
+        let at = cause_times.map(|at| at.saturating_add(AFTER_NS)).fold(own, i64::max);
         if at - own > MOVED_NS {
-            let (events, most) = self.moved.entry(process).or_default();
-            (*events, *most) = (*events + 1, (*most).max(at - own));
+            let moved = self.moved.entry(process).or_default();
+            moved.events += 1;
+            moved.farthest_ns = moved.farthest_ns.max(at - own);
         }
         self.ready.push(Reverse((at, process)));
     }
 
-    /// Detaches the earliest of the waiting events from its causes in other processes. Returns `false` if
-    /// none is waiting.
-    fn break_cycle(&mut self) -> bool {
+    /// The waiting process whose next event is the earliest.
+    fn earliest_waiting(&self) -> Option<u32> {
         let waiting = self.waiting.values().flatten();
         let time = |process: u32| self.trace.events[self.next[process as usize]].unix_ns;
-        let Some(process) = waiting.copied().min_by_key(|&process| (time(process), process)) else {
-            return false;
-        };
+        waiting.copied().min_by_key(|&process| (time(process), process))
+    }
+
+    /// Detaches the next event of a waiting process from its causes in other processes.
+    fn break_cycle(&mut self, process: u32) {
         for processes in self.waiting.values_mut() {
             processes.retain(|&other| other != process);
         }
@@ -162,7 +171,6 @@ impl<'a> Sorter<'a> {
         self.detached.entry(process).or_default().add(event.count);
         self.trace.inferred.remove(&(index as u32));
         self.schedule(process);
-        true
     }
 }
 
@@ -181,12 +189,13 @@ fn verify(trace: &mut Trace) {
     for &index in &trace.order {
         let event = &trace.events[index as usize];
         let clock = &mut clocks[event.process as usize];
-        let mut back = false;
+        let mut went_backwards = false;
         for &(host, count) in &trace.changes[event.changes.clone()] {
-            back |= clock.insert(host, count).is_some_and(|previous| previous > count);
+            let previous = clock.insert(host, count);
+            went_backwards |= previous.is_some_and(|previous| previous > count);
         }
         clock.insert(trace.processes[event.process as usize].symbol, event.count);
-        if back {
+        if went_backwards {
             backwards.entry(event.process).or_default().add(event.count);
         }
         if let Some((left, sent)) = in_flight.get_mut(&event.from) {

@@ -20,7 +20,7 @@ fn process<'a>(trace: &'a Trace, host: &str) -> &'a Process {
 fn processes_are_described_by_their_logs() {
     let trace = Scene::write().load();
     let node = process(&trace, "node-1.1");
-    assert_eq!((node.name.as_str(), node.incarnation, node.role.as_str()), ("node-1", 1, "node"));
+    assert_eq!((node.name.as_str(), node.run, node.role.as_str()), ("node-1", 1, "node"));
     assert_eq!(node.address.as_deref(), Some("node-1:4747"));
     assert_eq!((node.cluster.as_deref(), node.node.as_deref()), (Some("c0ffee"), Some("n1")));
     assert_eq!((node.lost_head, node.lost_tail, node.note.as_str()), (0, false, ""));

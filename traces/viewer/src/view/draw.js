@@ -185,7 +185,7 @@ class Diagram {
       g.moveTo(x, AXIS);
       g.lineTo(x, this.height);
     }
-    // Lines between hosts show which incarnations belong together.
+    // Lines between hosts show which runs belong together.
     this.lanes.forEach((lane, n) => {
       if (!lane.first || n === 0) return;
       const y = Math.round(this.y(n) - this.laneHeight / 2) + 0.5;
@@ -265,7 +265,7 @@ class Diagram {
       g.stroke();
       if (process.lostHead) this.drawLostEnd(from, y, -1);
       if (process.lostTail) this.drawLostEnd(to, y, 1);
-      if (this.lanes[this.laneOf[p]].group.length > 1 && to > 0) names.push([`.${process.incarnation}`, from, to, y]);
+      if (this.lanes[this.laneOf[p]].group.length > 1 && to > 0) names.push([`.${process.run}`, from, to, y]);
     });
     g.fillStyle = colours.muted;
     g.font = `11px ${this.font}`;

@@ -15,7 +15,7 @@
 //!
 //! ```json
 //! {"title": "…", "start_unix_ns": "1700000000000000000",
-//!  "processes": [{"name": "node-1.2", "host": "node-1", "incarnation": 2, "role": "node", "node": "n1",
+//!  "processes": [{"name": "node-1.2", "host": "node-1", "run": 2, "role": "node", "node": "n1",
 //!                 "lostHead": false, "lostTail": true, "note": "", "first": 1}],
 //!  "kinds": ["append"], "strings": ["to=node-2.1 rpc=replica.append", "k"],
 //!  "events": {"process": [0], "at": [12.5], "kind": [0], "level": [2], "from": [-1],

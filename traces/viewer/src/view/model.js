@@ -523,7 +523,7 @@ async function termTest(trace, term, stale) {
   return (i) => has(trace.text[i]) || has(trace.key[i]) || has(trace.request[i]) || hosts[trace.process[i]] || kinds[trace.kind[i]];
 }
 
-/** The lines of the diagram: one for each incarnation, or if `folded`, as few for each host as do not overlap. */
+/** The lines of the diagram: one for each run, or if `folded`, as few for each host as do not overlap. */
 function makeLanes(trace, hiddenHosts, folded) {
   const rank = { server: 0, node: 1, coordinator: 1, client: 3 };
   const natural = new Intl.Collator("en", { numeric: true });
@@ -539,7 +539,7 @@ function makeLanes(trace, hiddenHosts, folded) {
   });
   const lanes = [];
   for (const [host, members] of order) {
-    members.sort((p, q) => trace.processes[p].incarnation - trace.processes[q].incarnation);
+    members.sort((p, q) => trace.processes[p].run - trace.processes[q].run);
     const own = [];
     for (const p of members) {
       const free = folded && own.find((lane) => trace.end[lane.members.at(-1)] <= trace.begin[p]);

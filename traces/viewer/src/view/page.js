@@ -147,7 +147,7 @@ class Page {
     this.diagram.layout(makeLanes(this.trace, this.hidden.hosts, this.folded));
     this.buildLabels();
     this.overview.refresh();
-    const again = this.trace.processes.some((process) => process.incarnation > 1);
+    const again = this.trace.processes.some((process) => process.run > 1);
     $("fold").hidden = !again;
     $("fold").textContent = this.folded ? "Unfold" : "Fold";
     $("fold").setAttribute("aria-pressed", String(!this.folded));
@@ -161,14 +161,14 @@ class Page {
       const folded = lane.group.length > 1 && lane.members.length > 1;
       const torn = members.some((process) => process.lostHead || process.lostTail);
       const last = members.at(-1);
-      const about = [lane.first && (last.node || last.role), folded && `${members.length} incarnations`].filter(Boolean).join(" · ");
+      const about = [lane.first && (last.node || last.role), folded && `${members.length} runs`].filter(Boolean).join(" · ");
       const title = members
         .map((m) => [m.name, m.role, m.node, m.lostHead && "its beginning is lost", m.lostTail && "its end is lost", m.note].filter(Boolean).join(" · "))
         .join("\n");
       return make(
         "li",
         { title, class: lane.first ? null : "again", "data-host": lane.host },
-        make("b", {}, lane.first ? lane.host : `.${members[0].incarnation}`),
+        make("b", {}, lane.first ? lane.host : `.${members[0].run}`),
         make("small", {}, torn && make("span", { class: "torn" }, "torn"), torn && about && " · ", about),
       );
     });

@@ -24,7 +24,7 @@ pub(crate) fn document(shape: &EpochIndex) -> Value {
 
 struct Process {
     host: usize,
-    incarnation: u64,
+    run: u64,
     killed: bool,
 }
 
@@ -171,8 +171,8 @@ impl Cluster {
         (1..=self.nodes).contains(&host)
     }
 
-    fn start(&mut self, host: usize, incarnation: u64) {
-        self.processes.push(Process { host, incarnation, killed: false });
+    fn start(&mut self, host: usize, run: u64) {
+        self.processes.push(Process { host, run, killed: false });
         self.current[host] = Some(self.processes.len() - 1);
         let role = self.role(host);
         let text = format!(
@@ -341,7 +341,7 @@ impl Cluster {
         let text = format!(
             "from={}.{}:{sent} {}",
             self.names[name.host],
-            name.incarnation,
+            name.run,
             self.describe(message)
         );
         let level = if message.call == Call::Beat { 4 } else { 3 };
@@ -506,11 +506,11 @@ impl Cluster {
     }
 
     fn process(&self, process: &Process) -> Value {
-        let Process { host, incarnation, killed } = process;
+        let Process { host, run, killed } = process;
         json!({
-            "name": format!("{}.{incarnation}", self.names[*host]),
+            "name": format!("{}.{run}", self.names[*host]),
             "host": self.names[*host],
-            "incarnation": incarnation,
+            "run": run,
             "role": self.role(*host),
             "node": self.is_node(*host).then(|| format!("n{host}")),
             "lostHead": false,
