@@ -34,8 +34,8 @@ use std::process::ExitCode;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, Parser};
 
-use admin::{certs, doctor, machine, recovery, settings, status, users};
-use args::{Cli, Command, ConnectArgs};
+use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
+use args::{Certs, Cli, Command, ConnectArgs, UpgradeCommand};
 use common::exit::{Code, Failure};
 use common::process::block_on;
 use common::{logging, output};
@@ -95,7 +95,13 @@ fn run(command: Command) -> Result<Code, Failure> {
             output::print_data(page)?;
             Ok(Code::Done)
         }
-        Command::Certs(args) => certs::certs(args),
+        Command::Certs(Certs::Init(args)) => certs::init(&args.authority),
+        Command::Certs(Certs::Issue(args)) => certs::issue(&args),
+        Command::Certs(Certs::Renew(args)) => certs::renew(&args),
+        Command::Certs(Certs::Revoke(args)) => client(&args.operator.connect, certs::revoke(&args)),
+        Command::Auth { command, operator } => {
+            client(&operator.connect, users::auth(command, &operator))
+        }
         Command::User { command, operator } => {
             client(&operator.connect, users::user(command, &operator))
         }
@@ -114,6 +120,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Status(args) => client(&args.connect.clone(), status::status(args)),
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
+        }
+        Command::Upgrade { command: UpgradeCommand::Finish, operator } => {
+            client(&operator.connect, upgrade::finish(&operator))
         }
         Command::Rebuild(args) => client(&args.operator.connect.clone(), recovery::rebuild(args)),
         Command::AbandonData { yes, operator } => {

@@ -154,7 +154,7 @@ fn write_to<T>(
     let mut partial: OsString = out.into();
     partial.push(".part");
     let partial = PathBuf::from(partial);
-    let done = std::fs::File::create(&partial).and_then(|file| {
+    let done = quorate_disk::create(partial.as_ref()).and_then(|file| {
         let mut to = BufWriter::new(file);
         let written = write(&mut to)?;
         to.flush()?;

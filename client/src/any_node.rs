@@ -9,7 +9,7 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
-use crate::calls::explain;
+use crate::calls::{explain, refused_login};
 use crate::error::Error;
 use crate::finder::Finder;
 
@@ -28,6 +28,8 @@ pub(crate) async fn ask_any(
     loop {
         let mut freshest: Option<KvResponse> = None;
         let mut has_answer = false;
+        // A node that lags may not know of a new user or right yet, so the others are asked too.
+        let mut denied = None;
         for (node, address, preference) in finder.preferences.order(finder.nodes()) {
             let is_late = why.is_some() && Instant::now() >= deadline;
             if is_late || (has_answer && preference.is_silent()) {
@@ -37,7 +39,10 @@ pub(crate) async fn ask_any(
             let left = deadline.saturating_duration_since(Instant::now()).min(timeout);
             let answer = tokio::select! {
                 biased;
-                answer = link.call(request.clone(), left) => answer.map_err(|error| explain(&error)),
+                answer = link.call(request.clone(), left) => answer.or_else(|error| {
+                    let refusal = refused_login(&error).and_then(|why| request.refusal(why));
+                    refusal.ok_or_else(|| explain(&error))
+                }),
                 () = preference.probe.fails(&link) => Err("it does not answer".to_owned()),
             };
             let is_silent = answer.is_err();
@@ -49,11 +54,13 @@ pub(crate) async fn ask_any(
                         freshest = freshest.into_iter().chain([response]).min_by_key(age_ms);
                         "its state is old".to_owned()
                     }
-                    Some(
-                        refused @ (Refused::Invalid { .. }
-                        | Refused::Denied { .. }
-                        | Refused::NoMajority { .. }),
-                    ) => return Err(Error::Refused(refused.clone())),
+                    Some(refused @ (Refused::Invalid { .. } | Refused::NoMajority { .. })) => {
+                        return Err(Error::Refused(refused.clone()));
+                    }
+                    Some(refused @ Refused::Denied(_)) => {
+                        (denied, has_answer) = (Some(refused.clone()), true);
+                        continue;
+                    }
                     Some(refused) => refused.to_string(),
                 },
             };
@@ -64,6 +71,9 @@ pub(crate) async fn ask_any(
         finder.refresh();
         if let Some(response) = freshest {
             return Ok(response);
+        }
+        if let Some(denied) = denied {
+            return Err(Error::Refused(denied));
         }
         sleep_until(deadline.min(Instant::now() + backoff.wait())).await;
         if Instant::now() >= deadline {

@@ -3,18 +3,23 @@
 //! ```text
 //! {"quorate_backup":1,"revision":R}
 //! {"key":"k","value":"v",...}              one line for each key, in key order
+//! {"system":"user/ann","value_base64":"..."}   in an administrator's backup of all keys: users and roles,
+//! {"settings":{...},"revoked":[...]}       the settings, and the revoked certificates of machines and of root
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
 //!
 //! Keys with a lease are left out: their owners write them again.
 
 use std::io::{self, BufRead};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
 use quorate_protocol::command::{Get, Item, Range};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::kv::Refused;
 use serde_json::{Value as Json, json};
 
 use crate::client::Client;
@@ -22,23 +27,64 @@ use crate::error::Error;
 use crate::options::ReadOptions;
 use crate::read::Listing;
 
+/// How long a backup waits for the settings. The servers may have no majority.
+const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// A backup under way.
 #[derive(Debug)]
 pub struct Backup {
+    client: Client,
+    options: ReadOptions,
     listing: Listing,
+    stage: Stage,
+    revision: Option<Revision>,
     keys: u64,
     expiring: u64,
     checksum: u32,
     is_plain: bool,
-    is_whole: bool,
+    has_all_keys: bool,
+    has_users: bool,
+    has_settings: bool,
+}
+
+/// What a backup is reading.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Keys,
+    Users,
+    End,
+    Done,
+}
+
+/// What a backup has besides keys.
+#[derive(Debug, Default)]
+pub struct BackupSetup {
+    /// Users, roles, and whether access control is on.
+    pub access: Vec<AccessChange>,
+    /// Each setting with its value.
+    pub settings: Vec<(String, String)>,
+    /// The revoked certificates of machines and of root.
+    pub revoked: Vec<Serial>,
 }
 
 impl Client {
-    /// Makes a backup of these keys, as of the first call to [`Backup::next`].
+    /// Makes a backup of these keys, as of `at`, or else of the first call to [`Backup::next`].
     #[must_use]
-    pub fn backup(&self, range: Range, options: ReadOptions) -> Backup {
-        let listing = self.list(Get::of(range), options);
-        Backup { listing, keys: 0, expiring: 0, checksum: 0, is_plain: false, is_whole: false }
+    pub fn backup(&self, range: Range, at: Option<Revision>, options: ReadOptions) -> Backup {
+        Backup {
+            client: self.clone(),
+            options,
+            has_all_keys: range == Range::all(),
+            listing: self.list(Get { at, ..Get::of(range) }, options),
+            stage: Stage::Keys,
+            revision: at,
+            keys: 0,
+            expiring: 0,
+            checksum: 0,
+            is_plain: false,
+            has_users: false,
+            has_settings: false,
+        }
     }
 }
 
@@ -52,35 +98,76 @@ impl Backup {
 
     /// The next lines; `None` once the backup is complete.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        if self.is_whole {
-            return Ok(None);
-        }
-        let is_first = self.listing.first().is_none();
-        let items = self.listing.next().await?;
         let mut lines = String::new();
-        if is_first && !self.is_plain {
-            lines += &self.line(&json!({ "quorate_backup": 1, "revision": self.revision().0 }));
-        }
-        match items {
-            None => {
-                if !self.is_plain {
-                    let checksum = format!("{:08x}", self.checksum);
-                    lines += &self.line(&json!({ "keys": self.keys, "crc32c": checksum }));
-                }
-                self.is_whole = true;
+        for fields in match self.stage {
+            Stage::Keys => self.next_keys().await?,
+            Stage::Users => self.next_users().await?,
+            Stage::End => {
+                self.stage = Stage::Done;
+                vec![json!({ "keys": self.keys, "crc32c": format!("{:08x}", self.checksum) })]
             }
-            Some(items) => {
-                for item in items {
-                    if item.lease == LeaseId::NONE {
-                        lines += &self.line(&item_json(&item, Some(&item.value)));
-                        self.keys += 1;
-                    } else {
-                        self.expiring += 1;
-                    }
-                }
-            }
+            Stage::Done => return Ok(None),
+        } {
+            lines += &self.line(&fields);
         }
         Ok(Some(lines.into_bytes()))
+    }
+
+    async fn next_keys(&mut self) -> Result<Vec<Json>, Error> {
+        let is_first = self.listing.first().is_none();
+        let items = self.listing.next().await?;
+        self.revision = self.revision.or(self.listing.first().map(|first| first.result.revision));
+        let Some(items) = items else {
+            let users = Get { at: self.revision, ..Get::system(SystemKey::all()) };
+            self.listing = self.client.list(users, self.options.at_least(self.revision()));
+            self.stage = match (self.is_plain, self.has_all_keys) {
+                (true, _) => Stage::Done,
+                (false, true) => Stage::Users,
+                (false, false) => Stage::End,
+            };
+            return Ok(Vec::new());
+        };
+        let (staying, expiring): (Vec<_>, Vec<_>) =
+            items.iter().partition(|it| it.lease == LeaseId::NONE);
+        self.keys += staying.len() as u64;
+        self.expiring += expiring.len() as u64;
+        let head = (is_first && !self.is_plain)
+            .then(|| json!({ "quorate_backup": 1, "revision": self.revision().0 }));
+        Ok(head
+            .into_iter()
+            .chain(staying.into_iter().map(|item| item_json(item, Some(&item.value))))
+            .collect())
+    }
+
+    async fn next_users(&mut self) -> Result<Vec<Json>, Error> {
+        let items = match self.listing.next().await {
+            Ok(Some(items)) => items,
+            Ok(None) => {
+                (self.stage, self.has_users) = (Stage::End, true);
+                let Ok(settings) = self.client.settings(SETTINGS_TIMEOUT).await else {
+                    return Ok(Vec::new());
+                };
+                self.has_settings = true;
+                let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
+                return Ok(vec![
+                    json!({ "settings": Json::from_iter(settings.iter()), "revoked": revoked }),
+                ]);
+            }
+            Err(Error::Refused(Refused::Denied(Denial::NoRight { .. })))
+                if self.listing.first().is_none() =>
+            {
+                self.stage = Stage::End;
+                return Ok(Vec::new());
+            }
+            Err(error) => return Err(error),
+        };
+        // The version of the rules belongs to this cluster.
+        let items = items.iter().filter(|item| SystemKey::of(&item.key) != Some(SystemKey::Rules));
+        let line = |item: &Item| {
+            let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
+            json!({ "system": path, "value_base64": BASE64.encode(item.value.as_bytes()) })
+        };
+        Ok(items.map(line).collect())
     }
 
     fn line(&mut self, fields: &Json) -> String {
@@ -92,7 +179,19 @@ impl Backup {
     /// The revision of the backup, once its first lines are here.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        self.listing.first().map(|first| first.result.revision).unwrap_or_default()
+        self.revision.unwrap_or_default()
+    }
+
+    /// Whether it has the users and roles, once it is complete. Only an administrator's backup of all keys has.
+    #[must_use]
+    pub fn has_users(&self) -> bool {
+        self.has_users
+    }
+
+    /// Whether it also has the settings. It lacks them if no server leads.
+    #[must_use]
+    pub fn has_settings(&self) -> bool {
+        self.has_settings
     }
 
     /// How many keys it has so far.
@@ -116,6 +215,7 @@ pub struct BackupReader<R> {
     checksum: u32,
     revision: Option<Revision>,
     keys: u64,
+    setup: BackupSetup,
 }
 
 /// Why a backup cannot be used.
@@ -143,7 +243,7 @@ pub enum BadBackup {
 impl<R: BufRead> BackupReader<R> {
     /// Reads a backup from here.
     pub fn new(from: R) -> Self {
-        Self { from, line: 0, checksum: 0, revision: None, keys: 0 }
+        Self { from, line: 0, checksum: 0, revision: None, keys: 0, setup: BackupSetup::default() }
     }
 
     /// The next key with its value; `None` at the end of a complete backup.
@@ -183,6 +283,10 @@ impl<R: BufRead> BackupReader<R> {
                 };
             }
             self.checksum = crc32c::crc32c_append(self.checksum, &text);
+            if !fields["system"].is_null() || !fields["settings"].is_null() {
+                self.setup.add(&fields).ok_or_else(|| damaged("has invalid users or settings"))?;
+                continue;
+            }
             self.keys += 1;
             let key = take_bytes(&fields, "key").zip(take_bytes(&fields, "value"));
             let (key, value) = key.ok_or_else(|| damaged("has no key or no value"))?;
@@ -196,10 +300,35 @@ impl<R: BufRead> BackupReader<R> {
         self.revision.unwrap_or_default()
     }
 
+    /// The users and settings, once all keys were read.
+    #[must_use]
+    pub fn into_setup(self) -> BackupSetup {
+        self.setup
+    }
+
     /// How many keys were read.
     #[must_use]
     pub fn keys(&self) -> u64 {
         self.keys
+    }
+}
+
+impl BackupSetup {
+    /// Takes a line of a backup. `None` if it is invalid.
+    fn add(&mut self, fields: &Json) -> Option<()> {
+        if let Some(path) = fields["system"].as_str() {
+            let key = [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into();
+            self.access
+                .push(AccessChange::Restore { key, value: take_bytes(fields, "value")?.into() });
+            return Some(());
+        }
+        for (name, value) in fields["settings"].as_object()? {
+            self.settings.push((name.clone(), value.as_str()?.to_owned()));
+        }
+        for serial in fields["revoked"].as_array()? {
+            self.revoked.push(serial.as_str()?.parse().ok()?);
+        }
+        Some(())
     }
 }
 

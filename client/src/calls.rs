@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_protocol::access::Denial;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Refused};
 use quorate_transport::leader::RegistryLink;
 use quorate_transport::{
     CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
@@ -31,6 +32,12 @@ pub(crate) fn is_final(error: &CallError) -> bool {
     matches!(error, CallError::Rejected(_) | CallError::NotSent(ConnectError::BadAddress { .. }))
 }
 
+/// The refusal, if a node did not accept the password.
+pub(crate) fn refused_login(error: &CallError) -> Option<Refused> {
+    matches!(error, CallError::Rejected(ConnectError::WrongPassword))
+        .then_some(Denial::WrongPassword.into())
+}
+
 /// Why a call failed. Leaves out the remark on the outcome: reads have none, and [`Error`](crate::Error) says it for
 /// changes.
 pub(crate) fn explain(error: &CallError) -> String {
@@ -41,12 +48,28 @@ pub(crate) fn explain(error: &CallError) -> String {
 #[derive(Debug, Default)]
 pub(crate) struct Links {
     cluster: KnownCluster,
-    links: Mutex<BTreeMap<String, (KvLink, RegistryLink)>>,
+    /// The same without a password: a node checks that only once it has caught up, and its status is needed before.
+    without_login: KnownCluster,
+    links: Mutex<BTreeMap<String, Process>>,
+}
+
+/// The links to one process. It is a node or a server.
+#[derive(Clone, Debug)]
+struct Process {
+    node: KvLink,
+    status: KvLink,
+    registry: RegistryLink,
 }
 
 impl Links {
     pub(crate) fn new(credentials: Credentials) -> Self {
-        Self { cluster: KnownCluster::with_credentials(credentials), ..Self::default() }
+        let without_login =
+            KnownCluster::with_credentials(Credentials { login: None, ..credentials.clone() });
+        Self {
+            cluster: KnownCluster::with_credentials(credentials),
+            without_login,
+            ..Self::default()
+        }
     }
 
     /// Whether this client is a process of the cluster.
@@ -56,15 +79,20 @@ impl Links {
 
     /// The node at `address`.
     pub(crate) fn node(&self, address: &str) -> KvLink {
-        self.links(address).0
+        self.links(address).node
+    }
+
+    /// The node at `address`, for calls that need no login.
+    pub(crate) fn status(&self, address: &str) -> KvLink {
+        self.links(address).status
     }
 
     /// The server at `address`.
     pub(crate) fn registry(&self, address: &str) -> RegistryLink {
-        self.links(address).1
+        self.links(address).registry
     }
 
-    fn links(&self, address: &str) -> (KvLink, RegistryLink) {
+    fn links(&self, address: &str) -> Process {
         let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = links.get(address) {
             return known.clone();
@@ -73,7 +101,15 @@ impl Links {
             links.clear();
         }
         let node = Link::new(address, Service::Kv, self.cluster.clone());
-        let new = (node, Link::new(address, Service::Registry, self.cluster.clone()));
+        let status = match self.cluster.credentials().login {
+            Some(_) => Link::new(address, Service::Kv, self.without_login.clone()),
+            None => node.clone(),
+        };
+        let new = Process {
+            node,
+            status,
+            registry: Link::new(address, Service::Registry, self.cluster.clone()),
+        };
         links.insert(address.to_owned(), new.clone());
         new
     }
@@ -87,10 +123,11 @@ impl Links {
         // The handshake names the cluster. No request follows, so the message types do not matter.
         let hello = Hello::new(service, ClusterId::default());
         let connection =
-            connect::<KvRequest, KvResponse>(address, hello, &self.cluster, PROBE_TIMEOUT);
+            connect::<KvRequest, KvResponse>(address, hello, &self.without_login, PROBE_TIMEOUT);
         // If this fails, so will the next call, and that reports it.
         if let Ok(connection) = connection.await {
             self.cluster.set_id(connection.peer().cluster);
+            self.without_login.set_id(connection.peer().cluster);
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -11,6 +12,7 @@ use quorate_protocol::ids::{ClientId, Index, NodeId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvClient, KvRequest, KvResponse, Refused};
 use quorate_transport::Credentials;
+use quorate_transport::budget::PerKey;
 use quorate_transport::stub::until;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -31,6 +33,9 @@ use crate::tokens::Tokens;
 /// deadlines.
 pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
 
+/// How many of them may be on behalf of one user.
+const USER_REQUESTS_MAX: usize = 256;
+
 /// How long [`Client::connect`] tries if nothing answers. Long enough for a server to restart.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -40,6 +45,10 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone, Debug)]
 pub struct Client {
     shared: Arc<Shared>,
+    /// On whose behalf it calls, if it is a gateway's.
+    user: Option<Principal>,
+    /// That user's share of the requests in flight.
+    user_slots: Option<Arc<Semaphore>>,
 }
 
 #[derive(Debug)]
@@ -52,13 +61,15 @@ struct Shared {
     newest: AtomicU64,
     /// One permit for each request in flight.
     slots: Semaphore,
+    user_slots: PerKey<Option<Name>, Semaphore>,
 }
 
 impl Client {
     /// Connects to a cluster. The addresses are those of the server, of nodes, or of both. One that
     /// answers is enough. The default port is 4747.
     ///
-    /// Succeeds as soon as any process answers, even if there is no coordinator yet.
+    /// Succeeds as soon as any process answers, even if there is no coordinator yet. A login is checked by the first
+    /// request.
     ///
     /// # Errors
     /// When an address is malformed, or no process answers within [`CONNECT_TIMEOUT`].
@@ -102,8 +113,28 @@ impl Client {
                 tokens: Tokens::new(ClientId(random())),
                 newest: AtomicU64::new(0),
                 slots: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
+                user_slots: PerKey::default(),
             }),
+            user: None,
+            user_slots: None,
         })
+    }
+
+    /// For a gateway: a client that shares the connections of this one, and has only the rights of `user`. The cluster
+    /// follows this only if this client is a machine's.
+    ///
+    /// Calls to the registry stay the machine's: ask [`check_administrator`](Self::check_administrator) first.
+    #[must_use]
+    pub fn on_behalf_of(&self, user: Principal) -> Self {
+        let share =
+            || self.shared.user_slots.get(user.account(), || Semaphore::new(USER_REQUESTS_MAX));
+        let user_slots = user.is_limited().then(share);
+        Self { shared: self.shared.clone(), user: Some(user), user_slots }
+    }
+
+    /// On whose behalf it calls.
+    pub(crate) fn acts_for(&self) -> Option<Principal> {
+        self.user.clone()
     }
 
     async fn wait_for_answer(&self) -> Result<(), ConnectError> {
@@ -231,7 +262,10 @@ impl Client {
             let call = CoordinatorCall {
                 finder: self.finder(),
                 deadline,
-                request: KvRequest::Change { change: Change { token, command: command.clone() } },
+                request: KvRequest::Change {
+                    change: Change { token, command: command.clone() },
+                    user: self.acts_for(),
+                },
             };
             let mut unanswered = options.sent_before;
             // In a box: the callers' futures contain this one, and are copied when they begin.
@@ -299,11 +333,19 @@ impl Client {
     pub(crate) async fn acquire_slot(
         &self,
         deadline: Instant,
-    ) -> Result<SemaphorePermit<'_>, Error> {
-        match tokio::time::timeout_at(deadline, self.shared.slots.acquire()).await {
-            Ok(slot) => Ok(slot.expect("the semaphore is never closed")),
+    ) -> Result<[Option<SemaphorePermit<'_>>; 2], Error> {
+        // The semaphores are never closed.
+        let both = async {
+            let of_user = match &self.user_slots {
+                Some(slots) => slots.acquire().await.ok(),
+                None => None,
+            };
+            [of_user, self.shared.slots.acquire().await.ok()]
+        };
+        match tokio::time::timeout_at(deadline, both).await {
+            Ok(slots) => Ok(slots),
             Err(_) => Err(Error::Unavailable {
-                why: format!("{REQUESTS_IN_FLIGHT_MAX} requests of this client are under way"),
+                why: "too many requests of this client are under way".to_owned(),
             }),
         }
     }
@@ -311,7 +353,7 @@ impl Client {
 
 /// Peers cannot decode a transaction that exceeds the limits, so they would not even refuse it.
 pub(crate) fn check_limits(txn: &Txn) -> Result<(), Error> {
-    match txn.excess() {
+    match txn.flaw() {
         Some(why) => Err(Error::Refused(Refused::Invalid { why })),
         None => Ok(()),
     }

@@ -20,7 +20,7 @@ use quorate_transport::CallError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;
-use crate::calls::explain;
+use crate::calls::{explain, refused_login};
 use crate::error::Error;
 use crate::finder::{Finder, Target};
 
@@ -68,6 +68,9 @@ impl CoordinatorCall<'_> {
                     return Err(Error::Refused(Refused::Invalid { why: why.to_string() }));
                 }
                 Some(Err(error)) => {
+                    if let Some(refused) = refused_login(&error) {
+                        return Err(Error::Refused(refused));
+                    }
                     *unanswered |= !error.is_undelivered();
                     why = Some(explain(&error));
                     self.finder.doubt(generation);

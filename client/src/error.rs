@@ -118,7 +118,7 @@ pub enum ConnectError {
         /// Why each address failed.
         why: String,
     },
-    /// The cluster requires a login, or does not know this one.
+    /// The cluster refuses our certificate.
     #[error("{0}")]
     LoginRejected(&'static str),
     /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.

@@ -312,7 +312,7 @@ impl Poller {
                 return (false, answer);
             }
         }
-        let node = KvClient::from(links.node(address));
+        let node = KvClient::from(links.status(address));
         let answer = node.coordinator(until(deadline)).await.map_err(unwrap_error);
         if answer.is_ok() {
             links.learn_cluster(address, Service::Kv).await;
@@ -344,8 +344,8 @@ impl Poller {
 pub(crate) fn explain_all(silent: &BTreeMap<String, CallError>) -> ConnectError {
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (address, error) in silent {
-        if let &CallError::Rejected(quorate_transport::ConnectError::LoginRejected(why)) = error {
-            return ConnectError::LoginRejected(why);
+        if matches!(error, CallError::Rejected(quorate_transport::ConnectError::Revoked)) {
+            return ConnectError::LoginRejected(quorate_transport::tls::OURS_IS_REVOKED);
         }
         let why = explain(error).replace(address.as_str(), "<address>");
         sharing.entry(why).or_default().push(address);

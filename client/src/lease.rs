@@ -70,13 +70,17 @@ impl Client {
         self.ask_lease(lease, false, timeout).await
     }
 
-    /// Lists one lease with its keys, or all leases without their keys.
+    /// Lists one lease with its keys, or all leases of this user without their keys. An administrator gets everybody's.
     pub async fn leases(
         &self,
         lease: Option<LeaseId>,
         timeout: Duration,
     ) -> Result<Vec<LeaseInfo>, Error> {
-        match self.coordinator().leases(until(Instant::now() + timeout), lease).await? {
+        match self
+            .coordinator()
+            .leases(until(Instant::now() + timeout), lease, self.acts_for())
+            .await?
+        {
             LeasesReply::Leases(leases) => Ok(leases),
             LeasesReply::Refused(why) => Err(Error::Refused(why)),
         }
@@ -98,7 +102,11 @@ impl Client {
         timeout: Duration,
     ) -> Result<Option<Instant>, Error> {
         let begun = Instant::now();
-        match self.coordinator().keep_alive(until(begun + timeout), lease, renew).await? {
+        match self
+            .coordinator()
+            .keep_alive(until(begun + timeout), lease, renew, self.acts_for())
+            .await?
+        {
             KeepAliveReply::Alive { ttl } => Ok(Some(begun + ttl.into())),
             KeepAliveReply::Gone => Ok(None),
             KeepAliveReply::Refused(why) => Err(Error::Refused(why)),

@@ -40,7 +40,7 @@
 //! The modules, in reading order:
 //!
 //! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
-//! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`: what it offers beyond one read or change.
+//! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `route`: whether the coordinator or any node answers a request.
@@ -61,6 +61,7 @@ mod lease;
 mod lock;
 mod transaction;
 mod backup;
+mod access;
 mod options;
 mod results;
 mod error;
@@ -76,7 +77,7 @@ mod calls;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
-pub use backup::{Backup, BackupReader, BadBackup, item_json, put_bytes, take_bytes};
+pub use backup::{Backup, BackupReader, BackupSetup, BadBackup, item_json, put_bytes, take_bytes};
 pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
 pub use health::{Health, Warning};
@@ -84,6 +85,7 @@ pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};
 pub use options::{ChangeOptions, DEFAULT_TIMEOUT, ReadOptions, TIMEOUT_MAX};
+pub use quorate_protocol::access::Denial;
 pub use quorate_protocol::command;
 pub use quorate_protocol::entry::Token;
 pub use quorate_protocol::entry_id::EntryId;

@@ -15,6 +15,7 @@ use std::time::Duration;
 use quorate_protocol::command::{Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::kv::Refused;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::client::Client;
@@ -181,9 +182,20 @@ impl Client {
         let gone = self.wait_for_key(&holder.key, |item| is_gone(item).then_some(()));
         let is_forced = match timeout(wait.unwrap_or(ttl + EXPIRY_DELAY), gone).await {
             Ok(gone) => gone.map(|()| false)?,
-            Err(_) => self.revoke(holder.lease).await.map(|()| true)?,
+            Err(_) => self.take_by_force(&holder).await.map(|()| true)?,
         };
         Ok(Some(Broken { holder, is_forced }))
+    }
+
+    async fn take_by_force(&self, holder: &Item) -> Result<(), Error> {
+        match self.revoke(holder.lease).await {
+            // The lease is another user's. The right to write its key is enough to take the lock.
+            Err(Error::Refused(Refused::Denied(_))) => {
+                let compares = vec![held_condition(holder.key.clone(), holder.created)];
+                self.txn(Txn { compares, ..Txn::delete(holder.key.clone()) }).await.map(drop)
+            }
+            revoked => revoked,
+        }
     }
 
     /// The queue of a lock or an election: its holder, then those that wait, in order. Also returns the

@@ -131,7 +131,7 @@ impl Client {
                 Err(error) => return Probed::Silent(error),
             }
         }
-        let node = self.node_at(address);
+        let node = KvClient::from(links.status(address));
         let found = node.coordinator(until(deadline));
         let (status, found) = futures::join!(self.node_status(address, deadline), found);
         let nodes = found.map(|found| found.nodes).unwrap_or_default();
@@ -154,7 +154,12 @@ impl Client {
         address: &str,
         timeout: Duration,
     ) -> Result<Metrics, OperatorError> {
-        match self.node_at(address).metrics(within(timeout)).await.map_err(unwrap_error) {
+        match self
+            .node_at(address)
+            .metrics(within(timeout), self.acts_for())
+            .await
+            .map_err(unwrap_error)
+        {
             Ok(metrics) => Ok(*metrics),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
@@ -167,7 +172,7 @@ impl Client {
         timeout: Duration,
     ) -> Result<(), OperatorError> {
         let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
-        let why = match self.node_at(address).read(within(timeout), read).await {
+        let why = match self.node_at(address).read(within(timeout), read, self.acts_for()).await {
             Ok(ReadReply::Served { .. }) => return Ok(()),
             Ok(ReadReply::Refused(why)) => why.to_string(),
             Err(error) => explain(&unwrap_error(error)),
@@ -176,7 +181,8 @@ impl Client {
     }
 
     async fn node_status(&self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
-        let status = self.node_at(address).status(until(deadline)).await;
+        let status =
+            KvClient::from(self.finder().links.status(address)).status(until(deadline)).await;
         status.map(|status| *status).map_err(|error| explain(&unwrap_error(error)))
     }
 

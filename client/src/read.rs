@@ -5,8 +5,10 @@ use std::time::Duration;
 use quorate_protocol::command::{
     Answer, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
 };
+use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Level, Read, ReadReply};
+use quorate_protocol::time::Timestamp;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 use tracing::debug_span;
@@ -33,11 +35,12 @@ impl Client {
         let key = txn.first_key().unwrap_or_default();
         let _span = debug_span!(parent: None, "client request", call = "read", %key);
         let _slot = self.acquire_slot(deadline).await?;
-        let route = match level {
-            Level::Majority => Route::Coordinator(self.finder()),
-            Level::Nearby | Level::Weak => Route::AnyNode(self.finder(), NODE_TIMEOUT),
-        };
-        match route.client().read(until(deadline), Read { txn, level, at_least }).await? {
+        let route = self.route(level);
+        match route
+            .client()
+            .read(until(deadline), Read { txn, level, at_least }, self.acts_for())
+            .await?
+        {
             ReadReply::Served { answer, applied, by, heard_ms_ago } => {
                 self.note_committed(applied.index);
                 match answer {
@@ -47,6 +50,24 @@ impl Client {
                 }
             }
             ReadReply::Refused(why) => Err(Error::Refused(why)),
+        }
+    }
+
+    /// The revision that the store had at a time, for [`Get::at`]. Times are those of the coordinators' clocks.
+    pub async fn revision_at(
+        &self,
+        time: Timestamp,
+        options: ReadOptions,
+    ) -> Result<Revision, Error> {
+        let context = until(Instant::now() + options.timeout);
+        let found = self.route(options.level).client().revision_at(context, time).await?;
+        found.map_err(Error::Refused)?.map_err(Error::Failed)
+    }
+
+    fn route(&self, level: Level) -> Route<'_> {
+        match level {
+            Level::Majority => Route::Coordinator(self.finder()),
+            Level::Nearby | Level::Weak => Route::AnyNode(self.finder(), NODE_TIMEOUT),
         }
     }
 

@@ -7,7 +7,7 @@ use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
 
 /// The largest distance between the numbers of open requests. A request further back is no longer open:
-/// the cluster keeps only a limited number of answers for each client.
+/// otherwise one that stays open would make the cluster keep all later answers.
 const OPEN_MAX: u64 = 16_384;
 
 /// Issues tokens. Each token's `done` allows the cluster to drop older answers.

@@ -56,8 +56,16 @@ impl Client {
             }
         }
         if let Some(item) = now.item().filter(|item| item.modified > last) {
-            let (revision, key, item) = (item.modified, item.key.clone(), Some(item.clone()));
-            each(vec![KeyChange { revision, key, item, previous: None }])?;
+            // A record does not say who wrote it.
+            let (revision, time, key) = (item.modified, item.time, item.key.clone());
+            each(vec![KeyChange {
+                revision,
+                time,
+                user: None,
+                key,
+                item: Some(item.clone()),
+                previous: None,
+            }])?;
         }
         Ok(dropped)
     }
@@ -153,7 +161,11 @@ impl Changes {
         loop {
             let node = Route::AnyNode(self.client.finder(), timeout).client();
             let deadline = Instant::now() + timeout * 2;
-            match node.watch(until(deadline), self.watch.clone()).await.map_err(Error::from) {
+            match node
+                .watch(until(deadline), self.watch.clone(), self.client.acts_for())
+                .await
+                .map_err(Error::from)
+            {
                 Ok(WatchReply::Changes { changes, up_to }) => {
                     self.watch.after = up_to;
                     return Ok(changes);

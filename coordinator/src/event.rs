@@ -1,6 +1,7 @@
 //! The inputs of a coordinator, and what it reads of its own replica.
 
-use quorate_protocol::command::{Answer, Txn};
+use quorate_protocol::access::{Author, Principal};
+use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Fingerprint, LeaseId, NodeId};
@@ -9,7 +10,7 @@ use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::kv::{Change, ChangeReply};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Appended, NodeReport, Prepared, Pulled};
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::Store;
 
 /// Identifies a call to this node until it is answered. The shell chooses it, below `1 << 63`. This node's calls to
@@ -31,7 +32,7 @@ pub enum Event {
     /// From the server: coordinate this view.
     Appointed(Box<Appointment>),
     /// From a client: change the state. Answered by [`Effect::Reply`](super::effect::Effect::Reply).
-    Change { call: CallId, change: Change, deadline: Moment },
+    Change { call: CallId, author: Author, change: Change, deadline: Moment },
     /// A request whose answer a majority must confirm.
     Query { call: CallId, query: Query, deadline: Moment },
     /// A node's answer to `prepare`.
@@ -48,7 +49,7 @@ pub enum Event {
     Applied {
         through: EntryId,
         /// The result of each request among the entries, in order.
-        replies: Vec<(EntryId, ChangeReply)>,
+        replies: Vec<EntryApplied>,
     },
     /// The server's answer to this request.
     ServerAnswered(RegistryRequest, Option<Box<RegistryResponse>>),
@@ -64,13 +65,22 @@ pub enum Event {
     Tick,
 }
 
+/// What came of an entry with a request.
+#[derive(Clone, Debug)]
+pub struct EntryApplied {
+    pub entry_id: EntryId,
+    pub reply: ChangeReply,
+    /// What applying it has [cost](Store::entry_cost).
+    pub cost: u64,
+}
+
 /// A request that is answered once a majority has confirmed that nothing newer is committed elsewhere.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     /// From a client: read this. It changes nothing.
-    Read(Txn),
+    Read(Principal, Txn),
     /// From a client: how long does a lease live? `renew` gives it its full time again.
-    KeepAlive { lease: LeaseId, renew: bool },
+    KeepAlive { who: Principal, lease: LeaseId, renew: bool },
     /// From a node that answers reads itself: what does a majority hold? Answered by
     /// [`Effect::Confirm`](super::effect::Effect::Confirm).
     Confirm,
@@ -92,16 +102,13 @@ pub struct OwnReplica<'a> {
     pub has_room: bool,
     /// How large the state may become.
     pub state_bytes_max: u64,
+    /// The newest version of the rules that it can apply.
+    pub rules_known: u32,
+    /// The time of day on its machine.
+    pub time: Timestamp,
 }
 
 impl OwnReplica<'_> {
-    /// Carries out a transaction that only reads. `None`: the state is damaged.
-    pub(super) fn read(&self, txn: &Txn) -> Option<Answer> {
-        let store = self.store?;
-        let answer = store.read(txn);
-        (!store.is_damaged()).then_some(answer)
-    }
-
     /// The fingerprint of the state. `None`: it is damaged.
     pub(super) fn fingerprint(&self) -> Option<Fingerprint> {
         let store = self.store.filter(|store| !store.is_damaged())?;

@@ -32,7 +32,7 @@ impl Leases {
     /// A lease may have been granted, or have ended: our own state knows.
     pub(super) fn learn(&mut self, now: Moment, id: LeaseId, store: Option<&Store>) {
         let state = store.and_then(|store| store.lease(id));
-        let state = state.map(|(granted_at, ttl, _)| (granted_at, ttl));
+        let state = state.map(|lease| (lease.granted_at, lease.ttl));
         let known = self.known.get(&id).copied();
         if known.map(|lease| lease.granted_at) == state.map(|(granted_at, _)| granted_at) {
             return;

@@ -11,6 +11,7 @@
 //! * [`effect`]: the outputs.
 //! * [`takeover`]: from an appointment to an active view.
 //! * [`order`]: turns requests into entries, and the results of entries into answers.
+//! * [`queue`]: whose request is ordered next.
 //! * [`streams`], [`stream`], [`recent`]: send entries to members and learners.
 //! * [`round`]: has a majority confirm reads and keepalives.
 //! * `leases`, `history`: end leases, and drop old history.
@@ -22,6 +23,7 @@ pub mod event;
 pub mod effect;
 pub mod takeover;
 pub mod order;
+pub mod queue;
 pub mod streams;
 pub mod stream;
 pub mod recent;
@@ -40,7 +42,7 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::ReplicaRefused;
-use quorate_protocol::rpc::kv::{ChangeReply, Refused};
+use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::rpc::registry::{
     Live, LiveReply, RegistryError, RegistryRequest, RegistryResponse, Resignation,
 };
@@ -48,9 +50,10 @@ use quorate_protocol::rpc::replica::{Append, Appended, Prepared};
 use quorate_protocol::settings::{Patterns, Settings};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory, Members, View};
+use quorate_store::Shares;
 
 use effect::Effect;
-use event::{Event, OwnReplica, Sequence};
+use event::{EntryApplied, Event, OwnReplica, Sequence};
 use history::History;
 use leases::Leases;
 use members::Membership;
@@ -94,6 +97,8 @@ pub struct Core {
     /// When the last batch left.
     ordered_at: Moment,
     orderer: Orderer,
+    /// What each user has cost, with changes and with majority reads.
+    shares: Shares,
     streams: Streams,
     rounds: Rounds,
     leases: Leases,
@@ -126,6 +131,7 @@ impl Core {
             applied_before: EntryId::ZERO,
             ordered_at: Moment::default(),
             orderer: Orderer::default(),
+            shares: Shares::default(),
             streams: Streams::new(me),
             rounds: Rounds::default(),
             leases: Leases::default(),
@@ -153,11 +159,11 @@ impl Core {
             Event::Prepared { epoch, .. } | Event::Pulled { epoch, .. }
                 if epoch != self.view.epoch => {}
             Event::Appointed(appointment) => self.appointed(step, *appointment),
-            Event::Change { call, change, deadline } => {
+            Event::Change { call, author, change, deadline } => {
                 if matches!(self.phase, Phase::Idle) {
                     step.effects.push(order::refuse(call, Refused::NotCoordinator { hint: None }));
                 } else {
-                    self.orderer.enqueue(call, change, deadline, step.effects);
+                    self.orderer.enqueue(call, (author, change), deadline, step.effects);
                 }
             }
             Event::Query { call, query, deadline } => self.query(step, call, query, deadline),
@@ -206,17 +212,12 @@ impl Core {
     }
 
     /// Our own state has applied more.
-    fn applied(
-        &mut self,
-        step: &mut Step<'_>,
-        through: EntryId,
-        replies: Vec<(EntryId, ChangeReply)>,
-    ) {
+    fn applied(&mut self, step: &mut Step<'_>, through: EntryId, replies: Vec<EntryApplied>) {
         if matches!(self.phase, Phase::Finishing) {
             // After a restart there may be a long log to apply. Another node would need as long.
             self.progress_at = step.now;
         }
-        for lease in self.orderer.applied(through, replies, step.effects) {
+        for lease in self.orderer.applied(step, through, replies, &mut self.shares) {
             self.leases.learn(step.now, lease, step.replica.store);
         }
         self.try_serve(step);
@@ -374,9 +375,10 @@ impl Core {
             if self.may_order(step) {
                 let tail = EntryId { epoch: self.view.epoch, ..self.streams.tail };
                 invariant!(self.streams.tail == tail, "INV-1: an epoch continues from its barrier");
-                let full = step.replica.is_full();
-                let batch = self.orderer.order(step, tail, &self.patterns, full);
-                self.ordered_at = step.now;
+                let batch = self.orderer.order(step, tail, &self.patterns, &mut self.shares);
+                if batch.last > tail {
+                    self.ordered_at = step.now;
+                }
                 self.streams.push(step, &header, batch);
             }
         }

@@ -6,46 +6,34 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use quorate_protocol::command::{Barrier, Command, Footprint, Range, Txn};
+use quorate_protocol::access::Author;
+use quorate_protocol::command::{Barrier, COMMAND_BYTES_MAX, Command, Footprint, Range, Txn};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
 use quorate_protocol::settings::Patterns;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
+use quorate_store::{Action, Shares};
 
 use super::Step;
 use super::effect::Effect;
-use super::event::CallId;
+use super::event::{CallId, EntryApplied, OwnReplica};
+use super::queue::{Claim, Queue, Waiting};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
-/// How many changes may wait to be ordered. More are refused as busy.
-pub const CHANGES_WAITING_MAX: usize = 1 << 16;
-/// How many bytes of keys and values may wait to be ordered. More are refused as busy.
-pub const CHANGES_WAITING_BYTES_MAX: usize = 256 << 20;
 /// How many entries one batch holds; the rest waits for the next.
 pub const BATCH_ENTRIES_MAX: usize = 4_096;
-/// How many bytes the keys and values of one transaction may have together.
-pub const TXN_BYTES_MAX: usize = 16 << 20;
 
 /// About how many bytes an entry takes in a batch, besides its keys and values.
 const FRAME_BYTES_ABOUT: usize = 80;
-
-/// A change that waits to be ordered.
-#[derive(Clone, Debug)]
-struct Waiting {
-    call: CallId,
-    change: Change,
-    bytes: usize,
-    deadline: Moment,
-}
 
 /// An entry from its ordering until our own state has applied it.
 #[derive(Clone, Debug)]
 struct Ordered {
     entry_id: EntryId,
     /// The waiting caller.
-    call: Option<CallId>,
+    call: Option<(CallId, Claim)>,
     /// The lease that it grants or ends.
     lease: Option<LeaseId>,
 }
@@ -53,9 +41,8 @@ struct Ordered {
 /// The requests that wait to be ordered, and the ordered ones that wait for their answer.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Orderer {
-    waiting: VecDeque<Waiting>,
-    waiting_bytes: usize,
-    /// The coordinator's own commands. They are ordered before the waiting changes.
+    waiting: Queue,
+    /// The coordinator's own commands. They are ordered before the waiting changes, in up to half of each batch.
     pub(super) own: VecDeque<Command>,
     /// Not yet applied here, in order. A prefix of it is committed.
     ordered: VecDeque<Ordered>,
@@ -66,22 +53,19 @@ impl Orderer {
     pub(super) fn enqueue(
         &mut self,
         call: CallId,
-        change: Change,
+        (author, change): (Author, Change),
         deadline: Moment,
         effects: &mut Vec<Effect>,
     ) {
-        let bytes = if let Command::Txn(txn) = &change.command { txn.bytes() } else { 0 };
-        let all_bytes = self.waiting_bytes + bytes;
-        if self.waiting.len() >= CHANGES_WAITING_MAX || all_bytes > CHANGES_WAITING_BYTES_MAX {
-            return effects.push(refuse(call, Refused::Busy));
+        let bytes = change.command.bytes();
+        if !self.waiting.push(Waiting { call, author, change, bytes, deadline }) {
+            effects.push(refuse(call, Refused::Busy));
         }
-        self.waiting_bytes = all_bytes;
-        self.waiting.push_back(Waiting { call, change, bytes, deadline });
     }
 
     /// Whether anything waits to be ordered.
     pub(super) fn has_work(&self) -> bool {
-        !self.waiting.is_empty() || !self.own.is_empty()
+        self.waiting.len() > 0 || !self.own.is_empty()
     }
 
     /// Whether at least as many requests wait as are ordered and not committed. True if none are.
@@ -91,58 +75,59 @@ impl Orderer {
     }
 
     /// Orders the barrier that opens an epoch.
-    pub(super) fn barrier(&mut self, entry_id: EntryId, barrier: Barrier) -> Batch {
+    pub(super) fn barrier(
+        &mut self,
+        entry_id: EntryId,
+        time: Timestamp,
+        barrier: Barrier,
+    ) -> Batch {
         let mut bytes = BytesMut::new();
         let command = Command::Barrier(Box::new(barrier));
-        self.add(&mut bytes, &Entry { id: entry_id, token: None, command }, None);
+        self.add(&mut bytes, &Entry { time, ..Entry::of(entry_id, command) }, None);
         Batch { bytes: bytes.freeze(), last: entry_id }
     }
 
-    /// Orders what waits, behind `tail`, as much as one batch holds. Refuses invalid requests, and
-    /// writes if the state is `full`.
+    /// Orders what waits, behind `tail`, as much as one batch holds. Refuses what fails its [`check`].
     pub(super) fn order(
         &mut self,
         step: &mut Step<'_>,
         tail: EntryId,
         patterns: &Patterns,
-        full: Option<(u64, u64)>,
+        shares: &mut Shares,
     ) -> Batch {
-        // Growing the buffer would copy all of it.
-        let frames_bytes = self.waiting.len().saturating_mul(FRAME_BYTES_ABOUT);
-        let bytes_about = self.waiting_bytes.saturating_add(frames_bytes);
-        let mut batch = BytesMut::with_capacity(bytes_about.min(BATCH_BYTES_MAX));
-        let mut entry_id = tail;
-        let is_full = |batch: &BytesMut, last: EntryId| {
-            let entries = last.index.0 - tail.index.0;
-            entries >= BATCH_ENTRIES_MAX as u64 || batch.len() >= BATCH_BYTES_MAX
-        };
-        while !is_full(&batch, entry_id)
+        let (now, replica, time) = (step.now, step.replica, step.replica.time);
+        let mut batch = BytesMut::new();
+        let mut id = tail;
+        let count = |last: EntryId| (last.index.0 - tail.index.0) as usize;
+        while count(id) < BATCH_ENTRIES_MAX / 2
             && let Some(command) = self.own.pop_front()
         {
-            entry_id.index = entry_id.index.next();
-            self.add(&mut batch, &Entry { id: entry_id, token: None, command }, None);
+            id.index = id.index.next();
+            self.add(&mut batch, &Entry { time, ..Entry::of(id, command) }, None);
         }
-        while !is_full(&batch, entry_id)
-            && let Some(waiting) = self.waiting.pop_front()
+        let mut admit = |waiting: &Waiting| {
+            let checked = check(waiting, now, replica, patterns);
+            checked.map_err(|refused| step.effects.push(refuse(waiting.call, refused))).ok()
+        };
+        while count(id) < BATCH_ENTRIES_MAX
+            && batch.len() < BATCH_BYTES_MAX
+            && let Some((waiting, claim)) = self.waiting.pop(shares, now, &mut admit)
         {
-            self.waiting_bytes -= waiting.bytes;
-            let Waiting { call, change: Change { token, command }, bytes, deadline } = waiting;
-            let refused = if step.now >= deadline {
-                Some(Refused::NotServing)
-            } else {
-                check(&command, bytes, patterns, full).err()
-            };
-            if let Some(refused) = refused {
-                step.effects.push(refuse(call, refused));
-                continue;
+            let Waiting { call, author, change: Change { token, command }, bytes, .. } = waiting;
+            if batch.capacity() == 0 {
+                // Growing the buffer would copy all of it.
+                let all =
+                    bytes + self.waiting.bytes() + (1 + self.waiting.len()) * FRAME_BYTES_ABOUT;
+                batch.reserve(all.min(BATCH_BYTES_MAX));
             }
-            entry_id.index = entry_id.index.next();
-            self.add(&mut batch, &Entry { id: entry_id, token: Some(token), command }, Some(call));
+            id.index = id.index.next();
+            let entry = Entry { id, time, author, token: Some(token), command };
+            self.add(&mut batch, &entry, Some((call, claim)));
         }
-        Batch { bytes: batch.freeze(), last: entry_id }
+        Batch { bytes: batch.freeze(), last: id }
     }
 
-    fn add(&mut self, batch: &mut BytesMut, entry: &Entry, call: Option<CallId>) {
+    fn add(&mut self, batch: &mut BytesMut, entry: &Entry, call: Option<(CallId, Claim)>) {
         let lease = match entry.command {
             Command::Grant { lease, .. } | Command::Revoke { lease, .. } => Some(lease),
             _ => None,
@@ -155,20 +140,22 @@ impl Orderer {
     /// it. Returns the leases that may have begun or ended.
     pub(super) fn applied(
         &mut self,
+        step: &mut Step<'_>,
         through: EntryId,
-        replies: Vec<(EntryId, ChangeReply)>,
-        effects: &mut Vec<Effect>,
+        replies: Vec<EntryApplied>,
+        shares: &mut Shares,
     ) -> Vec<LeaseId> {
         let mut replies = replies.into_iter().peekable();
         let mut leases = Vec::new();
         while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
             leases.extend(ordered.lease);
-            let Some(call) = ordered.call else { continue };
-            while replies.next_if(|(entry_id, _)| *entry_id < ordered.entry_id).is_some() {}
-            let reply = replies.next_if(|(entry_id, _)| *entry_id == ordered.entry_id);
+            let Some((call, claim)) = ordered.call else { continue };
+            while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
             // If it is missing, our state was copied from another node, without the results.
-            let reply = reply.map_or(ChangeReply::Unknown, |(_, reply)| reply);
-            effects.push(Effect::Reply { call, reply: KvResponse::Change(reply) });
+            let applied = replies.next_if(|it| it.entry_id == ordered.entry_id);
+            let (reply, cost) = applied.map_or((ChangeReply::Unknown, 0), |it| (it.reply, it.cost));
+            self.waiting.settle(&claim, cost, shares, step.now);
+            step.effects.push(Effect::Reply { call, reply: KvResponse::Change(reply) });
         }
         leases
     }
@@ -177,26 +164,21 @@ impl Orderer {
     pub(super) fn abandon_ordered(&mut self, effects: &mut Vec<Effect>) {
         let calls = self.ordered.drain(..).filter_map(|ordered| ordered.call);
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
-        effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
+        effects.extend(calls.map(|(call, _)| Effect::Reply { call, reply: unknown() }));
+        self.waiting.forget_claims();
         self.own.clear();
     }
 
     /// Refuses everything that waits.
     pub(super) fn refuse_waiting(&mut self, refused: &Refused, effects: &mut Vec<Effect>) {
-        self.waiting_bytes = 0;
-        effects.extend(self.waiting.drain(..).map(|it| refuse(it.call, refused.clone())));
+        let calls = self.waiting.remove(|_| true);
+        effects.extend(calls.into_iter().map(|call| refuse(call, refused.clone())));
     }
 
     /// Refuses what has waited past its deadline.
     pub(super) fn expire(&mut self, step: &mut Step<'_>) {
-        self.waiting.retain(|waiting| {
-            let keep = step.now < waiting.deadline;
-            if !keep {
-                self.waiting_bytes -= waiting.bytes;
-                step.effects.push(refuse(waiting.call, Refused::NotServing));
-            }
-            keep
-        });
+        let calls = self.waiting.remove(|waiting| step.now >= waiting.deadline);
+        step.effects.extend(calls.into_iter().map(|call| refuse(call, Refused::NotServing)));
     }
 
     /// The first entry that was ordered and is not applied yet.
@@ -210,35 +192,45 @@ impl Orderer {
     }
 }
 
-/// Checks a client's command before it is ordered.
+/// Checks a client's command before it is ordered, and estimates its cost.
+///
+/// The rights are checked here only to keep strangers out of the log. What counts is the check when it is applied.
 fn check(
-    command: &Command,
-    bytes: usize,
+    waiting: &Waiting,
+    now: Moment,
+    replica: &OwnReplica<'_>,
     patterns: &Patterns,
-    full: Option<(u64, u64)>,
-) -> Result<(), Refused> {
-    let txn = match command {
-        Command::Txn(txn) => txn,
+) -> Result<u64, Refused> {
+    let command = &waiting.change.command;
+    let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
+    store.authorize(&waiting.author.who, Action::Command(command))?;
+    match command {
+        Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
-        Command::Grant { .. } | Command::Revoke { .. } | Command::Compact { .. } => return Ok(()),
-    };
-    check_txn(txn, patterns)?;
-    if bytes > TXN_BYTES_MAX {
-        let max = TXN_BYTES_MAX >> 20;
+        Command::RaiseRules { to } if *to > replica.rules_known => {
+            let known = replica.rules_known;
+            return Err(invalid(format!(
+                "the coordinator knows the rules up to version {known}; upgrade it first"
+            )));
+        }
+        _ => {}
+    }
+    if waiting.bytes > COMMAND_BYTES_MAX {
+        let max = COMMAND_BYTES_MAX >> 20;
         return Err(invalid(format!("the transaction writes more than {max} MiB; split it")));
     }
-    match full {
-        Some((bytes, max)) if txn.grows() => {
+    match replica.is_full() {
+        Some((bytes, max)) if command.grows() => {
             Err(Refused::Full { bytes: bytes >> 20, max: max >> 20 })
         }
-        _ => Ok(()),
+        _ => Ok(store.estimate(command)),
     }
 }
 
 /// Checks the size of a transaction, its keys and its values. Patterns apply only to writes: a key
 /// stored under an older pattern can still be read and deleted.
 pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
-    if let Some(why) = txn.excess() {
+    if let Some(why) = txn.flaw() {
         return Err(invalid(why));
     }
     txn.footprints().try_for_each(|footprint| check_operation(&footprint, patterns))

@@ -18,7 +18,7 @@ use quorate_protocol::rpc::kv::{KeepAliveReply, KvResponse, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, View};
-use quorate_store::Store;
+use quorate_store::{Action, Shares};
 
 use super::effect::Effect;
 use super::event::{CallId, Query};
@@ -221,39 +221,36 @@ impl Round {
         step: &mut Step<'_>,
         by: NodeId,
         leases: &mut Leases,
+        shares: &mut Shares,
     ) -> Result<(), OwnStateDamaged> {
-        let applied = step.replica.applied;
-        let mut soundness = Ok(());
+        let (applied, now) = (step.replica.applied, step.now);
+        let Some(store) = step.replica.store else { return Err(OwnStateDamaged) };
         for waiting in std::mem::take(&mut self.waiting) {
-            let call = waiting.call;
-            step.effects.push(match &waiting.query {
-                Query::Read(_) if step.replica.store.is_some_and(Store::is_busy) => {
-                    refuse(&waiting, Refused::Busy)
-                }
-                Query::Read(txn) => match step.replica.read(txn) {
-                    Some(answer) => {
-                        let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None };
-                        Effect::Reply { call, reply: KvResponse::Read(found) }
-                    }
-                    None => {
-                        soundness = Err(OwnStateDamaged);
-                        refuse(&waiting, Refused::Damaged)
-                    }
-                },
-                Query::KeepAlive { lease, renew } => {
-                    let reply = match leases.time_left(step.now, *lease, *renew) {
-                        Some(ttl) => KeepAliveReply::Alive { ttl },
-                        None => KeepAliveReply::Gone,
-                    };
-                    Effect::Reply { call, reply: KvResponse::KeepAlive(reply) }
+            let reply = match &waiting.query {
+                Query::Read(who, txn) => shares.read(store, who, txn, now).map(|answer| {
+                    KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago: None })
+                }),
+                Query::KeepAlive { who, lease, renew } => {
+                    let action = if *renew { Action::UseLease(*lease) } else { Action::Inquire };
+                    store.authorize(who, action).map_err(Refused::Denied).map(|()| {
+                        let left = leases.time_left(now, *lease, *renew);
+                        KvResponse::KeepAlive(
+                            left.map_or(KeepAliveReply::Gone, |ttl| KeepAliveReply::Alive { ttl }),
+                        )
+                    })
                 }
                 Query::Confirm => {
                     let confirmed = Confirmed { applied: self.at, fingerprint: self.ours };
-                    Effect::Confirm { call, reply: Ok(confirmed) }
+                    step.effects.push(Effect::Confirm { call: waiting.call, reply: Ok(confirmed) });
+                    continue;
                 }
+            };
+            step.effects.push(match reply {
+                Ok(reply) => Effect::Reply { call: waiting.call, reply },
+                Err(refused) => refuse(&waiting, refused),
             });
         }
-        soundness
+        if store.is_damaged() { Err(OwnStateDamaged) } else { Ok(()) }
     }
 
     fn refuse(&mut self, refused: &Refused, effects: &mut Vec<Effect>) {
@@ -275,7 +272,7 @@ impl Round {
 fn refuse(waiting: &Waiting, refused: Refused) -> Effect {
     let call = waiting.call;
     let reply = match waiting.query {
-        Query::Read(_) => KvResponse::Read(ReadReply::Refused(refused)),
+        Query::Read(..) => KvResponse::Read(ReadReply::Refused(refused)),
         Query::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
         Query::Confirm => return Effect::Confirm { call, reply: Err(refused) },
     };
@@ -345,7 +342,9 @@ impl Core {
                         round.at.epoch >= view.epoch,
                         "a round confirms the barrier or more"
                     );
-                    if let Err(damaged) = round.answer_all(step, *me, &mut self.leases) {
+                    if let Err(damaged) =
+                        round.answer_all(step, *me, &mut self.leases, &mut self.shares)
+                    {
                         soundness = Err(damaged);
                     }
                     rounds.confirmed.push_back((round.number, round.ours));
@@ -394,21 +393,22 @@ impl Core {
         let waiting = Waiting { call, query, deadline };
         let refused = match &waiting.query {
             _ if matches!(self.phase, Phase::Idle) => Some(Refused::NotCoordinator { hint: None }),
-            Query::Read(txn) => order::check_txn(txn, &self.patterns).err(),
+            Query::Read(_, txn) => order::check_txn(txn, &self.patterns).err(),
             Query::KeepAlive { .. } | Query::Confirm => None,
         };
         if let Some(refused) = refused {
             step.effects.push(refuse(&waiting, refused));
         } else if mutant::is_on(Mutant::ReadWithoutRound)
             && self.is_serving()
-            && let Query::Read(txn) = &waiting.query
-            && let Some(answer) = step.replica.read(txn)
+            && let Query::Read(who, txn) = &waiting.query
+            && let Some(store) = step.replica.store
+            && store.authorize(who, Action::Txn(txn)).is_ok()
         {
-            let (applied, by) = (step.replica.applied, self.me);
+            let (answer, applied, by) = (store.read(txn), step.replica.applied, self.me);
             let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None };
             step.effects.push(Effect::Reply { call, reply: KvResponse::Read(found) });
         } else if mutant::is_on(Mutant::KeepLeasesDeposed)
-            && let Query::KeepAlive { lease, renew } = waiting.query
+            && let Query::KeepAlive { lease, renew, .. } = waiting.query
             && let Some(ttl) = self.leases.time_left(step.now, lease, renew)
         {
             let reply = KvResponse::KeepAlive(KeepAliveReply::Alive { ttl });

@@ -11,7 +11,7 @@
 //! Changing the members goes the same way under a new epoch. The incumbent finds that its own
 //! position is the best and pulls nothing; requests that come meanwhile wait.
 
-use quorate_protocol::command::{Barrier, RULES};
+use quorate_protocol::command::Barrier;
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
@@ -272,7 +272,7 @@ impl Core {
         self.barrier = EntryId { epoch: self.view.epoch, index: last.index.next() };
         self.applied_before = step.replica.applied;
         let (view, before) = (self.view.clone(), self.active.clone());
-        let batch = self.orderer.barrier(self.barrier, Barrier { view, before, rules: RULES });
+        let batch = self.orderer.barrier(self.barrier, step.replica.time, Barrier { view, before });
         let header = self.header();
         self.streams.push(step, &header, batch);
     }

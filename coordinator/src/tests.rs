@@ -22,8 +22,15 @@
 //! promised e2/n2                  our own replica promises to follow another coordinator
 //! damaged KEY                     flips a bit in our own state, which is noticed when the key is read
 //! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
-//! delete CALL KEY, grant CALL LEASE MS [token=] [for=]
-//! read CALL KEY, keep CALL LEASE, confirm CALL [for=]
+//! delete CALL KEY, grant CALL LEASE MS, revoke CALL LEASE, raise CALL VERSION [token=] [for=]
+//! clear CALL PREFIX               deletes a range
+//! scan CALL PREFIX [times=]       a change with so many conditions on a range
+//! compare CALL KEY [times=]       the same on one key
+//! users CALL NAME…                turns access control on; each user may read and write `NAME/…`
+//! remove CALL NAME                removes a user
+//! read CALL KEY [times=] [keys=], keep CALL LEASE [ask=], confirm CALL [for=]   `ask`: does not renew
+//! by NAME | machine | stranger | unknown     who calls from now on; at first a client without a login
+//! time MS                         the time of day from now on
 //! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
 //! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
 //!                                 `instead`: these nodes have the same address
@@ -37,19 +44,20 @@
 //! ```
 
 mod print;
+mod requests;
 mod world;
 
 use std::fmt::Write as _;
 
 use goldenscript::{Command, Context};
 use quorate_golden_scripts::{Args, ScriptResult, directory, members, parse, promise, run_all};
-use quorate_protocol::command::{Command as Ordered, Operation, Put, Txn};
+use quorate_protocol::access::{Author, Principal};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{
-    ClientId, Epoch, Fingerprint, Incarnation, Index, LeaseId, NodeId, RequestNumber,
+    ClientId, Epoch, Fingerprint, Incarnation, Index, NodeId, RequestNumber,
 };
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::kv;
@@ -58,11 +66,11 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::rpc::replica::{Appended, Holds, NodeReport, Prepared, Pulled, RoundReply};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_protocol::view::{Directory, Members, View};
 
 use super::Core;
-use super::event::{CallId, Event, Query};
+use super::event::{CallId, Event};
 use world::{Sent, World};
 
 const TICK_MS: u64 = 10;
@@ -73,6 +81,7 @@ struct Runner {
     now: Moment,
     settings: Settings,
     requests: u64,
+    caller: Principal,
     /// Whether our own state applies at once what is committed.
     keeps_up: bool,
     /// The nodes that have been members, as the server counts them.
@@ -88,6 +97,7 @@ impl Runner {
             now: Moment(0),
             settings,
             requests: 0,
+            caller: Principal::Unknown,
             keeps_up: false,
             counted: Members::default(),
         }
@@ -246,7 +256,7 @@ impl Runner {
         self.requests += 1;
         let (client, request) = match args.text("token") {
             Some(token) => token.split_once('.').ok_or("a token is CLIENT.REQUEST")?,
-            None => ("c9", &*self.requests.to_string()),
+            None => (&*requests::client(&self.caller).to_string(), &*self.requests.to_string()),
         };
         let token = Token {
             client: ClientId(parse(client.trim_start_matches('c'))?),
@@ -255,20 +265,10 @@ impl Runner {
             born: Index(0),
         };
         let (call, deadline) = self.request(args)?;
-        let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
-        let command = match command {
-            "write" => {
-                let times = args.key("times")?.unwrap_or(1);
-                let key = Key::from(args.word().ok_or("no key")?);
-                let value = Value::from(args.word().ok_or("no value")?.repeat(times));
-                let put = Put { lease: Some(lease), ..Put::of(key, value) };
-                Ordered::Txn(Txn::of([Operation::Put(put)]))
-            }
-            "grant" => Ordered::Grant { lease: args.take()?, ttl: Millis(args.take()?) },
-            _ => Ordered::Txn(Txn::delete(args.word().ok_or("no key")?)),
-        };
+        let command = requests::command(command, args)?;
+        let author = Author::of(&self.caller, None);
         let change = kv::Change { token, command };
-        Ok(self.step(Event::Change { call, change, deadline }))
+        Ok(self.step(Event::Change { call, author, change, deadline }))
     }
 
     fn request(&self, args: &mut Args<'_>) -> ScriptResult<(CallId, Moment)> {
@@ -361,14 +361,13 @@ impl Runner {
                 output = self.applied(through);
             }
             "promised" => self.world.promised = args.take_as(promise)?,
-            "write" | "delete" | "grant" => output = self.change(name, args)?,
+            "by" => self.caller = args.take_as(requests::principal)?,
+            "time" => self.world.time = Timestamp(args.take()?),
+            "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
+            | "users" | "remove" => output = self.change(name, args)?,
             "read" | "keep" | "confirm" => {
                 let (call, deadline) = self.request(args)?;
-                let query = match name {
-                    "read" => Query::Read(Txn::get(args.word().ok_or("no key")?)),
-                    "keep" => Query::KeepAlive { lease: args.take()?, renew: true },
-                    _ => Query::Confirm,
-                };
+                let query = requests::query(name, self.caller.clone(), args)?;
                 output = self.step(Event::Query { call, query, deadline });
             }
             "damaged" => {

@@ -5,10 +5,13 @@
 //!
 //! A process [claims](claim) its data directory before it uses it.
 
-use std::fs::{self, File, Permissions, TryLockError};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+
+/// The mode of a directory that only its owner can enter.
+const PRIVATE: u32 = 0o700;
 
 /// Why a data directory cannot be used. [`claim`] changes nothing in it then.
 #[derive(Debug, thiserror::Error)]
@@ -64,15 +67,19 @@ pub fn claim(dir: &Path, owner: Owner) -> Result<File, DirError> {
         let _ = sync(parent(dir));
     }
     let path = dir.join(lock_file);
-    let opened = File::options().create(true).truncate(false).write(true).open(&path);
+    let opened = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let opened = opened.map_err(DirError::at(&path))?;
     match lock(&opened).map_err(DirError::at(&path))? {
-        true => Ok(opened),
+        true => {
+            // Its files have all values and the hashes of passwords. Ignore errors: it may belong to another user.
+            let _ = fs::set_permissions(dir, Permissions::from_mode(PRIVATE));
+            Ok(opened)
+        }
         false => Err(DirError::InUse { dir: dir.to_owned(), role }),
     }
 }
 
-/// Creates a directory and its missing parents, durably.
+/// Creates a directory and its missing parents, durably. Only their owner can enter them.
 pub fn make(dir: &Path) -> io::Result<()> {
     make_with(dir, &mut sync)
 }
@@ -86,12 +93,17 @@ pub fn sync(dir: &Path) -> io::Result<()> {
 /// read it.
 pub fn replace(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let next = dir.join(format!("{name}.next"));
-    let mut file = File::create(&next)?;
+    let mut file = create(&next)?;
     file.set_permissions(Permissions::from_mode(0o600))?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(next, dir.join(name))?;
     sync(dir)
+}
+
+/// Creates or empties a file. Only its owner can read a new one.
+pub fn create(path: &Path) -> io::Result<File> {
+    File::options().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
 /// Locks a file for as long as it is open. `false` if another process holds the lock.
@@ -122,7 +134,7 @@ fn make_with(dir: &Path, sync: &mut impl FnMut(&Path) -> io::Result<()>) -> io::
         make_with(parent, sync)?;
     }
     // Unlike `create_dir`, it accepts a directory that another process has just created.
-    fs::create_dir_all(dir)?;
+    DirBuilder::new().recursive(true).mode(PRIVATE).create(dir)?;
     sync(parent)
 }
 

@@ -114,7 +114,7 @@ pub struct Writer {
 
 impl Writer {
     pub fn begin(dir: &Path, disk_id: DiskId) -> io::Result<Self> {
-        let mut file = File::create(dir.join(format!("{NAME}.next")))?;
+        let mut file = quorate_disk::create(&dir.join(format!("{NAME}.next")))?;
         file.write_all(&header(disk_id))?;
         Ok(Self { dir: dir.to_owned(), file, unsynced: 0, copied: None })
     }
@@ -173,6 +173,7 @@ mod tests {
     #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
     use quorate_protocol::command::{Command, Txn};
+    use quorate_protocol::entry::Entry;
     use quorate_protocol::entry_id::EntryId;
 
     use super::*;
@@ -183,7 +184,7 @@ mod tests {
         let mut store = Store::new();
         for index in 1..=keys {
             let put = Txn::put(format!("k{index}"), vec![7; 100]);
-            store.apply(EntryId::new(1, index), None, Command::Txn(put)).unwrap();
+            store.apply(Entry::of(EntryId::new(1, index), Command::Txn(put))).unwrap();
         }
         store
     }

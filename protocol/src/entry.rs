@@ -12,10 +12,12 @@ use std::fmt;
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, Operation};
+use crate::access::Author;
+use crate::command::Command;
 use crate::entry_id::EntryId;
 use crate::exact;
 use crate::ids::{ClientId, Index, RequestNumber};
+use crate::time::Timestamp;
 
 /// The length and checksum before an entry's body.
 pub const FRAME_HEADER_BYTES: usize = 8;
@@ -66,6 +68,9 @@ pub struct TokenId {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     pub id: EntryId,
+    /// When it was ordered, by the clock of the coordinator.
+    pub time: Timestamp,
+    pub author: Author,
     /// The client request behind it; `None` for the coordinator's own commands.
     pub token: Option<Token>,
     /// What every node executes when it applies the entry.
@@ -73,10 +78,16 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// An entry of the coordinator itself, without a time.
+    #[must_use]
+    pub fn of(id: EntryId, command: Command) -> Self {
+        Self { id, time: Timestamp(0), author: Author::MACHINE, token: None, command }
+    }
+
     /// A barrier without a view, for tests.
     #[must_use]
     pub fn barrier(id: EntryId) -> Self {
-        Self { id, token: None, command: Command::Barrier(Box::default()) }
+        Self::of(id, Command::Barrier(Box::default()))
     }
 
     /// Appends this entry's frame to a batch.
@@ -175,9 +186,7 @@ pub fn decode_batch(prev: EntryId, batch: &Bytes) -> Result<Vec<Frame>, BadBatch
     let mut frames = Vec::with_capacity(count.min(BATCH_MEMORY_MAX / size_of::<Frame>()));
     for frame in decode_frames(batch) {
         let frame = frame?;
-        if let Command::Txn(txn) = &frame.entry.command {
-            memory += txn.count() * size_of::<Operation>();
-        }
+        memory += frame.entry.command.overhead();
         if memory > BATCH_MEMORY_MAX {
             let why = format!("the entries take more than {BATCH_MEMORY_MAX} bytes of memory");
             return Err(BadBatch { at: frame.start, why });
@@ -202,14 +211,13 @@ mod tests {
 
     fn entry(epoch: u64, index: u64, value: &[u8]) -> Entry {
         Entry {
-            id: EntryId::new(epoch, index),
             token: Some(Token {
                 client: ClientId(7),
                 request: RequestNumber(index),
                 done: RequestNumber(index),
                 born: Index(1),
             }),
-            command: Command::Txn(Txn::put("k", value.to_vec())),
+            ..Entry::of(EntryId::new(epoch, index), Command::Txn(Txn::put("k", value.to_vec())))
         }
     }
 

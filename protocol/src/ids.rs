@@ -89,6 +89,12 @@ number!(
     "l"
 );
 
+impl Epoch {
+    /// How many epochs a rebuilt registry skips above the highest known one: the lost registry may have issued more. A
+    /// state knows a rebuild by this gap.
+    pub const SKIPPED_BY_REBUILD: u64 = 1 << 20;
+}
+
 impl LeaseId {
     pub const NONE: Self = Self(0);
 }

@@ -7,11 +7,11 @@
 //!
 //! * [`ids`], [`entry_id`], [`quorum`], [`view`]: nodes, log positions, majorities and configurations.
 //! * [`epoch_index`]: which entries a log holds.
-//! * [`record`]: keys and values.
+//! * [`record`], `range`: keys, values, and ranges of keys.
+//! * [`access`]: who calls, and which users and roles there are.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
 //! * [`exact`], [`list`]: strict decoding: no trailing bytes, and bounded lists.
 //! * [`since`]: fields that older protocol versions lack.
-//! * [`access`]: users, roles, and the keys they may read and write.
 //! * [`settings`]: what an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`units`]: durations and sizes as people type them.
@@ -26,12 +26,13 @@ pub mod view;
 pub mod copies;
 pub mod epoch_index;
 pub mod record;
+mod range;
+pub mod access;
 pub mod command;
 pub mod entry;
 pub mod exact;
 pub mod list;
 pub mod since;
-pub mod access;
 pub mod settings;
 pub mod time;
 pub mod units;

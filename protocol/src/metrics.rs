@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
+use crate::access::Name;
 use crate::list;
 
 /// The upper bounds of the buckets of a [`Histogram`], in microseconds. One more bucket takes the rest.
@@ -14,6 +15,9 @@ pub const BUCKETS_US: [u64; 16] = [
 
 /// How many slow requests are kept.
 pub const SLOW_MAX: usize = 20;
+
+/// How many users are named as the costliest.
+pub const COSTLIEST_MAX: usize = 5;
 
 /// More than there are pairs of an operation and an outcome.
 const REQUEST_COUNTS_MAX: usize = 256;
@@ -84,6 +88,19 @@ pub struct Metrics {
     /// Changes, from arrival until they are ordered.
     pub queue: Histogram,
     pub counts: Counts,
+    /// The users who have cost this node most, the costliest first.
+    #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
+    pub costliest: Vec<UserCost>,
+}
+
+/// What one user has cost a node since it started.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UserCost {
+    pub user: Name,
+    /// The work for the user's reads and changes. One unit is the time it takes to hash one byte.
+    pub work: u64,
+    /// The memory that the user's leases and stored answers take now.
+    pub bytes: u64,
 }
 
 /// Counters and levels for Prometheus.

@@ -84,6 +84,14 @@ mutants! {
     NoMembersMin,
     /// An election asks only the members, although other nodes could complete a majority.
     ElectOnlyMembers,
+    /// Only the coordinator checks the rights of a change, before it orders it.
+    ApplyWithoutRights,
+    /// A session drops an answer without noting it, so a retry runs again.
+    ForgetDroppedAnswers,
+    /// A login with an old password stays valid.
+    KeepOldLogins,
+    /// The rights of a watch are checked only when it arrives.
+    WatchWithoutRights,
 }
 
 thread_local! {

@@ -16,9 +16,13 @@ use serde::{Deserialize, Serialize};
 pub use self::patterns::Patterns;
 pub use self::table::docs_table;
 use self::table::{Kind, Row};
-use crate::access::{Access, AccessChange};
+use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
+use crate::list;
 use crate::time::Millis;
+
+/// The most revoked certificates of machines and of root.
+pub const REVOKED_MAX: usize = 4_096;
 
 /// Letters and digits only, for keys and values.
 pub const ALPHANUMERIC: &str = "[A-Za-z0-9]+";
@@ -29,27 +33,25 @@ macro_rules! settings {
         $(#[doc = $meaning:literal])+
         $(#[serde($($wire:tt)+)])?
         $field:ident: $type:ty = $default:expr, $kind:ident($($bound:expr),*);
-        $(access: $access:ty;)?
     )+) => {
         /// The settings of one cluster.
         #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
         pub struct Settings {
             /// Rises with each change. Nodes keep the settings with the highest version.
             pub version: u64,
+            /// The revoked certificates of machines and of root. Those of other users are in their records.
+            #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
+            pub revoked: Vec<Serial>,
             $(
                 $(#[doc = $meaning])+
                 $(#[serde($($wire)+)])?
                 pub $field: $type,
-                $(
-                    /// The access rules.
-                    pub access: $access,
-                )?
             )+
         }
 
         impl Default for Settings {
             fn default() -> Self {
-                Self { version: 1, $($field: $default, $(access: <$access>::default(),)?)+ }
+                Self { version: 1, revoked: Vec::new(), $($field: $default,)+ }
             }
         }
 
@@ -133,8 +135,6 @@ settings! {
     /// How large a node's log may get. At the limit writes wait. At least twice `log_tail_bytes`.
     log_bytes_max: u64 = 4 << 30, Size(LOG_BYTES_MAX_MIN, 1 << 44);
 
-    access: Access;
-
     /// The most requests per second of one client connection; further ones wait. `0` is no limit.
     client_rate: u32 = 0, Count(0, 10_000_000);
 
@@ -197,12 +197,20 @@ impl Settings {
         Ok(())
     }
 
-    /// Changes the access rules, and raises the version.
+    /// Adds a certificate to the revoked ones, and raises the version.
     ///
     /// # Errors
-    /// What is wrong. Then nothing has changed.
-    pub fn change_access(&mut self, change: AccessChange) -> Result<(), String> {
-        self.access.change(change)?;
+    /// If the list is full.
+    pub fn revoke(&mut self, serial: Serial) -> Result<(), String> {
+        if self.revoked.contains(&serial) {
+            return Ok(());
+        }
+        if self.revoked.len() >= REVOKED_MAX {
+            return Err(format!(
+                "{REVOKED_MAX} certificates are revoked, which is the limit; change the authority instead"
+            ));
+        }
+        self.revoked.push(serial);
         self.version += 1;
         Ok(())
     }

@@ -17,6 +17,13 @@ pub struct Moment(pub u64);
 #[serde(transparent)]
 pub struct Millis(pub u64);
 
+/// A time of day, in milliseconds since 1970. It is for people, orders nothing, and steps back with a bad clock.
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+#[serde(transparent)]
+pub struct Timestamp(pub u64);
+
 impl Moment {
     /// The time since `earlier`; zero if that is later.
     #[must_use]

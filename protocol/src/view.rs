@@ -6,6 +6,7 @@ use std::ops::{Bound, Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{DiskId, Epoch, Incarnation, NodeId};
 use crate::list;
@@ -150,6 +151,8 @@ pub struct Registration {
     pub counted: bool,
     /// The operator removed the node. It is deleted as soon as no view has it.
     pub removed: bool,
+    /// The certificate with which it last registered.
+    pub certificate: Option<Serial>,
 }
 
 /// The address of the node on the machine of this server: the next port.

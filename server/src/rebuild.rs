@@ -5,11 +5,14 @@
 //! nothing more is committed. Only the second round shows how far each log goes: a node that was
 //! asked early in the first one may have taken more entries from a coordinator that was asked late.
 
+use std::collections::BTreeSet;
+
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::settings::REVOKED_MAX;
 use quorate_protocol::view::Registration;
 
 /// Whether a node has restarted since its registry was lost, and follows no other.
@@ -40,9 +43,18 @@ pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> Adm
         // The node gives its public address when it registers.
         Some((
             status.node?,
-            Registration { address, disk_id, floor, lost_data, ..Registration::default() },
+            Registration {
+                address,
+                disk_id,
+                floor,
+                lost_data,
+                certificate: status.certificate,
+                ..Registration::default()
+            },
         ))
     };
     let nodes = answers().filter_map(register).collect();
-    AdminCommand::Rebuild { cluster, incarnation, epoch, nodes }
+    let revoked: BTreeSet<_> = answers().flat_map(|(_, it)| it.revoked.iter().copied()).collect();
+    let revoked = revoked.into_iter().take(REVOKED_MAX).collect();
+    AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked }
 }

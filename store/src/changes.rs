@@ -6,10 +6,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_protocol::access::Name;
 use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
+use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::record::ChangeSeq;
@@ -17,15 +19,23 @@ use crate::record::Record;
 use crate::{Store, cost};
 
 /// About how much memory a change takes, without its key and the old value.
-const CHANGE_BYTES: usize = 128;
+const CHANGE_BYTES: usize = 160;
 
 /// How many changes are scanned for one answer to a watcher, in its range or not.
 const SCANNED_MAX: usize = 1 << 16;
+
+/// When a change was made, and by whom.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) time: Timestamp,
+    pub(crate) user: Option<Name>,
+}
 
 /// A change of one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
     pub(crate) revision: Revision,
+    pub(crate) origin: Origin,
     pub(crate) key: Key,
     pub(crate) before: Option<Arc<Record>>,
     pub(crate) after: Option<Arc<Record>>,
@@ -39,7 +49,13 @@ impl Change {
     pub(crate) fn without_duplicate(&self, first: ChangeSeq) -> Self {
         let is_known = self.earlier != ChangeSeq::NONE && self.earlier >= first;
         let before = self.before.as_ref().filter(|_| !is_known).cloned();
-        Self { before, key: self.key.clone(), after: self.after.clone(), ..*self }
+        Self {
+            before,
+            origin: self.origin.clone(),
+            key: self.key.clone(),
+            after: self.after.clone(),
+            ..*self
+        }
     }
 
     /// About how many bytes it takes in a snapshot.
@@ -66,6 +82,8 @@ pub(crate) struct Changes {
     first: ChangeSeq,
     /// The oldest revision that can be read.
     oldest: Revision,
+    /// When that revision began.
+    oldest_time: Timestamp,
     deleted: BTreeMap<Key, ChangeSeq>,
     /// For each change in `kept`, the bytes of all changes before it, dropped ones included.
     offsets: VecDeque<u64>,
@@ -75,7 +93,11 @@ pub(crate) struct Changes {
 
 impl Changes {
     /// Restores the history of a snapshot.
-    pub(crate) fn load(kept: VecDeque<Change>, first: ChangeSeq, oldest: Revision) -> Self {
+    pub(crate) fn load(
+        kept: VecDeque<Change>,
+        first: ChangeSeq,
+        (oldest, oldest_time): (Revision, Timestamp),
+    ) -> Self {
         let mut deleted = BTreeMap::new();
         let mut offsets = VecDeque::with_capacity(kept.len());
         let mut end = 0;
@@ -87,7 +109,7 @@ impl Changes {
                 None => deleted.insert(change.key.clone(), ChangeSeq(seq)),
             };
         }
-        Self { kept, first, oldest, deleted, offsets, end }
+        Self { kept, first, oldest, oldest_time, deleted, offsets, end }
     }
 
     /// The sequence number of the next change.
@@ -118,6 +140,7 @@ impl Changes {
     pub(crate) fn push(
         &mut self,
         revision: Revision,
+        origin: Origin,
         key: Key,
         before: Option<Arc<Record>>,
         after: Option<Arc<Record>>,
@@ -128,7 +151,7 @@ impl Changes {
         } else if before.is_none() {
             self.deleted.remove(&key);
         }
-        let change = Change { revision, key, before, after, earlier };
+        let change = Change { revision, origin, key, before, after, earlier };
         self.offsets.push_back(self.end);
         self.end += change.bytes() as u64;
         self.kept.push_back(change);
@@ -155,14 +178,14 @@ impl Changes {
         revision: Revision,
         key: &Key,
         live: Option<&'a Arc<Record>>,
-        spend: impl Fn(u64),
+        scan: impl Fn(u64),
     ) -> Option<&'a Arc<Record>> {
-        spend(cost::LINK);
+        scan(cost::scan::LINK);
         let (mut record, mut seq) = (live, self.last_of(key, live));
         while let Some(change) = self.get(seq)
             && change.revision > revision
         {
-            spend(cost::LINK);
+            scan(cost::scan::LINK);
             (record, seq) = (change.before.as_ref(), change.earlier);
         }
         record
@@ -183,7 +206,33 @@ impl Changes {
 
     /// Makes this the oldest revision that can be read. [`drop_old`](Self::drop_old) frees the memory.
     pub(crate) fn compact(&mut self, revision: Revision) {
-        self.oldest = self.oldest.max(revision);
+        if revision <= self.oldest {
+            return;
+        }
+        // Nodes free older changes at different times, so only a newer one may count.
+        let last = self.count_through(revision).checked_sub(1).map(|at| &self.kept[at]);
+        if let Some(last) = last.filter(|last| last.revision > self.oldest) {
+            self.oldest_time = last.origin.time;
+        }
+        self.oldest = revision;
+    }
+
+    /// Nothing before this revision and time can be read.
+    pub(crate) fn begin_anew(&mut self, revision: Revision, time: Timestamp) {
+        (self.oldest, self.oldest_time) = (revision, time);
+    }
+
+    /// The last revision that was made up to a time; `None` if that is compacted. If a clock stepped back, it is one of
+    /// those that fit.
+    pub(crate) fn revision_at(&self, time: Timestamp) -> Option<Revision> {
+        let is_before = |it: &Change| it.revision <= self.oldest || it.origin.time <= time;
+        let last =
+            self.kept.partition_point(is_before).checked_sub(1).map(|at| self.kept[at].revision);
+        (time >= self.oldest_time).then(|| last.unwrap_or_default().max(self.oldest))
+    }
+
+    pub(crate) fn oldest_time(&self) -> Timestamp {
+        self.oldest_time
     }
 
     /// Frees up to `count_max` changes that cannot be read any more. Open snapshots still need those
@@ -230,8 +279,8 @@ impl Changes {
 
 impl Store {
     /// The changes of a range after a position, and the position that they reach. Stops after about
-    /// `bytes_max` bytes, but not before the first change. Leaves out the changes of a command that is
-    /// not finished.
+    /// `bytes_max` bytes, but not before the first change. Leaves out system keys, and the changes of a command
+    /// that is not finished.
     ///
     /// # Errors
     /// The oldest revision that is kept, if the position is before it.
@@ -264,7 +313,7 @@ impl Store {
             }
             self.spend(cost::NEXT_CHANGE);
             at.changes += 1;
-            if range.contains(&change.key) {
+            if range.contains(&change.key) && !change.key.is_system() {
                 let item = |record: &Option<Arc<Record>>| {
                     let record = record.as_ref()?;
                     self.check(&change.key, record);
@@ -275,6 +324,8 @@ impl Store {
                     change.key.len() + item.iter().chain(&previous).map(Item::bytes).sum::<usize>();
                 found.push(KeyChange {
                     revision: change.revision,
+                    time: change.origin.time,
+                    user: change.origin.user.clone(),
                     key: change.key.clone(),
                     item,
                     previous,
@@ -288,6 +339,7 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use quorate_protocol::command::{Command, Txn};
+    use quorate_protocol::entry::Entry;
     use quorate_protocol::entry_id::EntryId;
 
     use super::*;
@@ -299,7 +351,7 @@ mod tests {
             for (txn, index) in
                 [Txn::put("b", "1"), Txn::put("b", "2"), Txn::delete("b")].into_iter().zip(1..)
             {
-                store.apply(EntryId::new(1, index), None, Command::Txn(txn));
+                store.apply(Entry::of(EntryId::new(1, index), Command::Txn(txn)));
             }
             store.changes.kept[damaged].key = "c".into();
             let snapshot = store.snapshot().unwrap();

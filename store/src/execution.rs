@@ -16,16 +16,24 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 
+use crate::changes::Origin;
 use crate::read::Budget;
 use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::{Store, cost};
 
+/// What an entry says besides its command.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub(crate) entry_id: EntryId,
+    pub(crate) token: Option<Token>,
+    pub(crate) origin: Origin,
+}
+
 /// A transaction under way.
 #[derive(Debug)]
 pub(crate) struct Execution {
-    pub(crate) entry_id: EntryId,
-    pub(crate) token: Option<Token>,
+    pub(crate) request: Request,
     level: Level,
     /// The transactions that this one is nested in.
     outer: Vec<Level>,
@@ -52,16 +60,17 @@ struct Level {
 /// A delete under way.
 #[derive(Debug, Default)]
 struct Deleting {
-    /// `None`: the keys of the lease to end.
+    /// `None`: the keys of `lease`.
     range: Option<Range>,
+    lease: LeaseId,
     with_previous: bool,
     count: u64,
     previous: Vec<Item>,
 }
 
 impl Execution {
-    pub(crate) fn of_txn(store: &Store, entry_id: EntryId, token: Option<Token>, txn: Txn) -> Self {
-        let mut execution = Self::new(store, entry_id, token);
+    pub(crate) fn of_txn(store: &Store, request: Request, txn: Txn) -> Self {
+        let mut execution = Self::new(store, request);
         let mut nested = Vec::new();
         match evaluate(store, &txn, &mut nested, &mut execution.budget) {
             Ok(succeeded) => execution.level = Level::of(txn, succeeded),
@@ -71,24 +80,18 @@ impl Execution {
         execution
     }
 
-    pub(crate) fn of_revoke(
-        store: &Store,
-        entry_id: EntryId,
-        token: Option<Token>,
-        lease: LeaseId,
-    ) -> Self {
+    pub(crate) fn of_revoke(store: &Store, request: Request, lease: LeaseId) -> Self {
         Self {
             level: Level { succeeded: true, ..Level::default() },
-            deleting: Some(Deleting::default()),
+            deleting: Some(Deleting { lease, ..Deleting::default() }),
             ending: Some(lease),
-            ..Self::new(store, entry_id, token)
+            ..Self::new(store, request)
         }
     }
 
-    fn new(store: &Store, entry_id: EntryId, token: Option<Token>) -> Self {
+    fn new(store: &Store, request: Request) -> Self {
         Self {
-            entry_id,
-            token,
+            request,
             level: Level::default(),
             outer: Vec::new(),
             nested: Vec::new().into_iter(),
@@ -112,7 +115,9 @@ impl Execution {
                 continue;
             }
             let done = match &mut self.deleting {
-                Some(deleting) => deleting.step(store, self.ending, self.first, &mut self.budget),
+                Some(deleting) => {
+                    deleting.step(store, &self.request.origin, self.first, &mut self.budget)
+                }
                 None => match self.level.operations.next() {
                     Some(operation) => self.begin(store, operation),
                     None => match self.outer.pop() {
@@ -152,7 +157,7 @@ impl Execution {
             }
             Operation::Put(put) => self.put(store, put).map(Some),
             Operation::Delete(Delete { range, previous: with_previous }) => {
-                let range = Some(range);
+                let range = Some(range.before_system().into_owned());
                 self.deleting = Some(Deleting { range, with_previous, ..Deleting::default() });
                 Ok(None)
             }
@@ -176,24 +181,24 @@ impl Execution {
             let existing = || before.ok_or_else(|| CommandError::NoKey { key: key.clone() });
             let value = value.map_or_else(|| Ok(existing()?.value.clone()), Ok)?;
             let lease = lease.map_or_else(|| Ok(existing()?.lease), Ok)?;
-            if lease != LeaseId::NONE && !leases.contains_key(&lease) {
+            if lease != LeaseId::NONE && leases.get(lease).is_none() {
                 return Err(CommandError::NoLease { lease });
             }
             if let Some(before) = before.filter(|_| with_previous) {
                 self.budget.take_item(previous.insert(Box::new(before.item(&key, false))))?;
             }
-            let at = (revision.next(), changes.next_seq());
+            let at = (revision.next(), changes.next_seq(), self.request.origin.time);
             let record = Record::new(&key, value, lease, before.map(Arc::as_ref), at);
             written = Some(Arc::new(record));
             Ok(written.clone())
         })?;
-        store.note_change(key, before, written);
+        store.note_change(key, before, written, &self.request.origin);
         Ok(OperationResult::Put { previous })
     }
 
     fn end(&mut self, store: &mut Store) -> Answer {
         if let Some(lease) = self.ending {
-            store.leases.remove(&lease);
+            store.leases.remove(lease);
         }
         if store.changes.next_seq() > self.first {
             store.revision = store.revision.next();
@@ -234,13 +239,13 @@ impl Deleting {
     fn step(
         &mut self,
         store: &mut Store,
-        ending: Option<LeaseId>,
+        origin: &Origin,
         first: ChangeSeq,
         budget: &mut Budget,
     ) -> Result<Option<OperationResult>, CommandError> {
         let key: Option<Key> = match &self.range {
             Some(range) => store.records.range(range).next().map(|(key, _)| key.clone()),
-            None => ending.and_then(|it| store.leases.get(&it)?.keys.first().cloned()),
+            None => store.leases.get(self.lease).and_then(|lease| lease.keys.first().cloned()),
         };
         let Some(key) = key else {
             let previous = mem::take(&mut self.previous);
@@ -257,7 +262,7 @@ impl Deleting {
         }
         self.count += 1;
         let before = store.records.set(&key, None);
-        store.note_change(key, before, None);
+        store.note_change(key, before, None, origin);
         Ok(None)
     }
 }

@@ -1,31 +1,77 @@
-//! Leases, and the keys that end with them.
+//! Leases, their owners, and the keys that end with them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::command::{Answer, CommandError};
+use quorate_protocol::access::Name;
+use quorate_protocol::command::{Answer, CommandError, LEASES_OF_USER_MAX};
 use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Millis;
+use serde::{Deserialize, Serialize};
 
-use crate::Store;
 use crate::record::Record;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Lease {
+/// About how much memory a lease takes, here and at the coordinator.
+const LEASE_BYTES: usize = 300;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease {
     /// The entry that granted it. A lease id may be granted again after its lease has ended.
-    pub(crate) granted_at: Index,
+    pub granted_at: Index,
     /// How long it lives without a keepalive. The coordinator counts the time.
-    pub(crate) ttl: Millis,
-    pub(crate) keys: BTreeSet<Key>,
+    pub ttl: Millis,
+    /// `None`: everybody, because it was granted while access control was off.
+    pub owner: Option<Name>,
+    /// Snapshots leave them out: each record names its lease.
+    #[serde(skip)]
+    pub keys: BTreeSet<Key>,
 }
 
-impl Store {
-    pub(crate) fn grant(&mut self, lease: LeaseId, ttl: Millis, granted_at: Index) -> Answer {
-        if lease == LeaseId::NONE || self.leases.contains_key(&lease) {
-            return Answer::Failed(CommandError::LeaseExists { lease });
+/// All leases. `owned` has those that have an owner, and no empty set.
+#[derive(Debug, Default)]
+pub(crate) struct Leases {
+    all: BTreeMap<LeaseId, Lease>,
+    owned: BTreeMap<Name, BTreeSet<LeaseId>>,
+}
+
+impl Leases {
+    pub(crate) fn grant(&mut self, id: LeaseId, lease: Lease) -> Answer {
+        if id == LeaseId::NONE || self.all.contains_key(&id) {
+            return Answer::Failed(CommandError::LeaseExists { lease: id });
         }
-        self.leases.insert(lease, Lease { granted_at, ttl, keys: BTreeSet::new() });
+        if let Some(owner) = &lease.owner {
+            let owned = self.owned.entry(owner.clone()).or_default();
+            if owned.len() >= LEASES_OF_USER_MAX && !owner.is_root() {
+                return Answer::Failed(CommandError::TooManyLeases);
+            }
+            owned.insert(id);
+        }
+        self.all.insert(id, lease);
         Answer::Done
+    }
+
+    pub(crate) fn remove(&mut self, id: LeaseId) {
+        let Some(owner) = self.all.remove(&id).and_then(|lease| lease.owner) else { return };
+        let owned = self.owned.get_mut(&owner).expect("each owner has a set");
+        owned.remove(&id);
+        if owned.is_empty() {
+            self.owned.remove(&owner);
+        }
+    }
+
+    pub(crate) fn get(&self, id: LeaseId) -> Option<&Lease> {
+        self.all.get(&id)
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = (LeaseId, &Lease)> {
+        self.all.iter().map(|(id, lease)| (*id, lease))
+    }
+
+    pub(crate) fn owned_by(
+        &self,
+        owner: &Name,
+    ) -> impl Iterator<Item = (LeaseId, &Lease)> + use<'_> {
+        self.owned.get(owner).into_iter().flatten().map(|id| (*id, &self.all[id]))
     }
 
     /// Moves a key from the lease of its old record to that of the new one.
@@ -34,11 +80,19 @@ impl Store {
         if before == after {
             return;
         }
-        if let Some(lease) = self.leases.get_mut(&before) {
+        if let Some(lease) = self.all.get_mut(&before) {
             lease.keys.remove(key);
         }
-        if let Some(lease) = self.leases.get_mut(&after) {
+        if let Some(lease) = self.all.get_mut(&after) {
             lease.keys.insert(key.clone());
         }
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.all.len() * LEASE_BYTES
+    }
+
+    pub(crate) fn bytes_of(&self, owner: &Name) -> usize {
+        self.owned.get(owner).map_or(0, BTreeSet::len) * LEASE_BYTES
     }
 }

@@ -42,6 +42,16 @@
 //! A key may belong to a lease and is deleted when the lease ends. The store has no clock: the
 //! coordinator orders a `Revoke` when the time is up.
 //!
+//! # Users
+//!
+//! Users and roles are records under system keys, so they change in the order of the log like everything else. Each entry
+//! names its author, and [`Store::authorize`] checks it against the state that the entry meets.
+//!
+//! # Rules
+//!
+//! What [`Store::apply`] does depends on the state and the entry, and on nothing that can be tuned. A change to it needs
+//! a new [version of the rules](Store::rules). The logs in `src/tests/frozen` notice a change without one.
+//!
 //! # Long commands
 //!
 //! A command may delete millions of keys. [`Store::apply`] then returns `None`, and [`Store::apply_more`] runs the next
@@ -55,9 +65,11 @@
 //! * `sessions`, `leases`: as above.
 //! * `read`: ranges and conditions, now and as of an earlier revision.
 //! * `execution`: runs one transaction, in slices.
+//! * `rights`, `users`: who may do what; changes of users and roles.
+//! * `shares`: what each user costs a node, and who has to wait.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
 //!
-//! What is deliberately absent: time, disks, the network, and access control.
+//! What is deliberately absent: clocks, disks, the network, and passwords.
 
 mod cost;
 mod record;
@@ -67,34 +79,40 @@ mod sessions;
 mod leases;
 mod read;
 mod execution;
+mod rights;
+mod users;
+mod shares;
 mod snapshot;
 mod load;
 
-use std::cell::Cell;
-use std::collections::{BTreeMap, VecDeque};
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use quorate_protocol::access::{Author, Denial, Name, Principal};
 use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
-use quorate_protocol::entry::Token;
+use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Fingerprint, Incarnation, Index, LeaseId, Revision};
+use quorate_protocol::ids::{Epoch, Fingerprint, Incarnation, Index, LeaseId, Revision};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
-use quorate_protocol::time::Millis;
+use quorate_protocol::rpc::kv::StateMemory;
+use quorate_protocol::time::Timestamp;
 
+pub use leases::Lease;
 pub use load::{BadSnapshot, Loading};
-pub use sessions::{ApplyResult, StoredAnswer};
+pub use rights::Action;
+pub use sessions::{ApplyResult, SessionLimits, StoredAnswer};
+pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};
 
-use changes::{Change, Changes};
-use execution::Execution;
-use leases::Lease;
-use record::Record;
+use changes::{Change, Changes, Origin};
+use execution::{Execution, Request};
+use leases::Leases;
+use record::{ChangeSeq, Record};
 use records::Records;
-use sessions::{SESSIONS_MAX, Sessions};
+use sessions::Sessions;
 use snapshot::Snapshot;
-
-use crate::record::ChangeSeq;
 
 /// The fingerprints of this many recent entries are kept.
 pub const FINGERPRINTS_MAX: usize = 1 << 16;
@@ -102,9 +120,9 @@ pub const FINGERPRINTS_MAX: usize = 1 << 16;
 /// How many compacted changes each entry frees. Freeing all at once would stall the node.
 const DROPPED_AT_ONCE: usize = 64;
 
-/// How far the revision jumps when a new incarnation begins. Otherwise its revisions could be
+/// How far the revision jumps when a new history begins. Otherwise its revisions could be
 /// mistaken for those of the data that was given up.
-const INCARNATION_REVISION_GAP: u64 = 1_000_000_000;
+const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The state machine of one node.
 #[derive(Debug)]
@@ -115,7 +133,7 @@ pub struct Store {
     revision: Revision,
     records: Records,
     changes: Changes,
-    leases: BTreeMap<LeaseId, Lease>,
+    leases: Leases,
     sessions: Sessions,
     /// The transaction under way. Its changes belong to the next revision.
     execution: Option<Box<Execution>>,
@@ -125,8 +143,16 @@ pub struct Store {
     next_snapshot: SnapshotId,
     /// A record did not match its hash when it was used.
     damaged: Cell<bool>,
+    /// No user or role has changed after this revision.
+    access_changed: Revision,
+    /// How much all conditions and reads so far have scanned. Only differences matter.
+    scanned: Cell<u64>,
     /// The cost of all work so far.
     cost: Cell<u64>,
+    /// The cost of the last entry, or of the one under way.
+    entry_cost: u64,
+    /// The cost of each user's requests so far.
+    work: RefCell<BTreeMap<Name, u64>>,
     turn: Turn,
 }
 
@@ -143,26 +169,30 @@ impl Store {
     /// An empty store.
     #[must_use]
     pub fn new() -> Self {
-        Self::with_sessions_max(SESSIONS_MAX)
+        Self::with_limits(SessionLimits::default())
     }
 
-    /// An empty store that keeps fewer sessions: for simulations, which have few clients.
+    /// An empty store that remembers less: for simulations, which have few clients.
     #[must_use]
-    pub fn with_sessions_max(sessions_max: usize) -> Self {
+    pub fn with_limits(limits: SessionLimits) -> Self {
         Self {
             applied: EntryId::ZERO,
             incarnation: Incarnation::default(),
             revision: Revision(1),
             records: Records::default(),
-            changes: Changes::load(VecDeque::new(), ChangeSeq(0), Revision(1)),
-            leases: BTreeMap::new(),
-            sessions: Sessions::load(sessions_max, BTreeMap::new(), Index(0)),
+            changes: Changes::load(VecDeque::new(), ChangeSeq(0), (Revision(1), Timestamp(0))),
+            leases: Leases::default(),
+            sessions: Sessions::load(limits, BTreeMap::new(), Index(0)),
             execution: None,
             fingerprints: VecDeque::from([Fingerprint::default()]),
             snapshots: BTreeMap::new(),
             next_snapshot: SnapshotId(1),
             damaged: Cell::new(false),
+            access_changed: Revision(0),
+            scanned: Cell::new(0),
             cost: Cell::new(0),
+            entry_cost: 0,
+            work: RefCell::default(),
             turn: Turn::default(),
         }
     }
@@ -172,51 +202,96 @@ impl Store {
     ///
     /// # Panics
     /// When the entry does not follow the last one, or the last one is not finished.
-    pub fn apply(
-        &mut self,
-        entry_id: EntryId,
-        token: Option<Token>,
-        command: Command,
-    ) -> Option<ApplyResult> {
+    pub fn apply(&mut self, entry: Entry) -> Option<ApplyResult> {
+        let Entry { id: entry_id, time, author, token, command } = entry;
         assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
         assert!(self.execution.is_none(), "the entry before is finished first");
-        if let Some(result) = token.and_then(|token| self.sessions.admit(token, entry_id.index)) {
+        self.entry_cost = 0;
+        let cost_before = self.cost();
+        if let Some(result) = self.admit(entry_id, &author, token, &command) {
             self.finish_entry(entry_id);
             return Some(result);
         }
-        let cost_before = self.cost();
+        let origin = Origin { time, user: author.who.name().cloned() };
+        let request = Request { entry_id, token, origin };
         let answer = match command {
-            Command::Txn(txn) => {
-                return self.run_slice(cost_before, Execution::of_txn(self, entry_id, token, txn));
+            // An example for the tests of an upgrade: version 2 does not let transactions be empty.
+            #[cfg(test)]
+            Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
+                Answer::Failed(CommandError::TooLarge)
             }
-            Command::Revoke { lease, granted_at } => match self.leases.get(&lease) {
+            Command::Txn(txn) => {
+                return self.run_slice(cost_before, Execution::of_txn(self, request, txn));
+            }
+            Command::Revoke { lease, granted_at } => match self.leases.get(lease) {
                 Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                    return self.run_slice(
-                        cost_before,
-                        Execution::of_revoke(self, entry_id, token, lease),
-                    );
+                    return self.run_slice(cost_before, Execution::of_revoke(self, request, lease));
                 }
                 _ => Answer::Failed(CommandError::NoLease { lease }),
             },
-            Command::Grant { lease, ttl } => self.grant(lease, ttl, entry_id.index),
+            Command::Grant { lease, ttl } => {
+                let (granted_at, owner) = (entry_id.index, self.owner(&author.who));
+                self.leases.grant(lease, Lease { granted_at, ttl, owner, keys: BTreeSet::new() })
+            }
             Command::Compact { revision } => {
                 self.changes.compact(revision.min(self.revision));
                 Answer::Done
             }
-            Command::Barrier(barrier) => self.open_epoch(&barrier),
+            Command::Access(changes) => self.change_access(changes, &request.origin),
+            Command::RaiseRules { to } => self.raise_rules(to, &request.origin),
+            Command::Barrier(barrier) => self.open_epoch(entry_id, time, &barrier),
         };
-        Some(self.record_answer(entry_id, token, answer))
+        self.charge_entry(cost_before);
+        Some(self.record_answer(request, answer))
+    }
+
+    /// The result of an entry that must not be executed.
+    ///
+    /// The sessions come before the rights: the retry of a request that ran gets its answer, whatever has changed since.
+    fn admit(
+        &mut self,
+        entry_id: EntryId,
+        author: &Author,
+        token: Option<Token>,
+        command: &Command,
+    ) -> Option<ApplyResult> {
+        let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
+            true => Ok(()),
+            false => self.authorize(&author.who, Action::Command(command)),
+        };
+        if let Some(token) = token {
+            // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
+            let owner = match author.via_gateway {
+                true => Principal::Machine.account(),
+                false => self.owner(&author.who),
+            };
+            // A client without a user was ordered before access control came on. It gets no user's answers.
+            let is_nobody = owner.is_none() && self.access_is_on();
+            if is_nobody && self.sessions.is_owned(token.client) {
+                return Some(ApplyResult::Denied(Denial::NoLogin));
+            }
+            if let Some(result) = self.sessions.admit(token, owner, entry_id.index) {
+                return Some(result);
+            }
+        }
+        rights.err().map(ApplyResult::Denied)
     }
 
     /// Runs one slice, and charges all cost since `cost_before` to applying.
     fn run_slice(&mut self, cost_before: u64, mut execution: Execution) -> Option<ApplyResult> {
         let answer = execution.advance(self);
-        self.turn.apply_cost += self.cost() - cost_before;
+        self.charge_entry(cost_before);
         let Some(answer) = answer else {
             self.execution = Some(Box::new(execution));
             return None;
         };
-        Some(self.record_answer(execution.entry_id, execution.token, answer))
+        Some(self.record_answer(execution.request, answer))
+    }
+
+    fn charge_entry(&mut self, cost_before: u64) {
+        let cost = self.cost() - cost_before;
+        self.turn.apply_cost += cost;
+        self.entry_cost += cost;
     }
 
     /// Runs the next slice of the entry under way. Returns `None` if there are more.
@@ -225,22 +300,23 @@ impl Store {
         self.run_slice(self.cost(), *execution)
     }
 
-    fn open_epoch(&mut self, barrier: &Barrier) -> Answer {
-        if barrier.view.incarnation > self.incarnation {
-            self.incarnation = barrier.view.incarnation;
-            self.revision = Revision(self.revision.0.saturating_add(INCARNATION_REVISION_GAP));
-            self.changes.compact(self.revision);
+    /// After `abandon-data` and after `rebuild` a new history begins: writes may be lost, and their revisions must not
+    /// come again. An old login or watch would take them for its own.
+    fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
+        let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
+        if barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD {
+            self.incarnation = self.incarnation.max(barrier.view.incarnation);
+            self.revision = Revision(self.revision.0.saturating_add(REVISION_GAP));
+            self.changes.begin_anew(self.revision, time);
         }
         Answer::Done
     }
 
-    fn record_answer(
-        &mut self,
-        entry_id: EntryId,
-        token: Option<Token>,
-        answer: Answer,
-    ) -> ApplyResult {
-        let stored = Arc::new(StoredAnswer { entry_id, answer });
+    fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {
+        let Request { entry_id, token, origin: Origin { user, .. } } = request;
+        self.entry_cost += shares::sending_cost(&answer);
+        self.count_work(user.as_ref(), self.entry_cost);
+        let stored = Arc::new(StoredAnswer { entry_id, user, answer });
         if let Some(token) = token {
             self.sessions.keep(token, &stored);
         }
@@ -268,7 +344,13 @@ impl Store {
     }
 
     /// Updates history, leases and open snapshots after a change.
-    fn note_change(&mut self, key: Key, before: Option<Arc<Record>>, after: Option<Arc<Record>>) {
+    fn note_change(
+        &mut self,
+        key: Key,
+        before: Option<Arc<Record>>,
+        after: Option<Arc<Record>>,
+        origin: &Origin,
+    ) {
         if let Some(before) = &before {
             // It moves to the history, which the fingerprint does not cover. So this is the last chance to check it.
             self.check(&key, before);
@@ -276,8 +358,8 @@ impl Store {
                 snapshot.pin(&key, before);
             }
         }
-        self.attach(&key, before.as_deref(), after.as_deref());
-        self.changes.push(self.revision.next(), key, before, after);
+        self.leases.attach(&key, before.as_deref(), after.as_deref());
+        self.changes.push(self.revision.next(), origin.clone(), key, before, after);
     }
 
     /// Undoes the last change, unless it is older than `first`. Returns whether it did.
@@ -285,17 +367,22 @@ impl Store {
         let Some(Change { key, before, after, .. }) = self.changes.undo_last(first) else {
             return false;
         };
-        self.attach(&key, after.as_deref(), before.as_deref());
+        self.leases.attach(&key, after.as_deref(), before.as_deref());
         self.records.set(&key, before);
         true
     }
 
     /// Marks the store as damaged if the record does not match its hash: memory can flip bits.
     fn check(&self, key: &Key, record: &Record) {
-        self.spend(cost::RECORD + (key.len() + record.value.len()) as u64);
+        self.scan(cost::scan::RECORD + (key.len() + record.value.len()) as u64);
         if !record.matches_hash(key) {
             self.damaged.set(true);
         }
+    }
+
+    fn scan(&self, bytes: u64) {
+        self.scanned.update(|scanned| scanned + bytes);
+        self.spend(bytes);
     }
 
     fn spend(&self, cost: u64) {
@@ -306,6 +393,18 @@ impl Store {
     #[must_use]
     pub fn cost(&self) -> u64 {
         self.cost.get()
+    }
+
+    /// What the last entry has cost, with sending its answer.
+    #[must_use]
+    pub fn entry_cost(&self) -> u64 {
+        self.entry_cost
+    }
+
+    /// No user or role has changed after this revision.
+    #[must_use]
+    pub fn access_changed(&self) -> Revision {
+        self.access_changed
     }
 
     /// Whether reads have cost so much in this turn that further ones should be refused.
@@ -363,22 +462,33 @@ impl Store {
         self.fingerprints.get(at).copied()
     }
 
-    /// How many keys there are.
+    /// How many keys there are, without system keys.
     #[must_use]
     pub fn keys(&self) -> usize {
-        self.records.len()
+        self.records.len() - self.records.system_keys()
     }
 
     /// About how much memory everything takes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.live_bytes() + self.changes.bytes()
+        self.live_bytes() + self.sessions.bytes() + self.changes.bytes()
     }
 
-    /// Like [`bytes`](Self::bytes), but without the history.
+    /// The part of that for keys and leases: what only their owners can free. It decides whether the state is full.
     #[must_use]
     pub fn live_bytes(&self) -> usize {
-        self.records.bytes() + self.sessions.bytes()
+        self.records.bytes() + self.leases.bytes()
+    }
+
+    /// What takes the memory.
+    #[must_use]
+    pub fn memory(&self) -> StateMemory {
+        StateMemory {
+            keys: self.records.bytes() as u64,
+            history: self.changes.bytes() as u64,
+            sessions: self.sessions.bytes() as u64,
+            leases: self.leases.bytes() as u64,
+        }
     }
 
     /// The revision to compact to, so that the history takes at most `bytes_max`.
@@ -393,15 +503,26 @@ impl Store {
         self.changes.oldest()
     }
 
-    /// Every lease, with the entry that granted it and its time to live.
-    pub fn leases(&self) -> impl Iterator<Item = (LeaseId, Index, Millis)> + '_ {
-        self.leases.iter().map(|(id, lease)| (*id, lease.granted_at, lease.ttl))
+    /// The revision that the state had at a time.
+    ///
+    /// # Errors
+    /// If the history does not reach that far back.
+    pub fn revision_at(&self, time: Timestamp) -> Result<Revision, CommandError> {
+        let found = self.changes.revision_at(time).map(|revision| revision.min(self.revision));
+        found.ok_or(CommandError::Compacted { oldest: self.oldest() })
     }
 
-    /// The entry that granted a lease, its time to live, and its keys.
+    pub fn leases(&self) -> impl ExactSizeIterator<Item = (LeaseId, &Lease)> {
+        self.leases.iter()
+    }
+
+    pub fn leases_of(&self, owner: &Name) -> impl Iterator<Item = (LeaseId, &Lease)> + use<'_> {
+        self.leases.owned_by(owner)
+    }
+
     #[must_use]
-    pub fn lease(&self, lease: LeaseId) -> Option<(Index, Millis, impl Iterator<Item = &Key>)> {
-        self.leases.get(&lease).map(|it| (it.granted_at, it.ttl, it.keys.iter()))
+    pub fn lease(&self, lease: LeaseId) -> Option<&Lease> {
+        self.leases.get(lease)
     }
 }
 

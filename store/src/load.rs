@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, split_header};
-use quorate_protocol::ids::{ClientId, LeaseId};
+use quorate_protocol::ids::ClientId;
 use quorate_protocol::record::Key;
 
 use crate::Store;
 use crate::changes::{Change, Changes};
-use crate::leases::Lease;
+use crate::leases::Leases;
 use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::records::Records;
@@ -33,7 +34,7 @@ pub struct BadSnapshot {
 pub struct Loading {
     head: Option<Box<Head>>,
     sessions: BTreeMap<ClientId, Arc<Session>>,
-    leases: BTreeMap<LeaseId, Lease>,
+    leases: Leases,
     changes: VecDeque<Change>,
     records: Vec<(Key, Arc<Record>)>,
     parts: usize,
@@ -80,19 +81,20 @@ impl Loading {
                 return wrong("its first change has an impossible number");
             }
             Part::Head(head) => self.head = Some(head),
-            Part::Sessions(sessions) if !sessions.iter().all(|(_, it)| it.is_sorted()) => {
-                return wrong("the answers of a session are out of order");
-            }
-            Part::Sessions(sessions) => {
-                let counted =
-                    |session: Arc<Session>| Arc::new(Arc::unwrap_or_clone(session).counted());
-                let sessions = sessions.into_iter().map(|(client, it)| (client, counted(it)));
-                self.sessions.extend(sessions);
+            Part::Sessions(pieces) => {
+                for (client, piece) in pieces {
+                    match self.sessions.get_mut(&client) {
+                        Some(session) => Arc::make_mut(session).join(piece),
+                        None => drop(self.sessions.insert(client, Arc::new(piece))),
+                    }
+                }
             }
             Part::Leases(leases) => {
-                self.leases.extend(leases.into_iter().map(|(id, granted_at, ttl)| {
-                    (id, Lease { granted_at, ttl, keys: Default::default() })
-                }));
+                for (id, lease) in leases {
+                    if self.leases.grant(id, lease) != Answer::Done {
+                        return wrong("it has a lease that could not have been granted");
+                    }
+                }
             }
             Part::Changes(changes) => {
                 let first = self.head.as_ref().map_or(0, |head| head.first_change.0);
@@ -133,9 +135,7 @@ impl Loading {
                     if !record.matches_hash(&key) {
                         return wrong("a record does not match its hash");
                     }
-                    if let Some(lease) = self.leases.get_mut(&record.lease) {
-                        lease.keys.insert(key.clone());
-                    }
+                    self.leases.attach(&key, None, Some(&record));
                     self.records.push((key, record));
                 }
             }
@@ -168,13 +168,14 @@ impl Loading {
             incarnation: head.incarnation,
             revision: head.revision,
             records,
-            changes: Changes::load(self.changes, head.first_change, head.oldest),
-            leases: self.leases,
-            sessions: Sessions::load(
-                usize::try_from(head.sessions_max).unwrap_or(usize::MAX),
-                self.sessions,
-                head.forgotten,
+            changes: Changes::load(
+                self.changes,
+                head.first_change,
+                (head.oldest, head.oldest_time),
             ),
+            leases: self.leases,
+            sessions: Sessions::load(head.session_limits, self.sessions, head.forgotten),
+            access_changed: head.revision,
             fingerprints: VecDeque::from([head.fingerprint]),
             ..Store::new()
         })

@@ -1,5 +1,6 @@
 //! Reading: ranges and conditions, now and as of an earlier revision.
 
+use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::iter;
 use std::sync::Arc;
@@ -11,27 +12,28 @@ use quorate_protocol::command::{
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::Key;
 
+use crate::Store;
+use crate::cost::scan;
 use crate::record::Record;
-use crate::{Store, cost};
 
 /// What one transaction may still use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Budget {
     bytes: usize,
-    cost: u64,
+    scanned: u64,
 }
 
 impl Default for Budget {
     fn default() -> Self {
-        Self { bytes: ANSWER_BYTES_MAX, cost: SCANNED_BYTES_MAX }
+        Self { bytes: ANSWER_BYTES_MAX, scanned: SCANNED_BYTES_MAX }
     }
 }
 
 impl Budget {
-    /// The store's cost at which a condition or read that begins now has used up the budget. Each counts from its
+    /// The store's count at which a condition or read that begins now has used up the budget. Each counts from its
     /// own beginning, because what happens between two of them differs from node to node.
     fn end(&self, store: &Store) -> u64 {
-        store.cost() + self.cost
+        store.scanned.get() + self.scanned
     }
 
     /// Pays for an item of the answer.
@@ -88,7 +90,8 @@ impl Store {
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, CommandError> {
         let (mut holds, end) = (satisfies(None, compare), budget.end(self));
-        for (key, record) in self.select(&compare.range, self.revision, false) {
+        let range = compare.range.before_system();
+        for (key, record) in self.select(&range, self.revision, false) {
             if let Some(record) = record {
                 self.check(key, record);
                 holds = satisfies(Some(record), compare);
@@ -96,11 +99,11 @@ impl Store {
                     break;
                 }
             }
-            if self.cost() > end {
+            if self.scanned.get() > end {
                 break;
             }
         }
-        budget.cost = end.checked_sub(self.cost()).ok_or(CommandError::TooLarge)?;
+        budget.scanned = end.checked_sub(self.scanned.get()).ok_or(CommandError::TooLarge)?;
         Ok(holds)
     }
 
@@ -119,21 +122,21 @@ impl Store {
         if at < self.changes.oldest() {
             return Err(CommandError::Compacted { oldest: self.changes.oldest() });
         }
-        if budget.cost == 0 {
+        if budget.scanned == 0 {
             return Err(CommandError::TooLarge);
         }
         let end = budget.end(self);
-        let got = self.scan(get, at, budget)?;
-        budget.cost = match get.bytes_max {
+        let got = self.collect(get, at, budget)?;
+        budget.scanned = match get.bytes_max {
             // A page ends early instead of failing. So even a key with a very long history can be listed.
-            Some(_) => end.saturating_sub(self.cost()),
-            None => end.checked_sub(self.cost()).ok_or(CommandError::TooLarge)?,
+            Some(_) => end.saturating_sub(self.scanned.get()),
+            None => end.checked_sub(self.scanned.get()).ok_or(CommandError::TooLarge)?,
         };
         Ok(got)
     }
 
     /// Collects the keys of a range, until the limit, the page or the budget is used up.
-    fn scan(
+    fn collect(
         &self,
         get: &Get,
         at: Revision,
@@ -142,15 +145,16 @@ impl Store {
         let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
         let is_page = get.bytes_max.is_some();
         let mut bytes_left = get.bytes_max.map_or(usize::MAX, |bytes| bytes as usize);
-        let cost_max = if is_page { budget.cost.min(cost::SLICE) } else { budget.cost };
-        let end = self.cost() + cost_max;
+        let scanned_max = if is_page { budget.scanned.min(scan::PAGE) } else { budget.scanned };
+        let end = self.scanned.get() + scanned_max;
         let mut got = GetResult { count: get.count.then_some(0), ..GetResult::default() };
         let mut is_first = true;
-        for (key, record) in self.select(&get.range, at, get.reverse) {
+        let range = if get.system { Cow::Borrowed(&get.range) } else { get.range.before_system() };
+        for (key, record) in self.select(&range, at, get.reverse) {
             let is_beyond_limit = got.items.len() >= limit;
             // Keys beyond the limit are only counted, so they need no room.
             let is_page_full = bytes_left == 0 && !is_beyond_limit;
-            let must_stop = is_page_full || self.cost() > end;
+            let must_stop = is_page_full || self.scanned.get() > end;
             // The first key is always looked at, so that every page makes progress.
             if must_stop && !is_first {
                 got.next = Some(key.clone());
@@ -170,7 +174,7 @@ impl Store {
                 bytes_left = bytes_left.saturating_sub(item.bytes());
                 got.items.push(item);
             }
-            self.spend(cost::NEXT_KEY);
+            self.scan(scan::NEXT_KEY);
             got.count = got.count.map(|count| count + 1);
         }
         Ok(got)
@@ -184,8 +188,8 @@ impl Store {
         at: Revision,
         reverse: bool,
     ) -> Box<dyn Iterator<Item = (&'a Key, Option<&'a Arc<Record>>)> + 'a> {
-        self.spend(cost::RECORD);
-        let then = move |(key, live)| (key, self.changes.at(at, key, live, |it| self.spend(it)));
+        self.scan(scan::RECORD);
+        let then = move |(key, live)| (key, self.changes.at(at, key, live, |it| self.scan(it)));
         if let Range::Key(key) = range {
             let live = (key, self.records.get(key));
             return Box::new(iter::once(if self.is_now(at) { live } else { then(live) }));

@@ -3,6 +3,7 @@
 use quorate_protocol::command::Item;
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
+use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
 
@@ -40,6 +41,8 @@ pub struct Record {
     /// How many changes the key has had since it was created.
     pub(crate) changes: u64,
     pub(crate) lease: LeaseId,
+    /// The time of its last change.
+    pub(crate) time: Timestamp,
     /// The change that wrote it.
     pub(crate) seq: ChangeSeq,
     /// Covers the key and all fields above except `seq`. A `u128` would need padding.
@@ -53,11 +56,11 @@ impl Record {
         value: Value,
         lease: LeaseId,
         before: Option<&Self>,
-        (modified, seq): (Revision, ChangeSeq),
+        (modified, seq, time): (Revision, ChangeSeq, Timestamp),
     ) -> Self {
         let created = before.map_or(modified, |before| before.created);
         let changes = before.map_or(0, |before| before.changes) + 1;
-        let mut record = Self { value, created, modified, changes, lease, seq, hash: [0; 2] };
+        let mut record = Self { value, created, modified, changes, lease, time, seq, hash: [0; 2] };
         record.hash = record.compute_hash(key);
         record
     }
@@ -73,8 +76,8 @@ impl Record {
     }
 
     fn compute_hash(&self, key: &Key) -> [u64; 2] {
-        let mut numbers = [0; 32];
-        let all = [self.created.0, self.modified.0, self.changes, self.lease.0];
+        let mut numbers = [0; 40];
+        let all = [self.created.0, self.modified.0, self.changes, self.lease.0, self.time.0];
         for (to, number) in numbers.chunks_exact_mut(8).zip(all) {
             to.copy_from_slice(&number.to_le_bytes());
         }
@@ -104,6 +107,7 @@ impl Record {
             modified: self.modified,
             changes: self.changes,
             lease: self.lease,
+            time: self.time,
         }
     }
 }
@@ -115,10 +119,16 @@ mod tests {
     /// Other versions read these bytes in checkpoints and copies, and compare the hash in fingerprints.
     #[test]
     fn the_encoding_and_the_hash_never_change() {
-        let record =
-            Record::new(&"k".into(), "v".into(), LeaseId(5), None, (Revision(7), ChangeSeq(9)));
-        let hash: [u64; 2] = [0xe0a0_eb7b_071c_94f0, 0xa4cd_2d1b_020e_d4e2];
-        let bytes = [&[1, b'v', 7, 7, 1, 5, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
+        let record = Record::new(
+            &"k".into(),
+            "v".into(),
+            LeaseId(5),
+            None,
+            (Revision(7), ChangeSeq(9), Timestamp(3)),
+        );
+        let hash: [u64; 2] = [0xde4b_49e0_a60d_4278, 0x1765_faaa_7aef_2cd0];
+        let bytes =
+            [&[1, b'v', 7, 7, 1, 5, 3, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
         assert_eq!(postcard::to_stdvec(&record).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(record));
     }

@@ -20,6 +20,8 @@ pub(crate) struct Records {
     live: BTreeMap<Key, Arc<Record>>,
     fingerprint: u128,
     bytes: usize,
+    /// How many of them have system keys.
+    system_keys: usize,
 }
 
 impl Records {
@@ -47,6 +49,7 @@ impl Records {
         if let Some(after) = &after {
             self.fingerprint = self.fingerprint.wrapping_add(after.hash());
             self.bytes += bytes(key, after);
+            self.system_keys += usize::from(key.is_system());
         }
         let before = match (entry, after) {
             (Entry::Occupied(mut place), Some(after)) => Some(place.insert(after)),
@@ -60,6 +63,7 @@ impl Records {
         if let Some(before) = &before {
             self.fingerprint = self.fingerprint.wrapping_sub(before.hash());
             self.bytes -= bytes(key, before);
+            self.system_keys -= usize::from(key.is_system());
         }
         Ok(before)
     }
@@ -80,6 +84,10 @@ impl Records {
         self.live.len()
     }
 
+    pub(crate) fn system_keys(&self) -> usize {
+        self.system_keys
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -97,7 +105,8 @@ impl FromIterator<(Key, Arc<Record>)> for Records {
             fingerprint = fingerprint.wrapping_add(record.hash());
             all_bytes += bytes(key, record);
         });
-        let live = records.collect();
-        Self { live, fingerprint, bytes: all_bytes }
+        let live: BTreeMap<Key, _> = records.collect();
+        let system_keys = live.keys().rev().take_while(|key| key.is_system()).count();
+        Self { live, fingerprint, bytes: all_bytes, system_keys }
     }
 }

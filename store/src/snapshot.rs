@@ -8,25 +8,27 @@
 //! batch.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_protocol::command::Range;
 use quorate_protocol::entry::FRAME_HEADER_BYTES;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, Fingerprint, Incarnation, Index, LeaseId, Revision};
+use quorate_protocol::ids::{
+    ClientId, Fingerprint, Incarnation, Index, LeaseId, RequestNumber, Revision,
+};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
-use quorate_protocol::time::Millis;
+use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::Store;
 use crate::changes::Change;
+use crate::leases::Lease;
 use crate::read::merge;
 use crate::record::ChangeSeq;
 use crate::record::Record;
-use crate::sessions::Session;
+use crate::sessions::{Session, SessionLimits};
 
 /// The most elements of a part. Records that are too new for the snapshot also count, as finding them takes time.
 const PART_ELEMENTS_MAX: usize = 2_048;
@@ -40,10 +42,10 @@ pub struct SnapshotId(pub(crate) u64);
 pub enum Part {
     /// The first part.
     Head(Box<Head>),
-    /// Sessions, by client.
-    Sessions(Vec<(ClientId, Arc<Session>)>),
+    /// Sessions, by client. A large one comes in several pieces.
+    Sessions(Vec<(ClientId, Session)>),
     /// Leases, without their keys: each record names its lease.
-    Leases(Vec<(LeaseId, Index, Millis)>),
+    Leases(Vec<(LeaseId, Lease)>),
     /// Changes, in order. `before` is left out if an earlier change in the snapshot has it as `after`.
     Changes(Vec<Change>),
     /// Records, in key order.
@@ -59,8 +61,9 @@ pub struct Head {
     pub(crate) incarnation: Incarnation,
     pub(crate) revision: Revision,
     pub(crate) oldest: Revision,
+    pub(crate) oldest_time: Timestamp,
     pub(crate) first_change: ChangeSeq,
-    pub(crate) sessions_max: u64,
+    pub(crate) session_limits: SessionLimits,
     pub(crate) forgotten: Index,
     pub(crate) keys: u64,
     pub(crate) fingerprint: Fingerprint,
@@ -94,7 +97,8 @@ impl Part {
 #[derive(Debug)]
 enum Stage {
     Head,
-    Sessions(Option<ClientId>),
+    /// After this answer of the first session that is left.
+    Sessions(Option<RequestNumber>),
     Leases,
     Changes(ChangeSeq),
     Records(Option<Key>),
@@ -109,7 +113,7 @@ pub(crate) struct Snapshot {
     /// The first change after the snapshot.
     end: ChangeSeq,
     sessions: BTreeMap<ClientId, Arc<Session>>,
-    leases: Vec<(LeaseId, Index, Millis)>,
+    leases: Vec<(LeaseId, Lease)>,
     /// The old records of keys that changed before they were read.
     pins: BTreeMap<Key, Arc<Record>>,
 }
@@ -126,6 +130,27 @@ impl Snapshot {
         if pins && !was_read && before.seq < self.end {
             self.pins.insert(key.clone(), Arc::clone(before));
         }
+    }
+
+    fn next_sessions(
+        &mut self,
+        mut after: Option<RequestNumber>,
+        bytes_max: usize,
+    ) -> (Part, Stage) {
+        let (mut part, mut bytes) = (Vec::new(), 0);
+        while let Some(first) = self.sessions.first_entry() {
+            if bytes >= bytes_max.max(1) {
+                return (Part::Sessions(part), Stage::Sessions(after));
+            }
+            let (piece, piece_bytes, last) = first.get().piece(after, bytes_max);
+            part.push((*first.key(), piece));
+            bytes += piece_bytes;
+            after = last;
+            if last.is_none() {
+                first.remove();
+            }
+        }
+        (Part::Sessions(part), Stage::Leases)
     }
 
     /// The first change that this snapshot has yet to read.
@@ -151,18 +176,22 @@ impl Store {
             incarnation: self.incarnation,
             revision: self.revision,
             oldest: self.changes.oldest(),
+            oldest_time: self.changes.oldest_time(),
             first_change: self.changes.first_seq(),
-            sessions_max: self.sessions.max() as u64,
+            session_limits: self.sessions.limits(),
             forgotten: self.sessions.forgotten(),
             keys: self.records.len() as u64,
             fingerprint: self.records.fingerprint(),
+        };
+        let without_keys = |(id, lease): (LeaseId, &Lease)| {
+            (id, Lease { owner: lease.owner.clone(), keys: BTreeSet::new(), ..*lease })
         };
         let snapshot = Snapshot {
             stage: Stage::Head,
             head,
             end: self.changes.next_seq(),
             sessions: self.sessions.clients().clone(),
-            leases: self.leases().collect(),
+            leases: self.leases.iter().map(without_keys).collect(),
             pins: BTreeMap::new(),
         };
         self.snapshots.insert(id, snapshot);
@@ -188,15 +217,7 @@ impl Store {
     fn next_part(&self, snapshot: &mut Snapshot, bytes_max: usize) -> Option<(Part, Stage)> {
         Some(match &snapshot.stage {
             Stage::Head => (Part::Head(Box::new(snapshot.head.clone())), Stage::Sessions(None)),
-            Stage::Sessions(after) => {
-                let from = after.map_or(Bound::Unbounded, Bound::Excluded);
-                let left = snapshot.sessions.range((from, Bound::Unbounded));
-                let part: Vec<_> = up_to(bytes_max, left, |(_, session)| session.bytes())
-                    .map(|(client, session)| (*client, Arc::clone(session)))
-                    .collect();
-                let next = part.last().map(|(client, _)| Stage::Sessions(Some(*client)));
-                (Part::Sessions(part), next.unwrap_or(Stage::Leases))
-            }
+            &Stage::Sessions(after) => snapshot.next_sessions(after, bytes_max),
             Stage::Leases => {
                 let start = snapshot.leases.len().saturating_sub(PART_ELEMENTS_MAX);
                 let part = snapshot.leases.split_off(start);

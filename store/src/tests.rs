@@ -1,30 +1,40 @@
-//! Golden scripts in `testscripts/`, one claim a file, and random commands against a naive model.
+//! Golden scripts in `testscripts/`, one claim a file, random commands against a naive model, and the frozen logs.
 //!
 //! Each command of a script is one entry, unless it says otherwise.
 //!
 //! ```text
-//! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`
+//! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`; `times=` repeats it; `system/…` is a system key
 //! delete KEY | FROM.. | FROM..TO [prev=]
-//! get KEY | FROM.. | FROM..TO [at=REVISION] [limit=] [bytes=] [reverse=] [keys=] [count=]
+//! get KEY | FROM.. | FROM..TO [at=REVISION] [limit=] [bytes=] [reverse=] [keys=] [count=] [system=]
 //! if KEY created|modified|changes|lease|value is|not|below|above WHAT     a condition of the next transaction
 //! then put …, else delete …               an operation of the next transaction; `then txn … end` nests
 //! commit                                  applies that transaction
-//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, barrier [incarnation=]
+//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, barrier [incarnation=] [epoch=]
+//! access CHANGE… [more=]                  changes users and roles, see `access.rs`; `more`: together with the next
+//! raise VERSION                           raises the rules
+//! by WHO [gateway=]                       the author from now on, see `access.rs`; at first a machine
+//! time MS                                 the time of the entries from now on
 //! as CLIENT REQUEST [done=] [born=]       the token of the next entry
 //! read …                                  as `get`, without an entry
 //! changes AFTER [KEYS] [part=] [bytes=]   what a watcher gets
+//! may inquire | administer | watch KEYS | renew LEASE      whether the author has that right
+//! when KEY, revision-at MS                the time of a key's last change; the revision at a time
+//! leases USER, memory                     the leases of a user; what takes the memory
+//! limits [sessions=] [bytes=]             begins again with a store that remembers less
+//! grants COUNT                            grants COUNT leases, from number 1,000 on
 //! fill COUNT                              writes COUNT keys, one entry each
 //! snapshot NAME                           opens a snapshot
 //! parts NAME COUNT                        reads COUNT of its parts
 //! load NAME                               reads the rest, and replaces the store by the snapshot
 //! clients COUNT                           COUNT new clients send a request each
-//! many COUNT                              client 1 sends COUNT requests
 //! flip KEY                                flips a bit of the value in memory
 //! state                                   prints revision, fingerprint and so on
 //! ```
 
-mod model;
+mod access;
 mod script;
+mod model;
+mod frozen;
 
 use quorate_golden_scripts::run_all;
 

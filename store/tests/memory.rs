@@ -2,6 +2,7 @@
 
 use quorate_heap_meter::{Counting, measured};
 use quorate_protocol::command::{Command, Operation, Put, Txn};
+use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_store::{Loading, Store};
 
@@ -16,7 +17,7 @@ fn memory_is_bounded() {
 }
 
 fn apply(store: &mut Store, txn: Txn) {
-    store.apply(EntryId::new(1, store.applied().index.0 + 1), None, Command::Txn(txn));
+    store.apply(Entry::of(EntryId::new(1, store.applied().index.0 + 1), Command::Txn(txn)));
 }
 
 fn a_state_takes_no_more_than_it_says() {

@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let put = Txn::put("key/of-usual-length", vec![7; 256]);
         let change = Change { token, command: Command::Txn(put) };
         record_write(&change);
-        link.call(KvRequest::Change { change }, Duration::from_secs(10)).await?;
+        link.call(KvRequest::Change { change, user: None }, Duration::from_secs(10)).await?;
     }
     Ok(())
 }

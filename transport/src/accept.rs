@@ -3,12 +3,13 @@
 use std::fmt;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use crate::Message;
@@ -18,17 +19,18 @@ use crate::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
 };
 use crate::hello::{self, Hello, HelloError, HelloPolicy, Status};
-use crate::port::{AcceptError, Port, in_time, secure};
+use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
+use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::service::Service;
 use crate::tls::Socket;
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::DiskId;
 
-/// The delay before the answer to a wrong password.
-const WRONG_PASSWORD_MS: u64 = 300;
-
 const BUSY: &str = "there are too many connections";
+
+/// Looks up a user in the state, and sends the record. It drops the sender if it cannot tell yet.
+pub type Users = Box<dyn Fn(Name, oneshot::Sender<Option<User>>) + Send + Sync>;
 
 /// A [`Port`] for our own protocol.
 pub struct Listener {
@@ -41,6 +43,7 @@ struct Acceptor {
     policy: HelloPolicy,
     clients: Arc<ConnectionLimit>,
     peers: Arc<ConnectionLimit>,
+    users: OnceLock<Users>,
 }
 
 impl Listener {
@@ -69,9 +72,17 @@ impl Listener {
             policy: HelloPolicy { cluster, disk_id, served },
             clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
             peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
+            users: OnceLock::new(),
         });
         // No grace: heartbeats must not queue behind strangers, and our own dialers try again.
         Self { port: Port::new(port, Duration::ZERO), acceptor }
+    }
+
+    /// Lets clients log in with the passwords of these users.
+    #[must_use]
+    pub fn with_users(self, users: Users) -> Self {
+        self.acceptor.users.get_or_init(|| users);
+        self
     }
 
     /// The address it listens at.
@@ -116,7 +127,7 @@ impl Acceptor {
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         dialer: SocketAddr,
-        peer: Principal,
+        peer: Option<Principal>,
     ) -> Result<(Hello, Slot, Principal), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
@@ -126,50 +137,58 @@ impl Acceptor {
         })?;
         let cluster = &self.policy.cluster;
         let judged = self.policy.check(&theirs).and_then(|()| {
+            let peer = cluster
+                .identify(theirs.flags & Hello::IS_MACHINE != 0, peer.ok_or(Status::Revoked)?);
             if cluster.wants_machine(theirs.service) && peer != Principal::Machine {
                 return Err(Status::NotMachine);
             }
-            if cluster.access().is_none() && theirs.flags & Hello::LOGS_IN != 0 {
-                return Err(Status::NotRegistered);
-            }
-            if cluster.must_log_in(&peer) && theirs.flags & Hello::LOGS_IN == 0 {
-                return Err(Status::LoginRequired);
-            }
             // A client without the right password must not evict others.
-            let slot = match theirs.flags & Hello::LOGS_IN {
-                0 => Some(self.take_slot(theirs.service).ok_or(Status::Busy)?),
-                _ => None,
-            };
-            Ok(slot)
+            if theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv {
+                return Ok(None);
+            }
+            Ok(Some((self.take_slot(theirs.service, &peer).ok_or(Status::Busy)?, peer)))
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
         let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
         self.policy.reply(stream, &theirs, status).await?;
-        if let Some(slot) = judged? {
-            let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
-            return Ok((theirs, slot, cluster.identify(claims_machine, peer)));
-        }
-        let (slot, peer) = self.log_in(stream, dialer, theirs.service).await?;
+        let (slot, peer) = match judged? {
+            Some(admitted) => admitted,
+            None => self.log_in(stream, dialer).await?,
+        };
         Ok((theirs, slot, peer))
     }
 
-    /// Reads a login and checks the password.
+    /// The acceptor's side of [`hello::log_in`].
     async fn log_in(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
         dialer: SocketAddr,
-        service: Service,
     ) -> Result<(Slot, Principal), AcceptError> {
-        let (user, key) = hello::read_login(stream).await?;
-        let access = self.policy.cluster.access();
-        let is_right = access.is_some_and(|access| key.is_of(&user, &access));
-        let (status, outcome) = match is_right.then(|| self.take_slot(service)) {
-            Some(Some(slot)) => (Status::Welcome, Ok((slot, Principal::User(user)))),
-            Some(None) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
+        let (name, cluster) = (hello::read_name(stream).await?, self.policy.cluster.id());
+        let (sender, found) = oneshot::channel();
+        match (&name, self.users.get()) {
+            (Some(name), Some(users)) => users(name.clone(), sender),
+            _ => drop(sender.send(None)),
+        }
+        let Ok(user) = found.await else {
+            hello::send_salt(stream, Status::NotRegistered, cluster).await?;
+            return Err(AcceptError::new(
+                dialer,
+                "this node has not caught up, and knows no users yet",
+            ));
+        };
+        let salt = user.as_ref().and_then(|user| user.password).map_or(cluster, |it| it.salt);
+        hello::send_salt(stream, Status::Welcome, salt).await?;
+        let mut key = PasswordKey([0; 32]);
+        stream.read_exact(&mut key.0).await?;
+        let who = name.clone().zip(user).and_then(|(name, user)| key.log_in(name, &user));
+        let (status, outcome) = match who.map(|who| (self.take_slot(Service::Kv, &who), who)) {
+            Some((Some(slot), who)) => (Status::Welcome, Ok((slot, who))),
+            Some((None, _)) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
-                // The name is escaped, or it could forge a line of the log.
-                let wrong = AcceptError::audit(dialer, format!("wrong password for user {user:?}"));
-                sleep(Duration::from_millis(WRONG_PASSWORD_MS)).await;
+                let name = name.as_ref().map_or("with an invalid name", Name::as_str);
+                let wrong = AcceptError::audit(dialer, format!("wrong password for user {name}"));
+                sleep(WRONG_PASSWORD_DELAY).await;
                 (Status::WrongPassword, Err(wrong))
             }
         };
@@ -178,10 +197,10 @@ impl Acceptor {
         outcome
     }
 
-    fn take_slot(&self, service: Service) -> Option<Slot> {
+    fn take_slot(&self, service: Service, who: &Principal) -> Option<Slot> {
         let is_peer = service.is_for_peers() || service == Service::Seat;
         let limit = if is_peer { &self.peers } else { &self.clients };
-        limit.take(service)
+        limit.take(service, who)
     }
 }
 
@@ -190,7 +209,7 @@ fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
     let audit = |why| AcceptError::audit(dialer, why);
     let why = match status {
         Status::NotMachine => return audit("it has no machine certificate"),
-        Status::LoginRequired => return audit("it has neither a certificate nor a password"),
+        Status::Revoked => return audit(REVOKED),
         Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
         // Most likely another node had this address before.
         Status::OtherDisk => &format!(
@@ -251,7 +270,7 @@ impl Accepted {
     pub fn move_here(&mut self) -> io::Result<()> {
         let stream = match &mut self.stream {
             Socket::Left(stream) => stream,
-            Socket::Right(stream) => &mut stream.get_mut().0.0,
+            Socket::Right(stream) => &mut stream.get_mut().0.tcp,
         };
         let socket = SockRef::from(&*stream).try_clone()?;
         *stream = TcpStream::from_std(socket.into())?;
@@ -279,6 +298,7 @@ mod tests {
             policy: HelloPolicy { cluster, disk_id: DiskId(3), served: Service::OF_NODE },
             clients: ConnectionLimit::new(1, true),
             peers: ConnectionLimit::new(1, false),
+            users: OnceLock::new(),
         }
     }
 
@@ -288,7 +308,7 @@ mod tests {
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
         let (mut dialer, mut acceptor) = duplex(1024);
         dialer.write_all(bytes).await.unwrap();
-        let answering = local.answer_hello(&mut acceptor, DIALER, Principal::Unknown);
+        let answering = local.answer_hello(&mut acceptor, DIALER, Some(Principal::Unknown));
         let outcome = in_time(DIALER, answering).await.flatten();
         drop(acceptor);
         let mut answer = Vec::new();
@@ -400,7 +420,7 @@ mod tests {
         assert_refused(dial(&local, b"").await.0, "no hello within");
         let (dialer, mut acceptor) = duplex(1024);
         drop(dialer);
-        let outcome = local.answer_hello(&mut acceptor, DIALER, Principal::Unknown).await;
+        let outcome = local.answer_hello(&mut acceptor, DIALER, Some(Principal::Unknown)).await;
         assert_refused(outcome, "it hung up");
     }
 }

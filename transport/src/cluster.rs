@@ -1,12 +1,13 @@
-//! What a process knows about its cluster: the id, the access rules, and its own credentials.
+//! What a process knows about its cluster: the id, some settings, and its own credentials.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::password::PasswordKey;
 use crate::service::Service;
 use crate::tls::Tls;
-use quorate_protocol::access::{Access, Principal};
+use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::settings::Settings;
 
@@ -30,19 +31,24 @@ impl Credentials {
 }
 
 /// A user's name and password.
-#[derive(Debug)]
 pub struct Login {
     user: String,
     password: String,
-    /// The derived key, and the cluster it is for.
-    key: Mutex<Option<(ClusterId, PasswordKey)>>,
+    /// The derived key, and its salt.
+    key: tokio::sync::Mutex<Option<(ClusterId, PasswordKey)>>,
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
+    }
 }
 
 impl Login {
     /// A login with a password.
     #[must_use]
     pub fn new(user: String, password: String) -> Arc<Self> {
-        Arc::new(Self { user, password, key: Mutex::new(None) })
+        Arc::new(Self { user, password, key: None.into() })
     }
 
     /// The user.
@@ -52,13 +58,13 @@ impl Login {
     }
 
     /// The key to send instead of the password. The first call takes tens of milliseconds.
-    pub(crate) fn key(&self, cluster: ClusterId) -> PasswordKey {
-        let mut known = self.key.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) async fn key(&self, salt: ClusterId) -> PasswordKey {
+        let mut known = self.key.lock().await;
         match *known {
-            Some((of, key)) if of == cluster => key,
+            Some((of, key)) if of == salt => key,
             _ => {
-                let key = PasswordKey::derive(cluster, &self.user, &self.password);
-                *known = Some((cluster, key));
+                let key = PasswordKey::derive_in_turn(salt, &self.user, &self.password, None).await;
+                *known = Some((salt, key));
                 key
             }
         }
@@ -73,8 +79,6 @@ pub struct KnownCluster(Arc<Inner>);
 struct Inner {
     id: Mutex<ClusterId>,
     credentials: Credentials,
-    /// The access rules; `None` until the registry has sent them.
-    access: Mutex<Option<Arc<Access>>>,
     client_rate: AtomicU32,
 }
 
@@ -108,35 +112,22 @@ impl KnownCluster {
         &self.0.credentials
     }
 
-    /// The access rules; `None` until the registry has sent them.
-    #[must_use]
-    pub fn access(&self) -> Option<Arc<Access>> {
-        self.0.access.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
     /// The most requests per second of one client connection; zero is no limit.
     pub(crate) fn client_rate(&self) -> u32 {
         self.0.client_rate.load(Ordering::Relaxed)
     }
 
-    /// Applies the access rules and the rate limit of these settings.
+    /// Applies the rate limit and the revoked certificates of these settings.
     pub fn apply_settings(&self, settings: &Settings) {
         self.0.client_rate.store(settings.client_rate, Ordering::Relaxed);
-        let mut known = self.0.access.lock().unwrap_or_else(PoisonError::into_inner);
-        // The version does not identify the rules: a server can learn settings that never get a majority.
-        if known.as_deref() != Some(&settings.access) {
-            *known = Some(Arc::new(settings.access.clone()));
+        if let Some(tls) = &self.0.credentials.tls {
+            tls.revoke(&settings.revoked);
         }
     }
 
     /// Whether callers of this service need a machine certificate.
     pub(crate) fn wants_machine(&self, service: Service) -> bool {
         self.0.credentials.tls.is_some() && (service.is_for_peers() || service == Service::Seat)
-    }
-
-    /// Whether the peer must log in first.
-    pub(crate) fn must_log_in(&self, peer: &Principal) -> bool {
-        self.0.credentials.tls.is_some() && *peer == Principal::Unknown
     }
 
     /// Identifies a dialer that does not log in. Without TLS the network is trusted, and so is the dialer's claim to
@@ -150,22 +141,5 @@ impl KnownCluster {
     #[must_use]
     pub fn is_machine(&self, peer: &Principal) -> bool {
         *peer == Principal::Machine || self.0.credentials.tls.is_none()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate_protocol::access::{AccessChange, ROOT};
-
-    #[test]
-    fn other_rules_of_the_same_version_replace_the_old_ones() {
-        let (known, mut lost) = (KnownCluster::default(), Settings::default());
-        let user = ROOT.to_owned();
-        lost.change_access(AccessChange::SetUser { user, password: None }).unwrap();
-        known.apply_settings(&lost);
-        assert!(known.access().unwrap().is_on());
-        known.apply_settings(&Settings { version: lost.version, ..Settings::default() });
-        assert!(!known.access().unwrap().is_on());
     }
 }

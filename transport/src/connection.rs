@@ -343,6 +343,7 @@ mod tests {
     use crate::connection_limit::{ConnectionLimit, SERVICE_BYTES_MAX, SHARE_BYTES};
     use crate::frame::FRAME_BYTES_MAX;
     use crate::service::Service;
+    use quorate_protocol::access::Principal;
     use quorate_protocol::ids::ClusterId;
 
     type Server<S = DuplexStream> = ServerConnection<Bytes, Bytes, S>;
@@ -416,7 +417,8 @@ mod tests {
     #[tokio::test]
     async fn a_large_frame_is_read_only_when_the_process_may_hold_it() {
         let limit = ConnectionLimit::new(9, true);
-        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Kv).unwrap());
+        let [greedy, modest] =
+            [(); 2].map(|()| limit.take(Service::Kv, &Principal::Unknown).unwrap());
         greedy.begin_call(SERVICE_BYTES_MAX);
         let (mut peer, stream) = duplex(1 << 20);
         let hello = Hello::new(Service::Kv, ClusterId(1));

@@ -1,21 +1,25 @@
 //! Limits over all connections of a process: their number, and the bytes of their unanswered requests.
 //!
-//! Each connection has a slot from its hello to its end. If all slots for clients are in use, a new client takes the
-//! slot of the connection that was idle longest, so idle connections cannot lock anybody out. Connections with an
-//! unanswered call are never evicted, and neither are those of other processes of the cluster.
+//! Each connection has a slot from its hello to its end, and counts for its user; all strangers count as one. If all
+//! slots for clients are in use, the user who has most loses one: the connection that was idle longest, or else a busy
+//! one. So nobody can lock the others out. Connections of other processes of the cluster have slots of their own.
 //!
 //! A slot counts the bytes of its unanswered requests, and of a large frame that is being read. When a service holds
-//! [`SERVICE_BYTES_MAX`], it reads only from connections below [`SHARE_BYTES`]: large clients wait, small ones go on.
+//! [`SERVICE_BYTES_MAX`], it reads only from those below [`SHARE_BYTES`]: large clients wait, small ones go on. A
+//! [limited](Principal::is_limited) user holds at most [`USER_BYTES_MAX`] in all connections together.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Waker};
 use std::time::Instant;
 
+use quorate_protocol::access::{Name, Principal};
+
+use crate::budget::Budget;
 use crate::service::Service;
 
-/// The most client connections. The next client evicts the one that was idle longest. If none is idle, the client is
-/// refused as busy.
+/// The most client connections.
 pub const CLIENT_CONNECTIONS_MAX: usize = 512;
 
 /// The most connections from other processes of the cluster. They have a limit of their own, so clients cannot lock
@@ -26,70 +30,123 @@ pub const PEER_CONNECTIONS_MAX: usize = 256;
 /// read from.
 pub const SERVICE_BYTES_MAX: usize = 256 << 20;
 
-/// What each connection may always hold. Together with [`SERVICE_BYTES_MAX`], and a frame of up to
-/// [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection, this bounds the memory for the requests
-/// of one service.
+/// The same for one limited user.
+pub const USER_BYTES_MAX: usize = 64 << 20;
+
+/// What each connection may always hold; for a limited user, all connections together. With [`SERVICE_BYTES_MAX`], and a
+/// frame of up to [`READ_CHUNK_BYTES`](crate::connection::READ_CHUNK_BYTES) per connection, this bounds the memory for
+/// the requests of one service.
 pub const SHARE_BYTES: usize = 128 << 10;
+
+/// The most that a stranger's connection holds: enough to ask for the status.
+const STRANGER_BYTES_MAX: usize = 8 << 10;
+
+/// The most bytes of answers that may wait for one connection; for a limited user, for all connections together. Without
+/// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
+pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// The limit for clients, or for other processes of the cluster.
 #[derive(Debug)]
 pub(crate) struct ConnectionLimit {
     connections_max: usize,
-    /// Whether a new connection may evict an idle one.
-    evicts_idle: bool,
+    /// Whether a new connection may evict another.
+    evicts: bool,
     connections: Mutex<Connections>,
+}
+
+/// For whom a connection counts.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Owner {
+    Stranger,
+    /// A client without a user, on a port without TLS.
+    Unknown,
+    Machine,
+    Root,
+    Limited(Name),
+}
+
+impl Owner {
+    fn of(who: &Principal) -> Self {
+        match who {
+            Principal::Stranger => Self::Stranger,
+            Principal::Unknown => Self::Unknown,
+            Principal::Machine => Self::Machine,
+            Principal::User(user) if who.is_limited() => Self::Limited(user.name.clone()),
+            Principal::User(_) => Self::Root,
+        }
+    }
+}
+
+/// What the connections of one owner use.
+#[derive(Debug)]
+struct Account {
+    connections: usize,
+    held_bytes: usize,
+    /// Whether any of them may be waiting for this account. Saves a search on every answer.
+    waits: bool,
+    answers: Arc<Budget>,
 }
 
 #[derive(Debug, Default)]
 struct Connections {
     next: u64,
     open: BTreeMap<u64, Usage>,
+    /// Has the owner of each open connection, and no other.
+    accounts: BTreeMap<Owner, Account>,
     /// Bytes held for each service.
     held_bytes: BTreeMap<Service, usize>,
-    /// Whether any connection may be waiting for bytes. Saves a search on every answer.
+    /// Whether any connection may be waiting for its service.
     waits: bool,
 }
 
 #[derive(Debug)]
 struct Usage {
     service: Service,
+    owner: Owner,
     /// Unanswered calls.
     calls: usize,
     held_bytes: usize,
     /// When the last call was answered, or else when the connection was accepted.
     idle_since: Instant,
-    /// Woken on eviction, and when bytes become free if `waits` is set.
+    /// Woken on eviction, and when there may be room for what it waits for.
     waker: Option<Waker>,
-    waits: bool,
+    waits_for: Option<Room>,
+}
+
+/// Where a connection lacks room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Room {
+    /// Its own answers wake it.
+    Connection,
+    Account,
+    Service,
 }
 
 impl ConnectionLimit {
-    pub(crate) fn new(connections_max: usize, evicts_idle: bool) -> Arc<Self> {
-        Arc::new(Self { connections_max, evicts_idle, connections: Mutex::default() })
+    pub(crate) fn new(connections_max: usize, evicts: bool) -> Arc<Self> {
+        Arc::new(Self { connections_max, evicts, connections: Mutex::default() })
     }
 
     /// A slot for a connection to `service`; `None` if all are in use and none can be evicted.
-    pub(crate) fn take(self: &Arc<Self>, service: Service) -> Option<Slot> {
-        let mut connections = self.connections();
+    pub(crate) fn take(self: &Arc<Self>, service: Service, who: &Principal) -> Option<Slot> {
+        let (mut connections, owner) = (self.connections(), Owner::of(who));
         if connections.open.len() >= self.connections_max {
-            let idle =
-                connections.open.iter().filter(|(_, usage)| self.evicts_idle && usage.calls == 0);
-            let longest = idle.min_by_key(|(_, usage)| usage.idle_since).map(|(id, _)| *id)?;
-            connections.remove(longest);
+            let evicted = connections.to_evict_for(&owner).filter(|_| self.evicts)?;
+            connections.remove(evicted);
         }
         connections.next += 1;
         let id = connections.next;
-        connections.open.insert(
-            id,
-            Usage {
-                service,
-                calls: 0,
-                held_bytes: 0,
-                idle_since: Instant::now(),
-                waker: None,
-                waits: false,
-            },
-        );
+        let idle_since = Instant::now();
+        let usage = Usage {
+            service,
+            owner,
+            calls: 0,
+            held_bytes: 0,
+            idle_since,
+            waker: None,
+            waits_for: None,
+        };
+        connections.insert(id, usage);
         Some(Slot { limit: Arc::clone(self), id })
     }
 
@@ -100,34 +157,87 @@ impl ConnectionLimit {
 }
 
 impl Connections {
-    fn remove(&mut self, id: u64) {
-        let Some(mut removed) = self.open.remove(&id) else { return };
-        if let Some(waker) = removed.waker.take() {
-            waker.wake();
+    /// The connection that has to go for a new one of this owner.
+    fn to_evict_for(&self, owner: &Owner) -> Option<u64> {
+        let count =
+            |owner: &Owner| self.accounts.get(owner).map_or(0, |account| account.connections);
+        let own = count(owner);
+        let may_go = |usage: &Usage| {
+            let theirs = count(&usage.owner);
+            let is_idle = usage.calls == 0;
+            usage.owner == Owner::Stranger || theirs > own + 1 || (is_idle && theirs >= own)
+        };
+        let rank =
+            |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));
+        let candidates = self.open.iter().filter(|(_, usage)| may_go(usage));
+        candidates.max_by_key(|(_, usage)| rank(usage)).map(|(id, _)| *id)
+    }
+
+    fn insert(&mut self, id: u64, usage: Usage) {
+        let account = self.accounts.entry(usage.owner.clone()).or_insert_with(|| Account {
+            connections: 0,
+            held_bytes: 0,
+            waits: false,
+            answers: Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX)),
+        });
+        account.connections += 1;
+        self.open.insert(id, usage);
+    }
+
+    /// Takes a connection out, frees its bytes, and wakes its task.
+    fn remove(&mut self, id: u64) -> Option<Usage> {
+        self.change(id, |usage| usage.held_bytes = 0);
+        let mut removed = self.open.remove(&id)?;
+        removed.wake();
+        let account = self.accounts.get_mut(&removed.owner)?;
+        account.connections -= 1;
+        if account.connections == 0 {
+            self.accounts.remove(&removed.owner);
         }
-        self.release(removed.service, removed.held_bytes);
+        Some(removed)
     }
 
-    fn held(&self, service: Service) -> usize {
-        self.held_bytes.get(&service).copied().unwrap_or_default()
+    /// Where a connection lacks room for this many more bytes, if anywhere.
+    fn lacks(&self, usage: &Usage, more: usize) -> Option<Room> {
+        let own = match &usage.owner {
+            Owner::Stranger => {
+                return (usage.held_bytes + more > STRANGER_BYTES_MAX).then_some(Room::Connection);
+            }
+            Owner::Limited(_) => self.accounts[&usage.owner].held_bytes + more,
+            _ => usage.held_bytes + more,
+        };
+        if matches!(usage.owner, Owner::Limited(_)) && own > USER_BYTES_MAX {
+            return Some(Room::Account);
+        }
+        let of_service = self.held_bytes.get(&usage.service).copied().unwrap_or_default();
+        (own > SHARE_BYTES && of_service + more > SERVICE_BYTES_MAX).then_some(Room::Service)
     }
 
-    /// Frees bytes, and wakes the connections that wait for some.
-    fn release(&mut self, service: Service, bytes: usize) {
-        let held = self.held_bytes.entry(service).or_default();
-        *held -= bytes;
-        if bytes == 0 || *held >= SERVICE_BYTES_MAX || !self.waits {
+    /// Changes what a connection holds, and wakes those for which there may be room now.
+    fn change(&mut self, id: u64, change: impl FnOnce(&mut Usage)) {
+        let Some(usage) = self.open.get_mut(&id) else { return };
+        let before = usage.held_bytes;
+        change(usage);
+        let (after, owner) = (usage.held_bytes, usage.owner.clone());
+        let Some(account) = self.accounts.get_mut(&owner) else { return };
+        let of_service = self.held_bytes.entry(usage.service).or_default();
+        *of_service = *of_service + after - before;
+        account.held_bytes = account.held_bytes + after - before;
+        if after >= before {
             return;
         }
-        self.waits = false;
-        for waiting in self.open.values_mut().filter(|it| it.waits) {
-            if waiting.service != service {
-                self.waits = true;
-                continue;
-            }
-            waiting.waits = false;
-            if let Some(waker) = waiting.waker.take() {
-                waker.wake();
+        let in_account = account.held_bytes < USER_BYTES_MAX && std::mem::take(&mut account.waits);
+        let in_service = *of_service < SERVICE_BYTES_MAX && std::mem::take(&mut self.waits);
+        if !in_account && !in_service {
+            return;
+        }
+        for usage in self.open.values_mut() {
+            match usage.waits_for {
+                Some(Room::Service) if in_service => usage.wake(),
+                Some(Room::Account | Room::Service) if in_account && usage.owner == owner => {
+                    usage.wake();
+                }
+                _ => {}
             }
         }
     }
@@ -149,62 +259,66 @@ impl Slot {
         false
     }
 
+    /// For a gateway's connection, which holds no bytes here: it is in use, and counts for this user from now on.
+    pub(crate) fn used_by(&self, who: &Principal) {
+        let (mut connections, owner) = (self.limit.connections(), Owner::of(who));
+        let Some(usage) = connections.open.get_mut(&self.id) else { return };
+        usage.idle_since = Instant::now();
+        if usage.owner != owner
+            && let Some(usage) = connections.remove(self.id)
+        {
+            connections.insert(self.id, Usage { owner, ..usage });
+        }
+    }
+
+    /// The budget for its unread answers, if it shares one with other connections.
+    pub(crate) fn shared_answers(&self) -> Option<Arc<Budget>> {
+        let connections = self.limit.connections();
+        let owner = &connections.open.get(&self.id)?.owner;
+        let is_shared = matches!(owner, Owner::Limited(_) | Owner::Stranger);
+        is_shared.then(|| Arc::clone(&connections.accounts[owner].answers))
+    }
+
     /// Whether this many more bytes may be held. If not, the task is woken when that may have changed.
     pub(crate) fn may_hold(&self, more_bytes: usize, cx: &Context<'_>) -> bool {
-        let mut connections = self.limit.connections();
+        let connections = &mut *self.limit.connections();
         let Some(usage) = connections.open.get(&self.id) else { return true };
-        let held_bytes = connections.held(usage.service);
-        let may = usage.held_bytes + more_bytes <= SHARE_BYTES
-            || held_bytes + more_bytes <= SERVICE_BYTES_MAX;
-        if !may && let Some(usage) = connections.open.get_mut(&self.id) {
-            usage.waits = true;
-            usage.wake_by(cx);
-            connections.waits = true;
-        }
-        may
+        let Some(room) = connections.lacks(usage, more_bytes) else { return true };
+        let Some(usage) = connections.open.get_mut(&self.id) else { return true };
+        usage.waits_for = Some(room);
+        usage.wake_by(cx);
+        connections.waits |= room == Room::Service;
+        connections.accounts.entry(usage.owner.clone()).and_modify(|account| account.waits = true);
+        false
     }
 
     /// Holds bytes of a frame that is being read.
     pub(crate) fn hold(&self, bytes: usize) {
-        self.change(|usage| usage.held_bytes += bytes);
+        self.limit.connections().change(self.id, |usage| usage.held_bytes += bytes);
     }
 
     /// Frees bytes that [`hold`](Self::hold) reserved.
     pub(crate) fn release(&self, bytes: usize) {
-        self.change(|usage| usage.held_bytes -= bytes);
+        self.limit.connections().change(self.id, |usage| usage.held_bytes -= bytes);
     }
 
     /// Counts a new request. True if one more byte may be held; otherwise ask [`may_hold`](Self::may_hold).
     pub(crate) fn begin_call(&self, bytes: usize) -> bool {
-        self.change(|usage| {
+        let mut connections = self.limit.connections();
+        connections.change(self.id, |usage| {
             usage.calls += 1;
             usage.held_bytes += bytes;
-        })
+        });
+        connections.open.get(&self.id).is_none_or(|usage| connections.lacks(usage, 1).is_none())
     }
 
     /// Counts answered requests.
     pub(crate) fn end_calls(&self, calls: usize, bytes: usize, now: Instant) {
-        self.change(|usage| {
+        self.limit.connections().change(self.id, |usage| {
             usage.calls -= calls;
             usage.held_bytes -= bytes;
             usage.idle_since = now;
         });
-    }
-
-    /// True if one more byte may be held after the change.
-    fn change(&self, change: impl FnOnce(&mut Usage)) -> bool {
-        let mut connections = self.limit.connections();
-        let Some(usage) = connections.open.get_mut(&self.id) else { return true };
-        let (service, before) = (usage.service, usage.held_bytes);
-        change(usage);
-        let after = usage.held_bytes;
-        if after < before {
-            connections.release(service, before - after);
-            return true;
-        }
-        let held_bytes = connections.held_bytes.entry(service).or_default();
-        *held_bytes += after - before;
-        after < SHARE_BYTES || *held_bytes < SERVICE_BYTES_MAX
     }
 }
 
@@ -212,6 +326,13 @@ impl Usage {
     fn wake_by(&mut self, cx: &Context<'_>) {
         if !self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker())) {
             self.waker = Some(cx.waker().clone());
+        }
+    }
+
+    fn wake(&mut self) {
+        self.waits_for = None;
+        if let Some(waker) = self.waker.take() {
+            waker.wake();
         }
     }
 }
@@ -235,7 +356,7 @@ mod tests {
     #[test]
     fn the_connection_idle_longest_is_evicted_and_never_a_busy_one() {
         let limit = ConnectionLimit::new(3, true);
-        let take = || limit.take(Service::Kv);
+        let take = || limit.take(Service::Kv, &Principal::Unknown);
         let (busy, idle, woken) = (take().unwrap(), take().unwrap(), take().unwrap());
         busy.begin_call(1);
         woken.begin_call(1);
@@ -253,19 +374,53 @@ mod tests {
         assert!(take().is_some());
     }
 
+    fn user(name: &str) -> Principal {
+        let proof = quorate_protocol::access::Proof::Password(Default::default());
+        Principal::user(name.parse().unwrap(), proof)
+    }
+
+    #[test]
+    fn the_user_with_most_connections_loses_one_even_if_it_is_busy() {
+        let limit = ConnectionLimit::new(4, true);
+        let busy = |who: &Principal| {
+            let slot = limit.take(Service::Kv, who)?;
+            slot.begin_call(1);
+            Some(slot)
+        };
+        let idle_root = limit.take(Service::Kv, &user("root")).unwrap();
+        let greedy: Vec<_> = (0..9).filter_map(|_| busy(&user("ann"))).collect();
+        assert_eq!(greedy.len(), 3, "she takes nobody's slot");
+        let bob = busy(&user("bob")).unwrap();
+        assert!(greedy[0].is_evicted(&context()) && busy(&user("ann")).is_none());
+        assert!(!idle_root.is_evicted(&context()) && !bob.is_evicted(&context()));
+    }
+
+    #[test]
+    fn a_user_holds_only_so_much_in_all_connections() {
+        let limit = ConnectionLimit::new(9, true);
+        let take = |who: Principal| limit.take(Service::Kv, &who).unwrap();
+        let (first, second, bob) = (take(user("ann")), take(user("ann")), take(user("bob")));
+        assert!(!first.begin_call(USER_BYTES_MAX));
+        assert!(!second.may_hold(1, &context()) && bob.may_hold(USER_BYTES_MAX, &context()));
+        drop(first);
+        assert!(second.may_hold(USER_BYTES_MAX, &context()));
+        assert!(!take(Principal::Stranger).may_hold(SHARE_BYTES, &context()));
+    }
+
     #[test]
     fn peers_are_never_evicted() {
         let limit = ConnectionLimit::new(1, false);
-        let peer = limit.take(Service::Heartbeat).unwrap();
-        assert!(limit.take(Service::Heartbeat).is_none());
+        let peer = limit.take(Service::Heartbeat, &Principal::Unknown).unwrap();
+        assert!(limit.take(Service::Heartbeat, &Principal::Unknown).is_none());
         assert!(!peer.is_evicted(&context()));
     }
 
     #[test]
     fn large_clients_wait_and_small_ones_go_on() {
         let limit = ConnectionLimit::new(9, true);
-        let [greedy, modest] = [(); 2].map(|()| limit.take(Service::Kv).unwrap());
-        let other = limit.take(Service::Registry).unwrap();
+        let [greedy, modest] =
+            [(); 2].map(|()| limit.take(Service::Kv, &Principal::Unknown).unwrap());
+        let other = limit.take(Service::Registry, &Principal::Unknown).unwrap();
         let cx = context();
         greedy.begin_call(SERVICE_BYTES_MAX);
         assert!(!greedy.may_hold(1, &cx));

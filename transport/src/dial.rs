@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Message;
@@ -53,9 +52,12 @@ pub enum ConnectError {
     /// A process answered and refused. Retries fail until an operator does something.
     #[error("{0}")]
     Rejected(String),
-    /// A process refused, because it requires a login, or because user or password is wrong.
-    #[error("{0}")]
-    LoginRejected(&'static str),
+    /// A node refused the login.
+    #[error("wrong user or password")]
+    WrongPassword,
+    /// A process refused our certificate.
+    #[error("{}", tls::OURS_IS_REVOKED)]
+    Revoked,
     /// A process refused, because it has an unsupported version.
     #[error(
         "{address} speaks version {theirs} of the protocol, this program version {ours}; run the same release on both ends"
@@ -104,7 +106,8 @@ impl ConnectError {
         matches!(
             self,
             Self::Rejected(_)
-                | Self::LoginRejected(_)
+                | Self::WrongPassword
+                | Self::Revoked
                 | Self::OtherVersion { .. }
                 | Self::OtherDisk { .. }
                 | Self::NotServed { .. }
@@ -206,10 +209,6 @@ pub async fn connect<Req: Message, Resp: Message>(
     Err(error)
 }
 
-/// Limits the passwords that are handed over for hashing. The ports for HTTP and etcd log in with whatever strangers
-/// send, and those who hang up must leave no work behind.
-static HASHES: Semaphore = Semaphore::const_new(2);
-
 async fn try_target<Req: Message, Resp: Message>(
     address: &str,
     target: SocketAddr,
@@ -228,28 +227,29 @@ async fn try_target<Req: Message, Resp: Message>(
             _ => failed(error),
         })?,
     };
-    if credentials.login.is_some() {
+    // Only nodes know users.
+    let login = credentials.login.as_ref().filter(|_| hello.service == Service::Kv);
+    if login.is_some() {
         hello.flags |= Hello::LOGS_IN;
     }
     if credentials.is_machine {
         hello.flags |= Hello::IS_MACHINE;
     }
-    let peer = greet(address, &mut stream, hello).await?;
-    if let Some(login) = credentials.login.clone() {
-        let user = login.user().to_owned();
-        let turn = HASHES.acquire().await;
-        let key = tokio::task::spawn_blocking(move || {
-            // Held here, because the hashing goes on if the caller gives up.
-            let _turn = turn;
-            login.key(peer.cluster)
-        });
-        let key = key.await;
-        let key = key.map_err(|error| failed(io::Error::other(error)))?;
-        let status = hello::log_in(&mut stream, &user, key).await.map_err(failed)?;
+    let peer = greet(address, &mut stream, hello).await.inspect_err(|error| {
+        // The other machines no longer talk to this one, so it cannot learn this in any other way.
+        if let (ConnectError::Revoked, Some(tls)) = (error, &credentials.tls) {
+            tls.revoke(tls.serial().as_slice());
+        }
+    })?;
+    if let Some(login) = login {
+        let status = hello::log_in(&mut stream, login).await.map_err(failed)?;
         match Status::from_byte(status) {
             Some(Status::Welcome) => {}
             Some(Status::Busy) => return Err(ConnectError::busy(address)),
-            _ => return Err(ConnectError::LoginRejected("wrong user or password")),
+            Some(Status::NotRegistered) => {
+                return Err(ConnectError::NotRegistered { address: address.to_owned() });
+            }
+            _ => return Err(ConnectError::WrongPassword),
         }
     }
     let mut connection = ClientConnection::new(stream, peer, None);
@@ -316,12 +316,7 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
             "{address} serves {service} to machines only; issue a machine certificate for this one \
              with `quorate certs issue`"
         ),
-        Status::LoginRequired => {
-            return ConnectError::LoginRejected(
-                "this cluster requires a login; give --user NAME, with the password in \
-                 QUORATE_PASSWORD or at the prompt, or --tls DIR with a user's certificate",
-            );
-        }
+        Status::Revoked => return ConnectError::Revoked,
         // The acceptor's own hello contradicts these.
         Status::Welcome | Status::OtherVersion | Status::OtherCluster | Status::WrongPassword => {
             return ConnectError::not_quorate(address);
@@ -370,7 +365,7 @@ mod tests {
             (with(|_| (), Status::NotRegistered), "has not joined"),
             (with(|_| (), Status::NoCluster), "let it register first"),
             (with(|_| (), Status::NotMachine), "issue a machine certificate"),
-            (with(|_| (), Status::LoginRequired), "give --user NAME"),
+            (with(|_| (), Status::Revoked), "quorate certs issue"),
         ];
         for (bytes, fix) in cases {
             let error = answer_to(&bytes).await.unwrap_err();
@@ -437,7 +432,7 @@ mod tests {
         };
         let _ = tokio::join!(greeting, hearing);
         let expected =
-            [&b"QUORATE\n"[..], &[11, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
+            [&b"QUORATE\n"[..], &[13, 0], &[6], &[0], &[0; 4], &[1], &[0; 15], &[3], &[0; 15]]
                 .concat();
         assert_eq!(sent[..], expected);
     }

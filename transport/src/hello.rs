@@ -28,11 +28,11 @@ use std::io;
 use serde::Deserialize;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::cluster::KnownCluster;
-use crate::password::PasswordKey;
+use crate::cluster::{KnownCluster, Login};
 use crate::service::Service;
-use quorate_protocol::access::NAME_BYTES_MAX;
+use quorate_protocol::access::{NAME_BYTES_MAX, Name};
 use quorate_protocol::ids::{ClusterId, DiskId};
+use quorate_protocol::record::Key;
 use quorate_protocol::since::{PROTOCOL_VERSION, supports};
 
 /// The length of a hello.
@@ -127,14 +127,14 @@ pub(crate) enum Status {
     Busy = 4,
     /// The acceptor has another disk than the dialer named.
     OtherDisk = 5,
-    /// The acceptor has not registered yet and serves no peers.
+    /// The acceptor has not registered yet and serves no peers, or has not caught up and knows no users.
     NotRegistered = 6,
     /// The dialer asked for a peer service without naming its cluster.
     NoCluster = 7,
     /// The service needs a machine certificate, and the dialer has none.
     NotMachine = 8,
-    /// The dialer has neither a certificate nor a password.
-    LoginRequired = 9,
+    /// The dialer's certificate is revoked.
+    Revoked = 9,
     /// There is no such user, or the password is wrong.
     WrongPassword = 10,
 }
@@ -145,36 +145,49 @@ impl Status {
     }
 }
 
-/// The length of a login: one byte for the length of the user name, the name padded with zeros, the key.
-const LOGIN_BYTES: usize = 1 + NAME_BYTES_MAX + size_of::<PasswordKey>();
+/// The length of a user's name in a login: one byte for its length, and the name padded with zeros.
+const NAME_BYTES: usize = 1 + NAME_BYTES_MAX;
 
-/// Sends a login, and returns the acceptor's status.
+/// Logs in, and returns the acceptor's last status.
+///
+/// The dialer sends the user's name. The acceptor answers with a status and the salt of the password. The dialer sends
+/// the key, and the acceptor answers with another status.
 pub(crate) async fn log_in(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-    user: &str,
-    key: PasswordKey,
+    login: &Login,
 ) -> io::Result<u8> {
-    let mut bytes = [0; LOGIN_BYTES];
+    let (user, mut bytes) = (login.user(), [0; NAME_BYTES]);
     // The acceptor knows no user whose name is cut off here.
     let name = &user.as_bytes()[..user.len().min(NAME_BYTES_MAX)];
     bytes[0] = u8::try_from(user.len()).unwrap_or(u8::MAX);
     bytes[1..=name.len()].copy_from_slice(name);
-    bytes[1 + NAME_BYTES_MAX..].copy_from_slice(&key.0);
     stream.write_all(&bytes).await?;
+    stream.flush().await?;
+    let (status, salt) = (stream.read_u8().await?, ClusterId(stream.read_u128_le().await?));
+    if status != Status::Welcome as u8 {
+        return Ok(status);
+    }
+    stream.write_all(&login.key(salt).await.0).await?;
     stream.flush().await?;
     stream.read_u8().await
 }
 
-/// Reads a login.
-pub(crate) async fn read_login(
-    stream: &mut (impl AsyncRead + Unpin),
-) -> io::Result<(String, PasswordKey)> {
-    let mut bytes = [0; LOGIN_BYTES];
+/// Reads the name of a login; `None` if no user can have it.
+pub(crate) async fn read_name(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<Name>> {
+    let mut bytes = [0; NAME_BYTES];
     stream.read_exact(&mut bytes).await?;
-    let (name, key) = bytes[1..].split_at(NAME_BYTES_MAX);
-    let name = name.get(..usize::from(bytes[0])).unwrap_or_default();
-    let key = key.try_into().expect("the rest is as long as a key");
-    Ok((String::from_utf8_lossy(name).into_owned(), PasswordKey(key)))
+    let name = bytes[1..].get(..usize::from(bytes[0])).unwrap_or_default();
+    Ok(Key::from(name).try_into().ok())
+}
+
+/// Answers the name of a login.
+pub(crate) async fn send_salt(
+    stream: &mut (impl AsyncWrite + Unpin),
+    status: Status,
+    salt: ClusterId,
+) -> io::Result<()> {
+    stream.write_all(&[&[status as u8][..], &salt.0.to_le_bytes()].concat()).await?;
+    stream.flush().await
 }
 
 /// Why no hello was received.

@@ -72,6 +72,8 @@
 //! * [`trace_context`]: what traces show of messages, and the stamps on them; `trace_fields`: the same for each message.
 //! * [`connection`]: a socket after its hello, as a stream and a sink of messages.
 //! * [`connection_limit`]: limits over all connections of a process.
+//! * [`budget`]: what one user may make a process hold; [`audit`]: the log of refusals.
+//! * [`browser`]: keeps web pages away from the ports that speak HTTP.
 //! * `rate_limit`: the rate limit of a client.
 //! * [`dial`]: opening connections.
 //! * [`port`], [`accept`]: accepting them.
@@ -86,7 +88,8 @@
 //! | --- | --- | --- |
 //! | a hello | [`HELLO_BYTES`](hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](hello::HELLO_TIMEOUT_MS) | the connection ends |
 //! | handshakes in progress | [`HANDSHAKES_MAX`](port::HANDSHAKES_MAX) | the oldest is aborted |
-//! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | the one that was idle longest is closed; if none is idle, the new one is refused as `Busy` |
+//! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | one of the user who has most is closed; if that is the new one's user and none is idle, it is refused as `Busy` |
+//! | unanswered requests of a user | [`USER_BYTES_MAX`](connection_limit::USER_BYTES_MAX) | that user's connections are not read |
 //! | peer connections | [`PEER_CONNECTIONS_MAX`](connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
 //! | unanswered requests of a service | [`SERVICE_BYTES_MAX`](connection_limit::SERVICE_BYTES_MAX) | it reads only from connections that hold less than [`SHARE_BYTES`](connection_limit::SHARE_BYTES) |
 //! | a frame | [`FRAME_BYTES_MAX`] | a received one ends the connection; one of our own fails its call |
@@ -96,12 +99,12 @@
 //! | time in which a peer reads nothing | [`WRITE_STALL_MS_MAX`](connection::WRITE_STALL_MS_MAX) | the connection ends |
 //! | unanswered requests of a connection | [`IN_FLIGHT_MAX`], [`IN_FLIGHT_BYTES_MAX`](serve::IN_FLIGHT_BYTES_MAX) | reading stops; the dialer queues its calls, as long as their callers wait |
 //! | requests per second of a client connection | the setting `client_rate` | they are read later |
-//! | answers that a client has not read | [`QUEUED_ANSWER_BYTES_MAX`](serve::QUEUED_ANSWER_BYTES_MAX) | further ones are replaced by an error |
+//! | answers that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long ones are replaced by an error |
 //! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | it times out |
 //! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | it fails; the next one waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats |
 //!
-//! What is deliberately absent: retries, which only the caller can decide on, and access control: see
-//! [`access`](quorate_protocol::access).
+//! What is deliberately absent: retries, which only the caller can decide on, and rights, which only the store decides.
+//! The transport says who calls.
 
 pub mod service;
 pub mod hello;
@@ -115,6 +118,9 @@ pub mod trace_context;
 mod trace_fields;
 pub mod connection;
 pub mod connection_limit;
+pub mod budget;
+pub mod audit;
+pub mod browser;
 mod rate_limit;
 pub mod dial;
 pub mod port;
@@ -127,7 +133,7 @@ pub mod leader;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use accept::{Accepted, Listener};
+pub use accept::{Accepted, Listener, Users};
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};
 pub use dial::{ConnectError, connect};

@@ -1,15 +1,22 @@
 //! Passwords.
 //!
 //! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which costs
-//! the client tens of milliseconds, and sends that key. The registry stores a hash of it. So checking a
-//! password is cheap for a node, whether it is right or wrong.
+//! the client tens of milliseconds, and sends that key. The user's record has a hash of it. So checking a
+//! password is cheap for a node, whether it is right or wrong. A gateway gets the password itself, and has to do that work.
 
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
+use std::net::IpAddr;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
-use quorate_protocol::access::{Access, PasswordHash};
+use quorate_protocol::access::{Name, PasswordHash, Principal, Proof, User};
 use quorate_protocol::ids::ClusterId;
+
+use crate::budget::PerKey;
+
+/// The delay before the answer to a wrong password.
+pub const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 
 /// The memory and the number of passes that Argon2 takes for one password.
 const ARGON_KIB: u32 = 19 << 10;
@@ -20,7 +27,7 @@ const ARGON_PASSES: u32 = 2;
 pub struct PasswordKey(pub [u8; 32]);
 
 impl PasswordKey {
-    /// Derives the key of a password, salted with the cluster and the user.
+    /// Derives the key of a password, salted with the user and the cluster in which it is set.
     #[must_use]
     pub fn derive(cluster: ClusterId, user: &str, password: &str) -> Self {
         let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
@@ -39,19 +46,50 @@ impl PasswordKey {
         Self(key)
     }
 
-    /// The hash that the registry stores.
+    /// The hash that the user's record has.
     #[must_use]
     pub fn hash(&self) -> PasswordHash {
         let digest = ring::digest::digest(&ring::digest::SHA256, &self.0);
         PasswordHash(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
     }
 
-    /// Whether this key belongs to the user's password.
+    /// As [`derive`](Self::derive), on another thread, and one password at a time.
+    ///
+    /// Anybody who reaches a gateway can ask for this work. So the addresses that ask take turns, and within an address
+    /// the users do: guesses delay only the logins of the same user from the same address. A caller that gives up while
+    /// it waits leaves no work behind.
+    pub async fn derive_in_turn(
+        salt: ClusterId,
+        user: &str,
+        password: &str,
+        from: Option<IpAddr>,
+    ) -> Self {
+        type Queues<K> = LazyLock<PerKey<K, tokio::sync::Mutex<()>>>;
+        static OF_USER: Queues<(Option<IpAddr>, String)> = LazyLock::new(PerKey::default);
+        static OF_ADDRESS: Queues<Option<IpAddr>> = LazyLock::new(PerKey::default);
+        static OF_ALL: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
+        let _user = OF_USER.get((from, user.to_owned()), Default::default).lock_owned().await;
+        let _address = OF_ADDRESS.get(from, Default::default).lock_owned().await;
+        let turn = OF_ALL.lock().await;
+        let (user, password) = (user.to_owned(), password.to_owned());
+        let derived = tokio::task::spawn_blocking(move || {
+            // Held here, because this goes on if the caller gives up.
+            let _turn = turn;
+            Self::derive(salt, &user, &password)
+        });
+        match derived.await {
+            Ok(key) => key,
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Whom this key logs in, if it belongs to the user's password.
     #[must_use]
-    pub fn is_of(&self, user: &str, access: &Access) -> bool {
-        let hash = access.users.get(user).and_then(|user| user.password);
+    pub fn log_in(&self, name: Name, user: &User) -> Option<Principal> {
         // Comparing hashes leaks nothing about the key through timing.
-        hash.is_some_and(|hash| hash == self.hash())
+        let is_right = user.password.is_some_and(|password| password.hash == self.hash());
+        is_right.then(|| Principal::user(name, Proof::Password(user.password_set_at)))
     }
 }
 

@@ -6,21 +6,25 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::audit;
 use crate::connection::prepare;
+use crate::connection_limit::{ConnectionLimit, Slot};
 use crate::hello::HELLO_TIMEOUT_MS;
+use crate::service::Service;
 use crate::tls::{self, Socket, Tls};
-use quorate_protocol::access::{AUDIT, Principal};
+use quorate_protocol::access::Principal;
 
 /// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
 pub const HANDSHAKES_MAX: usize = 128;
@@ -34,6 +38,8 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
 /// should queue instead of aborting one another.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
+
+pub(crate) const REVOKED: &str = "its certificate is revoked";
 
 /// Why a connection was not accepted. The port stays open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -49,7 +55,7 @@ impl AcceptError {
     /// Writes a refusal to the audit log, and returns it.
     pub(crate) fn audit(dialer: SocketAddr, why: impl Display) -> Self {
         let error = Self::new(dialer, why);
-        tracing::warn!(target: AUDIT, "{error}");
+        audit::refusal(&Principal::Stranger, &error);
         error
     }
 }
@@ -147,42 +153,71 @@ impl<T: Send + 'static> Port<T> {
     }
 }
 
-/// Serves each connection of another protocol in its own task, at most `connections_max` at once. Further ones wait.
+/// The other end of a connection to a gateway.
+#[derive(Debug)]
+pub struct Visitor {
+    /// The owner of its certificate.
+    pub principal: Principal,
+    /// Where it connects from.
+    pub address: SocketAddr,
+    slot: Slot,
+}
+
+impl Visitor {
+    /// Notes a request of somebody who was let in. Until then, the connection counts as a stranger's.
+    pub fn acts_as(&self, who: &Principal) {
+        self.slot.used_by(who);
+    }
+}
+
+/// Serves each connection of another protocol in its own task. With `connections_max` open, a new one takes the place
+/// of another: see [`connection_limit`](crate::connection_limit).
 pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     listener: TcpListener,
     tls: Option<Arc<Tls>>,
     connections_max: usize,
-    serve: impl Fn(Socket, Principal) -> S,
+    serve: impl Fn(Socket, Arc<Visitor>) -> S,
 ) -> Infallible {
-    let permits = Arc::new(Semaphore::new(connections_max));
+    let limit = ConnectionLimit::new(connections_max, true);
     let mut port = Port::new(listener, HANDSHAKE_GRACE);
     let handshake = |stream, dialer| {
         let tls = tls.clone();
-        async move { secure(stream, dialer, tls.as_deref()).await }
+        async move {
+            let (socket, peer) = secure(stream, dialer, tls.as_deref()).await?;
+            Ok((socket, peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?, dialer))
+        }
     };
     loop {
-        let permit = permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         // An error concerns one connection. If that was refused, it is in the audit log already.
-        let Ok((socket, peer)) = port.accept(handshake).await else { continue };
-        let serving = serve(socket, peer);
+        let Ok((socket, principal, address)) = port.accept(handshake).await else { continue };
+        let Some(slot) = limit.take(Service::Unknown, &Principal::Stranger) else { continue };
+        let visitor = Arc::new(Visitor { principal, address, slot });
+        let serving = serve(socket, visitor.clone());
         tokio::spawn(async move {
-            serving.await;
-            drop(permit);
+            let evicted =
+                poll_fn(
+                    |cx| if visitor.slot.is_evicted(cx) { Poll::Ready(()) } else { Poll::Pending },
+                );
+            tokio::select! {
+                () = serving => {}
+                () = evicted => {}
+            }
         });
     }
 }
 
-/// The first step of a handshake: starts TLS if it is on, and identifies the dialer by its certificate.
+/// The first step of a handshake: starts TLS if it is on, and identifies the dialer by its certificate: `None`
+/// if that is revoked.
 ///
 /// # Errors
 /// If the dialer is refused, is too slow, or hangs up.
-pub async fn secure(
+pub(crate) async fn secure(
     stream: TcpStream,
     dialer: SocketAddr,
     tls: Option<&Tls>,
-) -> Result<(Socket, Principal), AcceptError> {
+) -> Result<(Socket, Option<Principal>), AcceptError> {
     prepare(&stream)?;
-    let Some(tls) = tls else { return Ok((Socket::Left(stream), Principal::Unknown)) };
+    let Some(tls) = tls else { return Ok((Socket::Left(stream), Some(Principal::Unknown))) };
     let (error, stream) = match in_time(dialer, tls.accept(stream)).await? {
         Ok(secured) => return Ok(secured),
         Err(failed) => failed,

@@ -2,6 +2,7 @@
 
 use std::io::{IoSlice, Result};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -10,11 +11,19 @@ use tokio::net::TcpStream;
 /// Sends a single TLS record with `send`. rustls always asks for `writev`, which takes a slower path through the
 /// kernel's file layer.
 #[derive(Debug)]
-pub struct RecordStream(pub(crate) TcpStream);
+pub struct RecordStream {
+    pub(crate) tcp: TcpStream,
+    /// A second handle of the socket, by which revoking the peer's certificate ends the connection.
+    pub(crate) handle: Option<Arc<socket2::Socket>>,
+}
 
 impl RecordStream {
+    pub(crate) fn new(tcp: TcpStream) -> Self {
+        Self { tcp, handle: None }
+    }
+
     fn tcp(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
-        Pin::new(&mut self.get_mut().0)
+        Pin::new(&mut self.get_mut().tcp)
     }
 }
 

@@ -11,7 +11,6 @@ use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -22,20 +21,18 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 
 use crate::Message;
+use crate::budget::{Budget, Held};
 use crate::connection::ServerConnection;
-use crate::connection_limit::Slot;
+use crate::connection_limit::{QUEUED_ANSWER_BYTES_MAX, Slot};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 
 /// The most bytes of unanswered requests on one connection. Beyond that, reading stops.
 pub const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
-/// The most bytes of answers that may wait for one client. Further answers are replaced by an error. Without this
-/// limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
-pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
-
-/// Longer answers are not sent after their deadline.
-const LATE_BYTES_MAX: usize = 1 << 10;
+/// Longer answers are not sent after their deadline, and not beyond [`QUEUED_ANSWER_BYTES_MAX`]. Each request counts at
+/// least as much, so that shorter ones are bounded too.
+const SHORT_BYTES_MAX: usize = 1 << 10;
 
 /// The most answers sent before the socket and other tasks get a turn. Half of what tokio allows a task at a time.
 const ANSWERS_PER_TURN_MAX: usize = 64;
@@ -43,7 +40,7 @@ const ANSWERS_PER_TURN_MAX: usize = 64;
 /// Sends the answer to one request, from any thread and at any time. If it is dropped unused, the client gets an error.
 pub struct Responder<Resp> {
     id: u64,
-    /// The length of the request's frame.
+    /// What the request counts.
     request_bytes: usize,
     deadline: Instant,
     answers: Arc<ReplyQueue<Resp>>,
@@ -54,18 +51,20 @@ pub struct Responder<Resp> {
 struct ReplyQueue<Resp> {
     /// Never holds more than [`IN_FLIGHT_MAX`] answers.
     sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
-    /// The length of all queued answers: at most [`QUEUED_ANSWER_BYTES_MAX`], unless there is only one.
-    bytes: AtomicUsize,
+    /// For the length of the queued answers.
+    budget: Arc<Budget>,
 }
 
 struct QueuedReply<Resp> {
     id: u64,
     /// When the client stops waiting.
     deadline: Instant,
-    /// The length of the request's frame.
+    /// What the request counts.
     request_bytes: usize,
-    /// The encoded length of `body`.
-    bytes: usize,
+    /// The encoded length of `body`, if that is long.
+    long: Option<Held>,
+    /// The connection ends after it.
+    is_last: bool,
     /// `None` if the request was dropped.
     body: Option<Resp>,
 }
@@ -75,15 +74,17 @@ impl<Resp: Serialize> Responder<Resp> {
     pub fn send(mut self, answer: Resp) {
         // Measuring does not read the contents of byte strings. If it fails, so does encoding, which reports the error.
         let bytes = postcard::serialize_with_flavor(&answer, Size::default()).unwrap_or_default();
-        let reserve = |held: usize| {
-            // An empty queue takes an answer of any length.
-            let fits = held == 0 || held + bytes <= QUEUED_ANSWER_BYTES_MAX;
-            fits.then_some(held + bytes)
-        };
-        if self.answers.bytes.fetch_update(Relaxed, Relaxed, reserve).is_ok() {
-            self.put(Some(answer), bytes);
+        if bytes <= SHORT_BYTES_MAX {
+            self.put(Some(answer), None, false);
+        } else if let Some(held) = self.answers.budget.try_hold(bytes) {
+            self.put(Some(answer), Some(held), false);
         }
         // Otherwise `drop` sends the error.
+    }
+
+    /// Sends a short answer. The connection takes no further requests, and ends once the others are answered.
+    pub fn send_and_close(mut self, answer: Resp) {
+        self.put(Some(answer), None, true);
     }
 }
 
@@ -94,17 +95,23 @@ impl<Resp> Responder<Resp> {
         self.deadline
     }
 
+    /// About how much memory the request takes.
+    #[must_use]
+    pub fn request_bytes(&self) -> usize {
+        self.request_bytes
+    }
+
     /// Whether there is room for a long answer: less than half of [`QUEUED_ANSWER_BYTES_MAX`] is waiting. If not, drop
     /// the responder instead of preparing one.
     #[must_use]
     pub fn has_room(&self) -> bool {
-        self.answers.bytes.load(Relaxed) < QUEUED_ANSWER_BYTES_MAX / 2
+        self.answers.budget.held() < QUEUED_ANSWER_BYTES_MAX / 2
     }
 
-    fn put(&mut self, body: Option<Resp>, bytes: usize) {
+    fn put(&mut self, body: Option<Resp>, long: Option<Held>, is_last: bool) {
         self.is_used = true;
         let Self { id, deadline, request_bytes, .. } = *self;
-        let answer = QueuedReply { id, deadline, request_bytes, bytes, body };
+        let answer = QueuedReply { id, deadline, request_bytes, long, is_last, body };
         // Fails if the connection has ended.
         let _ = self.answers.sender.send(answer);
     }
@@ -113,7 +120,7 @@ impl<Resp> Responder<Resp> {
 impl<Resp> Drop for Responder<Resp> {
     fn drop(&mut self) {
         if !self.is_used {
-            self.put(None, 0);
+            self.put(None, None, false);
         }
     }
 }
@@ -146,7 +153,9 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (sender, answered) = mpsc::unbounded_channel();
-    let answers = Arc::new(ReplyQueue { sender, bytes: AtomicUsize::new(0) });
+    let shared = connection.slot.as_ref().and_then(Slot::shared_answers);
+    let budget = shared.unwrap_or_else(|| Arc::new(Budget::new(QUEUED_ANSWER_BYTES_MAX)));
+    let answers = Arc::new(ReplyQueue { sender, budget });
     let mut served = ServedConnection {
         connection,
         inbox,
@@ -154,6 +163,8 @@ where
         answered,
         unanswered: 0,
         unanswered_bytes: 0,
+        in_output: None,
+        is_closing: false,
     };
     poll_fn(|cx| served.poll(cx)).await
 }
@@ -166,8 +177,12 @@ struct ServedConnection<Req, Resp, S, F> {
     answered: mpsc::UnboundedReceiver<QueuedReply<Resp>>,
     /// How many requests have no answer in the output yet. At most [`IN_FLIGHT_MAX`].
     unanswered: usize,
-    /// The length of their frames.
+    /// What they count.
     unanswered_bytes: usize,
+    /// The last answer, if it is long and may still fill the output buffer.
+    in_output: Option<Held>,
+    /// It takes no further requests.
+    is_closing: bool,
 }
 
 /// The state of a connection's output buffer.
@@ -187,7 +202,7 @@ where
     /// has closed the connection: it does so only when it waits for no answer.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), FrameError>> {
         if self.slot().is_some_and(|slot| slot.is_evicted(cx)) {
-            let why = "it was idle longest, and closed to make room for another connection";
+            let why = "it was closed to make room for another connection";
             return Poll::Ready(Err(FrameError(why.to_owned())));
         }
         match self.send_answers(cx)? {
@@ -199,8 +214,8 @@ where
             }
         }
         // If the socket is full, the task is woken when it has space again.
-        let _ = Pin::new(&mut self.connection).poll_flush(cx)?;
-        Poll::Pending
+        ready!(Pin::new(&mut self.connection).poll_flush(cx)?);
+        if self.is_closing && self.unanswered == 0 { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     /// Writes answers to the output buffer.
@@ -211,6 +226,7 @@ where
             if Pin::new(&mut self.connection).poll_ready(cx)?.is_pending() {
                 break OutputBuffer::Full;
             }
+            self.in_output = None;
             if sent == ANSWERS_PER_TURN_MAX {
                 cx.waker().wake_by_ref();
                 break OutputBuffer::HasSpace;
@@ -220,7 +236,6 @@ where
             };
             sent += 1;
             request_bytes += answer.request_bytes;
-            self.answers.bytes.fetch_sub(answer.bytes, Relaxed);
             self.send(answer)?;
         };
         self.unanswered -= sent;
@@ -235,9 +250,11 @@ where
 
     /// An answer that cannot be encoded fails its own request, not the connection.
     fn send(&mut self, answer: QueuedReply<Resp>) -> Result<(), FrameError> {
-        let QueuedReply { id, deadline, bytes, body, .. } = answer;
+        let QueuedReply { id, deadline, long, is_last, body, .. } = answer;
+        self.is_closing |= is_last;
         // After the deadline the client no longer waits, so a long answer would only delay the next ones.
-        let body = body.filter(|_| bytes <= LATE_BYTES_MAX || Instant::now() < deadline);
+        let body = body.filter(|_| long.is_none() || Instant::now() < deadline);
+        self.in_output = long;
         let mut connection = Pin::new(&mut self.connection);
         let detail = match body {
             None => "the request was dropped unanswered; it may or may not have been done".into(),
@@ -254,7 +271,9 @@ where
     }
 
     fn has_room(&self) -> bool {
-        self.unanswered < IN_FLIGHT_MAX && self.unanswered_bytes < IN_FLIGHT_BYTES_MAX
+        !self.is_closing
+            && self.unanswered < IN_FLIGHT_MAX
+            && self.unanswered_bytes < IN_FLIGHT_BYTES_MAX
     }
 
     /// Reads all requests that have arrived. Ready at the end of the input.
@@ -286,7 +305,7 @@ where
         if let Some(rate_limit) = &mut self.connection.rate_limit {
             rate_limit.count_request();
         }
-        let bytes = self.connection.last_frame_bytes;
+        let bytes = SHORT_BYTES_MAX.max(self.connection.last_frame_bytes + request.overhead());
         self.unanswered += 1;
         self.unanswered_bytes += bytes;
         let may_hold = self.slot().is_none_or(|slot| slot.begin_call(bytes));
@@ -367,7 +386,7 @@ mod tests {
         client.write_all(&calls([late])).await.unwrap();
         settle(&mut serving).await;
         let (_, responder) = inbox.borrow_mut().pop().unwrap();
-        responder.send(Bytes::from(vec![0; LATE_BYTES_MAX + 1]));
+        responder.send(Bytes::from(vec![0; SHORT_BYTES_MAX + 1]));
         settle(&mut serving).await;
         assert!(matches!(read_answer(&mut client).await, Reply::Failed { id: 1, .. }));
     }

@@ -6,14 +6,20 @@
 //!
 //! One directory has all files: [`AUTHORITY`], [`CERTIFICATE`] and its [`KEY`]. They are loaded again when they
 //! change. A client that logs in with a password needs only the authority.
+//!
+//! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. Those of machines and of
+//! root are refused here. Those of other users are refused by the store, at every request.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
 use std::io;
+use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime};
 
+use socket2::SockRef;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
 use tokio_rustls::rustls::crypto::CryptoProvider;
@@ -23,13 +29,15 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName,
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{
-    self, AlertDescription, CertificateError, ClientConfig, RootCertStore, ServerConfig,
+    self, AlertDescription, CertificateError, ClientConfig, CommonState, RootCertStore,
+    ServerConfig,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
 use crate::record_stream::RecordStream;
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Principal, Proof, Serial};
+use quorate_protocol::settings::REVOKED_MAX;
 
 /// The certificate of the cluster's authority.
 pub const AUTHORITY: &str = "ca.pem";
@@ -45,6 +53,10 @@ pub const MACHINE_NAME: &str = "machine.quorate.internal";
 
 /// The suffix of the name in a user certificate. The user's name comes before it.
 pub const USER_SUFFIX: &str = ".user.quorate.internal";
+
+/// The error for a process whose own certificate is revoked.
+pub const OURS_IS_REVOKED: &str = "our certificate is revoked, by an operator or because its machine was removed; get a \
+    new one with `quorate certs issue`";
 
 /// A socket, with or without TLS.
 pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
@@ -80,6 +92,15 @@ pub enum TlsError {
 pub struct Tls {
     directory: PathBuf,
     loaded: Mutex<Arc<Loaded>>,
+    revocations: Mutex<Revocations>,
+}
+
+#[derive(Default)]
+struct Revocations {
+    /// It only grows.
+    serials: BTreeSet<Serial>,
+    /// The connections whose peer has a certificate that could be revoked.
+    open: Vec<(Serial, Weak<socket2::Socket>)>,
 }
 
 /// The files' contents.
@@ -91,6 +112,7 @@ struct Loaded {
     acceptor: Option<TlsAcceptor>,
     /// The owner of the certificate.
     owner: Principal,
+    serial: Option<Serial>,
     expires: Option<SystemTime>,
 }
 
@@ -101,13 +123,78 @@ impl Tls {
     /// If a file is missing, does not match the others, or others can read the key.
     pub fn open(directory: &Path) -> Result<Arc<Self>, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(directory)?));
-        Ok(Arc::new(Self { directory: directory.to_owned(), loaded }))
+        Ok(Arc::new(Self {
+            directory: directory.to_owned(),
+            loaded,
+            revocations: Mutex::default(),
+        }))
     }
 
     /// The owner of the certificate.
     #[must_use]
     pub fn owner(&self) -> Principal {
         self.current().owner.clone()
+    }
+
+    /// The serial of the certificate.
+    #[must_use]
+    pub fn serial(&self) -> Option<Serial> {
+        self.current().serial
+    }
+
+    /// Refuses these certificates from now on, and ends their connections in both directions.
+    pub fn revoke(&self, serials: &[Serial]) {
+        let mut revocations = self.revocations();
+        let Revocations { serials: revoked, open } = &mut *revocations;
+        let before = revoked.len();
+        revoked.extend(serials);
+        if revoked.len() == before {
+            return;
+        }
+        let ended = open.iter().filter(|(serial, _)| revoked.contains(serial));
+        for socket in ended.filter_map(|(_, socket)| socket.upgrade()) {
+            // Fails if the connection has ended already.
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+
+    /// The certificates that are refused.
+    #[must_use]
+    pub fn revoked(&self) -> Vec<Serial> {
+        self.revocations().serials.iter().copied().take(REVOKED_MAX).collect()
+    }
+
+    /// How many [those](Self::revoked) are.
+    #[must_use]
+    pub fn revoked_count(&self) -> usize {
+        self.revocations().serials.len().min(REVOKED_MAX)
+    }
+
+    fn revocations(&self) -> MutexGuard<'_, Revocations> {
+        self.revocations.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Identifies the peer of a new connection by its certificate. `None` if that is revoked.
+    fn admit(
+        &self,
+        stream: &mut RecordStream,
+        peer: &CommonState,
+    ) -> io::Result<Option<Principal>> {
+        let theirs = peer.peer_certificates().and_then(<[_]>::first);
+        let Some((owner, serial)) = theirs.and_then(identify) else {
+            return Ok(Some(Principal::Stranger));
+        };
+        let mut revocations = self.revocations();
+        if revocations.serials.contains(&serial) {
+            return Ok(None);
+        }
+        if !owner.is_limited() {
+            let handle = Arc::new(SockRef::from(&stream.tcp).try_clone()?);
+            revocations.open.retain(|(_, socket)| socket.strong_count() > 0);
+            revocations.open.push((serial, Arc::downgrade(&handle)));
+            stream.handle = Some(handle);
+        }
+        Ok(Some(owner))
     }
 
     /// How many seconds the certificate is still valid.
@@ -133,27 +220,29 @@ impl Tls {
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<Socket> {
         let connector = self.current().connector.clone();
         let name = ServerName::try_from(MACHINE_NAME).expect("a name");
-        let stream = connector.connect(name, RecordStream(stream)).await?;
+        let mut stream = connector.connect(name, RecordStream::new(stream)).await?;
+        let (socket, peer) = stream.get_mut();
+        // Not a rejection: the operator may give that machine a new certificate.
+        self.admit(socket, peer)?.ok_or_else(|| io::Error::other("its certificate is revoked"))?;
         Ok(Either::Right(Box::new(TlsStream::Client(stream))))
     }
 
-    /// Starts TLS on an accepted connection, and identifies the peer by its certificate. On an error, it returns
-    /// the socket.
+    /// Starts TLS on an accepted connection, and identifies the peer by its certificate: `None` if that is
+    /// revoked. On an error, it returns the socket.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
-    ) -> Result<(Socket, Principal), (io::Error, TcpStream)> {
+    ) -> Result<(Socket, Option<Principal>), (io::Error, TcpStream)> {
         let Some(acceptor) = self.current().acceptor.clone() else {
             let error = io::Error::other("there is no certificate to accept connections with");
             return Err((error, stream));
         };
-        match acceptor.accept(RecordStream(stream)).into_fallible().await {
-            Ok(stream) => {
-                let theirs = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-                let peer = theirs.map(owner).unwrap_or_default();
-                Ok((Either::Right(Box::new(TlsStream::Server(stream))), peer))
-            }
-            Err((error, RecordStream(stream))) => Err((error, stream)),
+        let accepted = acceptor.accept(RecordStream::new(stream)).into_fallible().await;
+        let mut stream = accepted.map_err(|(error, stream)| (error, stream.tcp))?;
+        let (socket, peer) = stream.get_mut();
+        match self.admit(socket, peer) {
+            Ok(peer) => Ok((Either::Right(Box::new(TlsStream::Server(stream))), peer)),
+            Err(error) => Err((error, stream.into_inner().0.tcp)),
         }
     }
 }
@@ -186,14 +275,16 @@ impl Loaded {
                 modified,
                 connector: TlsConnector::from(Arc::new(client.with_no_client_auth())),
                 acceptor: None,
-                owner: Principal::Unknown,
+                owner: Principal::Stranger,
+                serial: None,
                 expires: None,
             });
         }
         let chain = certificates(&directory.join(CERTIFICATE))?;
         let key = private_key(&directory.join(KEY))?;
         let first = chain.first().ok_or_else(|| unusable(format!("{CERTIFICATE} is empty")))?;
-        let (owner, expires) = (owner(first), expiry(first));
+        let (owner, serial) = identify(first).unzip();
+        let (owner, expires) = (owner.unwrap_or(Principal::Stranger), expiry(first));
         let acceptor = acceptor(provider, authority, chain.clone(), key.clone_key());
         Ok(Self {
             modified,
@@ -202,6 +293,7 @@ impl Loaded {
                 client.with_client_auth_cert(chain, key).map_err(wrong)?,
             )),
             owner,
+            serial,
             expires,
         })
     }
@@ -277,17 +369,30 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
     TlsError::Read { path: path.to_owned(), why }
 }
 
-/// The owner of a certificate.
-fn owner(certificate: &CertificateDer<'_>) -> Principal {
-    let Ok(certificate) = webpki::EndEntityCert::try_from(certificate) else {
-        return Principal::Unknown;
-    };
-    let mut names = certificate.valid_dns_names();
-    let owner = names.find_map(|name| match name.strip_suffix(USER_SUFFIX) {
-        Some(user) => Some(Principal::User(user.to_owned())),
-        None => (name == MACHINE_NAME).then_some(Principal::Machine),
-    });
-    owner.unwrap_or_default()
+/// The owner and serial of the certificate in a file.
+///
+/// # Errors
+/// If it cannot be read, or is not of a machine or a user.
+pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
+    let why = "it is no certificate of a machine or a user".to_owned();
+    certificates(path)?
+        .first()
+        .and_then(identify)
+        .ok_or(TlsError::Read { path: path.to_owned(), why })
+}
+
+fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
+    let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;
+    // Ours have four more bytes, which differ for each renewal. Those of other tools may be shorter.
+    let mut serial = Serial([0; 16]);
+    let number = &certificate.serial()[..certificate.serial().len().min(16)];
+    serial.0[16 - number.len()..].copy_from_slice(number);
+    let owner =
+        certificate.valid_dns_names().find_map(|name| match name.strip_suffix(USER_SUFFIX) {
+            Some(user) => Some(Principal::user(user.parse().ok()?, Proof::Certificate(serial))),
+            None => (name == MACHINE_NAME).then_some(Principal::Machine),
+        });
+    Some((owner?, serial))
 }
 
 /// Explains a failed handshake, if TLS is the reason.

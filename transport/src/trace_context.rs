@@ -41,6 +41,11 @@ pub trait Traced {
         None
     }
 
+    /// About how much memory the message takes when it is decoded, besides the length of its frame.
+    fn overhead(&self) -> usize {
+        0
+    }
+
     /// Writes the remaining fields.
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         out
@@ -287,7 +292,7 @@ mod tests {
         let (request, done) = (RequestNumber(request), RequestNumber(0));
         let token = Token { client, request, done, born: Default::default() };
         let command = Command::Txn(Txn::put("k", "value"));
-        KvRequest::Change { change: Change { token, command } }
+        KvRequest::Change { change: Change { token, command }, user: None }
     }
 
     fn written() -> KvResponse {
@@ -329,7 +334,7 @@ mod tests {
         let a = recorder(dir.path(), "a");
         let (mut dialer, mut acceptor) = ends(None, Some(&a));
         let read = Read::majority(Txn::get("k"));
-        dialer.send(request(1, KvRequest::Read { read })).await.unwrap();
+        dialer.send(request(1, KvRequest::Read { read, user: None })).await.unwrap();
         assert!(acceptor.next().await.unwrap().is_ok());
         let body = KvResponse::Read(ReadReply::Refused(Refused::Busy));
         acceptor.send(Reply::Done { id: 1, body }).await.unwrap();
@@ -377,7 +382,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut trace = ConnectionTrace::of(recorder(dir.path(), "a"));
         let read = Read::majority(Txn::get("k".repeat(1 << 20)));
-        let body = KvRequest::Read { read };
+        let body = KvRequest::Read { read, user: None };
         for id in 0..2 * IN_FLIGHT_MAX as u64 {
             trace.record_receive(&LoggedMessage::Request { id, body: &body }, None);
         }

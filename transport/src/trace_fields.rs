@@ -17,11 +17,13 @@ impl Traced for KvRequest {
     fn rpc(&self) -> &'static str {
         match self {
             Self::Read { .. } => "store.read",
-            Self::Change { change } => match &change.command {
+            Self::Change { change, .. } => match &change.command {
                 Command::Txn(txn) => name_of_txn(txn),
                 Command::Grant { .. } => "store.grant",
                 Command::Revoke { .. } => "store.revoke",
                 Command::Compact { .. } => "store.compact",
+                Command::Access(_) => "store.access",
+                Command::RaiseRules { .. } => "store.raise_rules",
                 Command::Barrier(_) => "store.barrier",
             },
             Self::Watch { .. } => "store.watch",
@@ -30,30 +32,35 @@ impl Traced for KvRequest {
             Self::Committed {} => "store.committed",
             Self::Coordinator {} => "store.coordinator",
             Self::Status {} => "store.status",
-            Self::Metrics {} => "store.metrics",
+            Self::RevisionAt { .. } => "store.revision_at",
+            Self::Metrics { .. } => "store.metrics",
         }
     }
 
     fn key(&self) -> Option<Key> {
         match self {
-            Self::Read { read } => read.txn.first_key(),
-            Self::Change { change } => change.command.first_key(),
-            Self::Watch { watch } => Some(watch.range.first().clone()),
+            Self::Read { read, .. } => read.txn.first_key(),
+            Self::Change { change, .. } => change.command.first_key(),
+            Self::Watch { watch, .. } => Some(watch.range.first().clone()),
             _ => None,
         }
     }
 
+    fn overhead(&self) -> usize {
+        Self::overhead(self)
+    }
+
     fn token(&self) -> Option<Token> {
         match self {
-            Self::Change { change } => Some(change.token),
+            Self::Change { change, .. } => Some(change.token),
             _ => None,
         }
     }
 
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         match self {
-            Self::Read { read } => out.field("level", format_args!("{:?}", read.level)),
-            Self::Change { change } => {
+            Self::Read { read, .. } => out.field("level", format_args!("{:?}", read.level)),
+            Self::Change { change, .. } => {
                 let Command::Txn(txn) = &change.command else { return out };
                 let values = txn.footprints().filter_map(|footprint| footprint.value);
                 out.field("bytes", values.map(Value::len).sum::<usize>())

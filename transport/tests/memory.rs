@@ -23,6 +23,7 @@ use quorate_protocol::rpc::kv::{
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
 };
+use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_transport::FRAME_BYTES_MAX;
 use quorate_transport::frame;
@@ -87,7 +88,15 @@ fn answer<M>(body: M) -> Reply<M> {
 
 fn item() -> Item {
     let (value, lease, zero) = (Value::default(), LeaseId::NONE, Revision(0));
-    Item { key: Key::default(), value, created: zero, modified: zero, changes: 0, lease }
+    Item {
+        key: Key::default(),
+        value,
+        created: zero,
+        modified: zero,
+        changes: 0,
+        lease,
+        time: Timestamp(0),
+    }
 }
 
 fn members(count: usize) -> Members {
@@ -100,7 +109,7 @@ fn directory(count: usize) -> Directory {
 
 fn transactions() {
     let get = || Operation::Get(Get::of(Range::Key(Key::default())));
-    let read = |txn| request(KvRequest::Read { read: Read::majority(txn) });
+    let read = |txn| request(KvRequest::Read { read: Read::majority(txn), user: None });
     check("operations", |n| read(Txn::of(vec![get(); n])));
     check("nested operations", |n| {
         read(Txn::of([Operation::Txn(Box::new(Txn::of(vec![get(); n])))]))
@@ -123,7 +132,8 @@ fn transactions() {
     });
     check("changes", |n| {
         let (revision, key) = (Revision(0), Key::default());
-        let changed = KeyChange { revision, key, item: None, previous: None };
+        let changed =
+            KeyChange { revision, key, item: None, previous: None, time: Timestamp(0), user: None };
         let (changes, up_to) = (vec![changed; n], Default::default());
         answer(KvResponse::Watch(WatchReply::Changes { changes, up_to }))
     });
@@ -191,7 +201,7 @@ fn batches() {
     let entry = |index, then: Vec<Operation>| {
         let version = EntryId::new(0, index);
         let mut batch = BytesMut::new();
-        Entry { id: version, token: None, command: Command::Txn(Txn::of(then)) }.encode(&mut batch);
+        Entry::of(version, Command::Txn(Txn::of(then))).encode(&mut batch);
         batch.to_vec()
     };
     let many = |then: &dyn Fn() -> Vec<Operation>| {

@@ -8,17 +8,23 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use quorate_protocol::access::Principal;
-use quorate_transport::Tls;
-use quorate_transport::tls::{AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX};
+use quorate_client::ChangeOptions;
+use quorate_protocol::access::{AccessChange, Name, Serial};
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::tls::{
+    AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX, read_certificate,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
 
-use crate::args::{Certs, Issue, Renew};
+use crate::args::{Issue, Renew, Revoke};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
+use crate::connect::Target;
 
 /// The file with the private key of the authority.
 const AUTHORITY_KEY: &str = "ca-key.pem";
@@ -28,20 +34,12 @@ const AUTHORITY_DAYS: u32 = 3_650;
 /// Certificates are valid from an hour ago, because the clocks of machines differ.
 const BACKDATED: Duration = Duration::from_secs(3_600);
 
-pub(crate) fn certs(args: Certs) -> Result<Code, Failure> {
-    match args {
-        Certs::Init(args) => init(&args.authority),
-        Certs::Issue(args) => issue(&args),
-        Certs::Renew(args) => renew(&args),
-    }
-}
-
 /// On the curve P-256: with the default of `rcgen`, P-384, a connection costs both ends milliseconds.
 fn new_key() -> Result<KeyPair, Failure> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(Failure::unavailable)
 }
 
-fn init(directory: &Path) -> Result<Code, Failure> {
+pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
     if directory.join(AUTHORITY_KEY).exists() {
         return Err(Failure::usage(format!(
             "{} has an authority already; name another directory with --authority",
@@ -63,9 +61,10 @@ fn init(directory: &Path) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-fn issue(args: &Issue) -> Result<Code, Failure> {
+pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
     let authority = &args.authority.authority;
     for name in &args.names {
+        let user = args.client.then(|| name.parse::<Name>()).transpose().map_err(Failure::usage)?;
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         // An empty name would put the certificate next to the key of the authority.
         if name.is_empty() || name.starts_with('.') || !name.bytes().all(is_name) {
@@ -76,37 +75,107 @@ fn issue(args: &Issue) -> Result<Code, Failure> {
         let directory = authority.join(name);
         if directory.join(CERTIFICATE).exists() {
             return Err(Failure::usage(format!(
-                "{0} has a certificate already; replace it with `quorate certs renew {0}`",
+                "{0} has a certificate already; replace it with `quorate certs renew {0}`. If it is \
+                 revoked, remove the directory first",
                 directory.display()
             )));
         }
         create_directory(&directory)?;
-        let owner = if args.client { Principal::User(name.clone()) } else { Principal::Machine };
-        sign(authority, &directory, &owner, args.days)?;
-        let whom = if args.client { format!("user {name}") } else { "a machine".to_owned() };
-        print_message(&format!("{} is for {whom}: use it with --tls", directory.display()));
+        let serial = Serial::new(Timestamp(now_ms()), random()?);
+        sign(authority, &directory, user.as_ref(), serial, args.days)?;
+        let whom = user.map_or_else(|| "a machine".to_owned(), |user| format!("user {user}"));
+        let directory = directory.display();
+        print_message(&format!(
+            "{directory} is for {whom}: use it with --tls. Its serial is {serial}"
+        ));
     }
     Ok(Code::Done)
 }
 
-fn renew(args: &Renew) -> Result<Code, Failure> {
+/// Keeps the serial, so that revoking a certificate also revokes the copies from before its renewal.
+pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     for directory in &args.directories {
-        let owner = Tls::open(directory).map_err(Failure::usage)?.owner();
-        if owner == Principal::Unknown {
-            let why = format!("{} has no certificate of a machine or a user", directory.display());
-            return Err(Failure::usage(why));
-        }
-        sign(&args.authority.authority, directory, &owner, args.days)?;
+        let (owner, serial) =
+            read_certificate(&directory.join(CERTIFICATE)).map_err(Failure::usage)?;
+        sign(&args.authority.authority, directory, owner.name(), serial, args.days)?;
         print_message(&format!("{} is valid for {} days", directory.display(), args.days));
     }
     Ok(Code::Done)
 }
 
-/// Writes a new key and its certificate.
+/// The servers revoke the certificates of machines and of root. Those of other users are revoked in their records.
+pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
+    let timeout = args.operator.timeout;
+    let options = ChangeOptions::default().timeout(timeout);
+    let target = Target::with_login(&args.operator.connect)?;
+    let Some(tls) = &target.credentials.tls else {
+        return Err(Failure::usage("give the certificate of root or of a machine with --tls DIR"));
+    };
+    let own = "that would revoke the certificate that this command uses; issue another one with \
+               `quorate certs issue`, and give that with --tls";
+    if let Some(user) = &args.all_of {
+        if !user.is_root() && tls.owner().name() == Some(user) {
+            return Err(Failure::usage(own));
+        }
+        let client = target.connect(timeout).await?;
+        let change = AccessChange::RevokeAll { user: user.clone(), now: Timestamp(now_ms()) };
+        client.change_access(vec![change], options).await?;
+        print_message(&format!(
+            "all certificates that were issued for user {user} so far are revoked"
+        ));
+        return Ok(Code::Done);
+    }
+    let (user, serial) = to_revoke(args)?;
+    if tls.serial() == Some(serial) {
+        return Err(Failure::usage(own));
+    }
+    let client = target.connect(timeout).await?;
+    match user.filter(|user| !user.is_root()) {
+        Some(user) => {
+            client.change_access(vec![AccessChange::Revoke { user, serial }], options).await?;
+        }
+        None => client.admin(AdminCommand::Revoke { serial }, timeout).await?,
+    }
+    print_message(&format!("certificate {serial} is revoked, with all its renewals"));
+    Ok(Code::Done)
+}
+
+/// The serial of the certificate to revoke, and its user if that is known.
+fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
+    let given = args.certificate.clone().unwrap_or_default();
+    if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
+        if args.of.is_none() {
+            print_message(
+                "this takes it for the certificate of a machine or of root; if it is another user's, \
+                 run it again with --of USER",
+            );
+        }
+        return Ok((args.of.clone(), serial));
+    }
+    if !given.exists() {
+        return Err(Failure::usage(format!(
+            "{} does not exist; name the directory of a certificate, its {CERTIFICATE}, or its serial of \
+             32 hexadecimal digits",
+            given.display()
+        )));
+    }
+    let file = if given.is_dir() { given.join(CERTIFICATE) } else { given };
+    let (owner, serial) = read_certificate(&file).map_err(Failure::usage)?;
+    Ok((owner.name().cloned(), serial))
+}
+
+fn random<const N: usize>() -> Result<[u8; N], Failure> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(Failure::cannot("get random numbers"))?;
+    Ok(bytes)
+}
+
+/// Writes a new key and its certificate: for a user, or else for a machine.
 fn sign(
     authority_dir: &Path,
     directory: &Path,
-    owner: &Principal,
+    user: Option<&Name>,
+    serial: Serial,
     days: u32,
 ) -> Result<(), Failure> {
     let read = |name| {
@@ -122,18 +191,21 @@ fn sign(
     let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(Failure::usage)?;
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
-    let names = match owner {
-        Principal::User(user) => vec![format!("{user}{USER_SUFFIX}")],
+    let names = match user {
+        Some(user) => vec![format!("{user}{USER_SUFFIX}")],
         // Browsers and etcd's clients check the host name or address that they connect to.
-        _ => vec![MACHINE_NAME.to_owned(), name.clone()],
+        None => vec![MACHINE_NAME.to_owned(), name.clone()],
     };
     let mut params = CertificateParams::new(names).map_err(Failure::usage)?;
     params.distinguished_name.push(DnType::CommonName, name);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if *owner == Principal::Machine {
+    if user.is_none() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
+    // No two certificates of an authority may have the same number, so each renewal adds four bytes of its own.
+    let number = [&serial.0[..], &random::<4>()?].concat();
+    params.serial_number = Some(SerialNumber::from(number));
     valid_for(&mut params, days);
     let key = new_key()?;
     let certificate = params.signed_by(&key, &issuer).map_err(Failure::unavailable)?;
@@ -183,6 +255,30 @@ fn write(directory: &Path, name: &str, text: &str) -> Result<(), Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::AuthorityDir;
+
+    #[test]
+    fn a_renewed_certificate_keeps_its_owner_and_its_serial() {
+        let dir = tempfile::tempdir().unwrap();
+        let authority = || AuthorityDir { authority: dir.path().to_owned() };
+        let issued = |name: &str, client| {
+            issue(&Issue { names: vec![name.to_owned()], client, days: 1, authority: authority() })
+        };
+        init(dir.path()).unwrap();
+        assert!(issued("Ann.B", true).unwrap_err().to_string().contains("not a valid name"));
+        for (name, client) in [("ann", true), ("Machine.1", false)] {
+            issued(name, client).unwrap();
+            let (directory, file) =
+                (dir.path().join(name), dir.path().join(name).join(CERTIFICATE));
+            let (text, first) = (fs::read(&file).unwrap(), read_certificate(&file).unwrap());
+            assert_eq!(first.0.name().map(Name::as_str), client.then_some(name));
+            assert_ne!(first.1.issued(), Timestamp(0));
+            renew(&Renew { directories: vec![directory], days: 2, authority: authority() })
+                .unwrap();
+            assert_ne!(fs::read(&file).unwrap(), text);
+            assert_eq!(read_certificate(&file).unwrap(), first);
+        }
+    }
 
     #[test]
     fn a_directory_has_a_name_however_it_is_given() {

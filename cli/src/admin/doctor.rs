@@ -4,14 +4,15 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_client::Health;
-use quorate_client::{Client, ClusterStatus, ConnectError, NodeReport};
+use quorate_client::{Client, ClusterStatus, ConnectError, Error, Level, NodeReport, ReadOptions};
 use quorate_protocol::metrics::{Metrics, now_ms};
-use quorate_protocol::rpc::kv::NodeStatus;
+use quorate_protocol::rpc::kv::{NodeStatus, Refused};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::settings::Settings;
 
 use super::recovery::REBUILD_STEPS;
 use super::status::WARN_DAYS;
+use super::upgrade;
 use crate::args::OperatorArgs;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
@@ -39,6 +40,13 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
     let health = Health::take(&client, timeout).await;
     if let Err(why @ ConnectError::LoginRejected(_)) = &health.found.server {
         return Err(why.clone().into());
+    }
+    // The status needs no login, but the measurements do: a wrong password would look like nodes that do not answer.
+    if target.credentials.login.is_some()
+        && let Err(why @ Error::Refused(Refused::Denied(_))) =
+            client.check_login(ReadOptions::default().level(Level::Weak).timeout(timeout)).await
+    {
+        return Err(why.into());
     }
     let mut findings = vec![servers(&health.found)];
     let outage = health.outage();
@@ -84,15 +92,10 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
         0 | 1 => good("all nodes that answer run the same version".to_owned()),
         _ => bad(
             format!("nodes run different versions: {}", versions.join(", ")),
-            "finish the upgrade: a release works only with the one before it and the one after it",
+            "upgrade the others: a release works only with the one before it and the one after it",
         ),
     });
-    if target.credentials.tls.is_none() && !is_local(&target, &health) {
-        findings.push(bad(
-            "connections are not encrypted".to_owned(),
-            "make certificates with `quorate certs`, and use them with --tls",
-        ));
-    }
+    findings.extend(security(&target, &health));
     let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
     for Finding { what, remedy } in &findings {
         let mark = if remedy.is_some() { "!" } else { "ok" };
@@ -109,6 +112,22 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
         Some(_) => Code::Unavailable,
         None if troubles == 0 => Code::Done,
         None => Code::Degraded,
+    })
+}
+
+/// Whether others can listen in, or do what they should not.
+fn security(target: &Target, health: &Health) -> Option<Finding> {
+    if target.credentials.tls.is_none() {
+        let remedy = "make certificates with `quorate certs`, and use them with --tls";
+        return (!is_local(target, health))
+            .then(|| bad("connections are not encrypted".to_owned(), remedy));
+    }
+    Some(match health.newest_state()?.access_is_on {
+        true => good("access control is on".to_owned()),
+        false => bad(
+            "access control is off: every client with a certificate may do everything".to_owned(),
+            "turn it on with `quorate user add root`, or with `quorate auth enable` if there is a root",
+        ),
     })
 }
 
@@ -201,6 +220,7 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
     }));
     findings.extend(health.list_warnings().map(|it| bad(it.what, &it.remedy)));
     findings.extend(health.full().map(|what| bad(what, MAKE_ROOM)));
+    findings.extend(upgrade::unfinished(health).map(|what| bad(what, upgrade::FINISH)));
     findings
 }
 

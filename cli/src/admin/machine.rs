@@ -117,18 +117,20 @@ struct Registry {
     client: Client,
     /// The time for each machine.
     timeout: Duration,
+    has_tls: bool,
 }
 
 impl Registry {
     /// Connects to all servers: those that were given may be the ones to remove.
     async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
         let (target, timeout) = (Target::with_login(&args.connect)?, args.timeout);
-        let given = Self { client: target.connect(timeout).await?, timeout };
+        let has_tls = target.credentials.tls.is_some();
+        let given = Self { client: target.connect(timeout).await?, timeout, has_tls };
         let mut addresses = target.addresses.clone();
         addresses.extend(given.status().await?.servers.into_iter().map(|seat| seat.address));
         addresses.sort();
         addresses.dedup();
-        Ok(Self { client: target.client_of(&addresses)?, timeout })
+        Ok(Self { client: target.client_of(&addresses)?, timeout, has_tls })
     }
 
     async fn status(&self) -> Result<ServerStatus, Failure> {
@@ -181,6 +183,7 @@ impl Registry {
 
     async fn remove(&self, parts: Parts) -> Result<(), Failure> {
         let (name, Parts { server, nodes }) = (parts.name(), parts);
+        let certificate = self.certificate_note(&nodes).await?;
         self.command(AdminCommand::RemoveMachine { server, nodes: nodes.clone() }).await?;
         let is_gone =
             |status: &ServerStatus| nodes.iter().all(|it| !status.nodes.contains_key(&it));
@@ -190,7 +193,31 @@ impl Registry {
                 "{name} is being removed; keep its data until `quorate status` no longer lists it"
             ),
         });
+        if let Some(note) = certificate {
+            print_message(&note);
+        }
         Ok(())
+    }
+
+    /// Says what becomes of the certificate of a machine with these nodes when it goes. `None` without TLS.
+    async fn certificate_note(&self, nodes: &Members) -> Result<Option<String>, Failure> {
+        if !self.has_tls {
+            return Ok(None);
+        }
+        let all = self.status().await?.nodes;
+        let serial = nodes.iter().filter_map(|node| all.get(&node)?.certificate).last();
+        let others = || all.iter().filter(|(node, _)| !nodes.contains(**node));
+        Ok(Some(match serial {
+            None => "its certificate is not known here; if no other machine uses it, run `quorate certs revoke DIR`".to_owned(),
+            Some(serial) if others().any(|(_, it)| it.certificate == Some(serial)) => format!(
+                "its certificate stays valid, because other machines use it too; give them new ones, and \
+                 run `quorate certs revoke {serial}`"
+            ),
+            Some(serial) => format!(
+                "its certificate {serial} is revoked as soon as `quorate status` no longer lists it; to \
+                 come back, it needs a new one from `quorate certs issue`"
+            ),
+        }))
     }
 
     async fn replace(&self, old: Machine, new: String) -> Result<(), Failure> {
@@ -203,6 +230,7 @@ impl Registry {
                 })?
             }
         };
+        let certificate = self.certificate_note(&self.status().await?.nodes.beside(&old)).await?;
         self.command(AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() }).await?;
         print_message(&match self.wait_until(|status| votes(status, &new)).await {
             true => format!("{new} has taken the place of {old}"),
@@ -212,6 +240,9 @@ impl Registry {
             print_message(&format!(
                 "the data of {old} may still be needed: keep its disk until `quorate status` no longer lists it"
             ));
+        }
+        if let Some(note) = certificate {
+            print_message(&note);
         }
         Ok(())
     }

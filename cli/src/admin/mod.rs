@@ -4,6 +4,7 @@ pub(crate) mod status;
 pub(crate) mod doctor;
 pub(crate) mod settings;
 pub(crate) mod machine;
+pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;
 pub(crate) mod certs;

@@ -78,8 +78,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     print_message(
         "The new registry starts from the node with the most data, and the others copy what they lack. \
          Writes that only other nodes had, or lost disks, are lost. The old servers must never run \
-         again. Settings return to their defaults. The users are gone: until you add them again, every \
-         client certificate may do everything.",
+         again. Settings return to their defaults. Users, roles and revoked certificates are kept.",
     );
     confirm(args.yes, "Make a new registry?")?;
     // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an

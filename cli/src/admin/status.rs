@@ -2,14 +2,19 @@
 //!
 //! It is printed in any case; the exit code says whether the cluster serves.
 
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::Health;
+use quorate_client::{Client, Health};
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::view::View;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
+use tokio::task::JoinSet;
 
+use super::upgrade;
 use crate::args::{Format, Status};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message, table};
@@ -27,7 +32,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     let format = args.output.format();
     loop {
         let health = Health::take(&client, args.timeout).await;
-        print(&health, format)?;
+        print(&health, &costliest(&client, &health, args.timeout).await, format)?;
         let mut verdict = judge(&health);
         if !health.reached() {
             verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
@@ -48,11 +53,46 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     }
 }
 
+/// The users who cost most, each at the node where it does. Nodes tell that only to administrators.
+pub(crate) async fn costliest(
+    client: &Client,
+    health: &Health,
+    timeout: Duration,
+) -> Vec<UserCost> {
+    if !health.newest_state().is_some_and(|state| state.access_is_on) {
+        return Vec::new();
+    }
+    let mut calls = JoinSet::new();
+    for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
+        let (client, address) = (client.clone(), node.address.clone());
+        calls.spawn(async move { client.metrics_of(&address, timeout).await });
+    }
+    let mut all: Vec<_> =
+        calls.join_all().await.into_iter().flatten().flat_map(|it| it.costliest).collect();
+    all.sort_by_key(|cost| Reverse((cost.work, cost.bytes)));
+    let mut seen = BTreeSet::new();
+    all.into_iter().filter(|cost| seen.insert(cost.user.clone())).take(COSTLIEST_MAX).collect()
+}
+
 /// Prints everything.
-pub(crate) fn print(health: &Health, format: Format) -> Result<(), Failure> {
+pub(crate) fn print(
+    health: &Health,
+    costliest: &[UserCost],
+    format: Format,
+) -> Result<(), Failure> {
     print_data(match format {
-        Format::Json => format!("{}\n", health.json()),
-        Format::Text => format!("{}\n{}", head_text(health), nodes_text(health)),
+        Format::Json => {
+            let cost = |it: &UserCost| json!({ "user": it.user.as_str(), "work": it.work, "bytes": it.bytes });
+            let mut all = health.json();
+            all["costliest"] = costliest.iter().map(cost).collect();
+            format!("{all}\n")
+        }
+        Format::Text => format!(
+            "{}{}\n{}",
+            head_text(health),
+            state_text(health, costliest),
+            nodes_text(health)
+        ),
     })
 }
 
@@ -112,6 +152,35 @@ fn head_text(health: &Health) -> String {
         lines.extend(server.waiting_for.as_ref().map(|what| format!("waiting {what}")));
     }
     lines.join("\n") + "\n"
+}
+
+/// What fills the state, and who may use it.
+fn state_text(health: &Health, costliest: &[UserCost]) -> String {
+    let Some(state) = health.newest_state() else { return String::new() };
+    let parts = state.memory.parts().map(|(name, bytes)| format!("{name} {}", size(bytes)));
+    let mut lines = vec![
+        format!("memory  {}", parts.join(", ")),
+        format!("access  control is {}", if state.access_is_on { "on" } else { "off" }),
+    ];
+    if !costliest.is_empty() {
+        let all = costliest.iter().map(|cost| u128::from(cost.work)).sum::<u128>().max(1);
+        let users = costliest.iter().map(|UserCost { user, work, bytes }| {
+            format!("{user} (work {}%, memory {})", u128::from(*work) * 100 / all, size(*bytes))
+        });
+        lines.push(format!("costly  {}", users.collect::<Vec<_>>().join(", ")));
+    }
+    lines.extend(
+        upgrade::unfinished(health).map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
+    );
+    lines.join("\n") + "\n"
+}
+
+/// A size for people, rounded up.
+fn size(bytes: u64) -> String {
+    match bytes < 10 << 20 {
+        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        false => format!("{} MiB", bytes.div_ceil(1 << 20)),
+    }
 }
 
 fn nodes_text(health: &Health) -> String {

@@ -1,32 +1,37 @@
-//! `quorate user` and `quorate role`: who may read and write which keys.
+//! `quorate user`, `role` and `auth`: who may read and write which keys.
 
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use quorate_client::Client;
-use quorate_client::command::Range;
-use quorate_protocol::access::{Access, AccessChange, Grant, PasswordHash, ROOT};
-use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_client::command::{CommandError, Range};
+use quorate_client::{ChangeOptions, Client, Error, Health, ReadOptions};
+use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
 
-use crate::args::{OperatorArgs, RoleCommand, UserCommand, UserRole};
+use crate::args::{AuthCommand, OperatorArgs, RoleCommand, UserCommand, UserRole};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
 use crate::common::password::ask_password;
-use crate::connect::Target;
+use crate::connect::{STATUS_TIMEOUT, Target};
+
+const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
+
+const IS_OFF: &str = "warning: access control is off, so users and roles limit nobody; turn it on \
+    with `quorate user add root`, or with `quorate auth enable` if there is a root";
 
 pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Code, Failure> {
-    let timeout = args.timeout;
     let target = Target::with_login(&args.connect)?;
-    let client = target.connect(timeout).await?;
+    let users = Users { client: target.connect(args.timeout).await?, timeout: args.timeout };
     let role = |UserRole { name: user, role }, has| AccessChange::SetRole { user, role, has };
-    let wanted = match command {
-        UserCommand::Add { name: user, certificate } => {
+    match command {
+        UserCommand::Add { name, certificate } => {
             if target.credentials.tls.is_none() {
                 if certificate {
                     return Err(Failure::usage(format!(
                         "this cluster does not use TLS, so nobody can log in with a certificate; \
-                         for a password instead, run `quorate user add {user}`"
+                         for a password instead, run `quorate user add {name}`"
                     )));
                 }
                 print_message(
@@ -34,90 +39,162 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
                      passwords in transit, and act as a machine; see `quorate certs`",
                 );
             }
-            let password = match certificate {
-                true => None,
-                false => Some(new_password(&client, &user, timeout).await?),
-            };
-            AccessChange::SetUser { user, password }
+            users.add(name, certificate).await?;
         }
-        UserCommand::Remove { name: user } => AccessChange::RemoveUser { user },
-        UserCommand::Grant(args) => role(args, true),
-        UserCommand::Revoke(args) => role(args, false),
-        UserCommand::List => {
-            print_data(list(&client.settings(timeout).await?.access))?;
-            return Ok(Code::Done);
-        }
-    };
-    change(&client, wanted, timeout).await
-}
-
-pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
-    let timeout = args.timeout;
-    let client = Target::with_login(&args.connect)?.connect(timeout).await?;
-    let allow = |role, prefix: &str, read, write| {
-        let grant = Grant { keys: Range::prefix(&prefix.into()), read, write };
-        AccessChange::Allow { role, grant }
-    };
-    let wanted = match command {
-        RoleCommand::Remove { role } => AccessChange::RemoveRole { role },
-        RoleCommand::Allow { role, prefix, read: read_only, write: write_only } => {
-            allow(role, &prefix, !write_only, !read_only)
-        }
-        RoleCommand::Deny { role, prefix } => {
-            if !client.settings(timeout).await?.access.roles.contains_key(&role) {
-                return Err(Failure::usage(format!("there is no role {role}")));
+        UserCommand::Remove { name: user } => {
+            let keeps_certificates = user.is_root() && target.credentials.tls.is_some();
+            users.change(vec![AccessChange::RemoveUser { user, now: Timestamp(now_ms()) }]).await?;
+            if keeps_certificates {
+                print_message(
+                    "certificates of root stay valid; end each with `quorate certs revoke`",
+                );
             }
-            // A grant without rights removes the prefix.
-            allow(role, &prefix, false, false)
         }
-    };
-    change(&client, wanted, timeout).await
-}
-
-async fn change(client: &Client, change: AccessChange, timeout: Duration) -> Result<Code, Failure> {
-    let is_root = matches!(&change, AccessChange::SetUser { user, .. } if user == ROOT);
-    client.admin(AdminCommand::ChangeAccess { change }, timeout).await?;
-    if is_root {
-        print_message("every client must log in now: with --user NAME, or a user's certificate");
+        UserCommand::Grant(args) => users.change(vec![role(args, true)]).await?,
+        UserCommand::Revoke(args) => users.change(vec![role(args, false)]).await?,
+        UserCommand::List => {
+            let (client, options) = (&users.client, users.read_options());
+            let all = client.users(options).await?;
+            print_data(list(&all, &client.roles(options).await?))?;
+            if !all.is_empty() && !client.access_is_on(options).await? {
+                print_message(IS_OFF);
+            }
+        }
     }
-    print_message("all machines apply this within a second");
     Ok(Code::Done)
 }
 
-/// Asks for the password of a new user.
-async fn new_password(
-    client: &Client,
-    user: &str,
-    timeout: Duration,
-) -> Result<PasswordHash, Failure> {
-    let (_, server) = client.status(timeout).await.server?;
-    let password = ask_password(&format!("New password for {user}"), "QUORATE_NEW_PASSWORD")?;
-    if password.is_empty() {
-        return Err(Failure::usage("the password is empty"));
-    }
-    Ok(PasswordKey::derive(server.cluster, user, &password).hash())
+pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let users = Users::connect(args).await?;
+    let changed = match command {
+        RoleCommand::Remove { role } => users.change(vec![AccessChange::RemoveRole { role }]).await,
+        RoleCommand::Allow { role, prefix, read: read_only, write: write_only } => {
+            let keys = Range::prefix(&prefix.into());
+            let grant = Grant { keys, read: !write_only, write: !read_only };
+            let allow = AccessChange::Allow { role, grant };
+            match users.change(vec![allow.clone()]).await {
+                Err(Error::Failed(CommandError::Access(AccessError::NoRole(role)))) => {
+                    users.change(vec![AccessChange::AddRole { role }, allow]).await
+                }
+                outcome => outcome,
+            }
+        }
+        RoleCommand::Deny { role, prefix } => {
+            let keys = Range::prefix(&prefix.into());
+            users.change(vec![AccessChange::Disallow { role, keys }]).await
+        }
+    };
+    changed?;
+    Ok(Code::Done)
 }
 
-fn list(access: &Access) -> String {
+pub(crate) async fn auth(command: AuthCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let users = Users::connect(args).await?;
+    match command {
+        AuthCommand::Enable => {
+            users.change(vec![AccessChange::Switch { on: true }]).await?;
+            print_message(MUST_LOG_IN);
+        }
+        AuthCommand::Disable => {
+            users.change(vec![AccessChange::Switch { on: false }]).await?;
+            print_message("access control is off: every client that can connect may do everything");
+        }
+        AuthCommand::Status => print_data(if users.is_on().await? { "on\n" } else { "off\n" })?,
+    }
+    Ok(Code::Done)
+}
+
+/// The users and roles of a cluster.
+struct Users {
+    client: Client,
+    timeout: Duration,
+}
+
+impl Users {
+    async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
+        let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+        Ok(Self { client, timeout: args.timeout })
+    }
+
+    fn read_options(&self) -> ReadOptions {
+        ReadOptions::default().timeout(self.timeout)
+    }
+
+    async fn change(&self, changes: Vec<AccessChange>) -> Result<(), Error> {
+        self.client.change_access(changes, ChangeOptions::default().timeout(self.timeout)).await
+    }
+
+    /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.
+    async fn is_on(&self) -> Result<bool, Failure> {
+        match self.client.access_is_on(self.read_options()).await {
+            Err(refused @ Error::Refused(_)) => {
+                let health = Health::take(&self.client, STATUS_TIMEOUT).await;
+                Ok(health.newest_state().ok_or(refused)?.access_is_on)
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Adds a user, or sets the password of the one there is.
+    async fn add(&self, user: Name, by_certificate: bool) -> Result<(), Failure> {
+        // First, so that nobody types a password only to be refused.
+        let was_on = self.client.access_is_on(self.read_options()).await?;
+        let password = if by_certificate { None } else { Some(self.new_password(&user).await?) };
+        let switch = user.is_root().then_some(AccessChange::Switch { on: true });
+        let with_switch = |change| [change].into_iter().chain(switch.clone()).collect();
+        let add = AccessChange::AddUser { user: user.clone(), password };
+        match self.change(with_switch(add)).await {
+            Err(Error::Failed(CommandError::Access(AccessError::UserExists(user)))) => {
+                let note = format!(
+                    "user {user} was there already; logins with its old password have ended"
+                );
+                self.change(with_switch(AccessChange::SetPassword { user, password })).await?;
+                print_message(&note);
+            }
+            outcome => outcome?,
+        }
+        if !was_on {
+            print_message(if user.is_root() { MUST_LOG_IN } else { IS_OFF });
+        }
+        Ok(())
+    }
+
+    /// Asks for the password of a new user.
+    async fn new_password(&self, user: &Name) -> Result<Password, Failure> {
+        let status = self.client.status(STATUS_TIMEOUT).await;
+        let salt = match status.cluster {
+            Some(cluster) => cluster,
+            None => status.server?.1.cluster,
+        };
+        let password = ask_password(&format!("New password for {user}"), "QUORATE_NEW_PASSWORD")?;
+        if password.is_empty() {
+            return Err(Failure::usage("the password is empty"));
+        }
+        Ok(Password { salt, hash: PasswordKey::derive(salt, user.as_str(), &password).hash() })
+    }
+}
+
+fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
     let mut text = String::new();
-    for (name, user) in &access.users {
+    for (name, user) in users {
         let how = if user.password.is_some() { "password" } else { "certificate" };
-        let roles: Vec<_> = user.roles.iter().map(String::as_str).collect();
-        let roles = if name == ROOT { "everything".to_owned() } else { roles.join(", ") };
+        let roles: Vec<_> = user.roles.iter().map(Name::as_str).collect();
+        let roles = if name.is_root() { "everything".to_owned() } else { roles.join(", ") };
         let _ = writeln!(text, "user {name}: {how}; {roles}");
     }
-    for (name, role) in &access.roles {
-        for Grant { keys, read, write } in role {
-            let may = match (read, write) {
-                (true, true) => "read and write",
-                (true, false) => "read",
-                _ => "write",
+    for (name, role) in roles {
+        if role.grants.is_empty() {
+            let may = if name.is_root() { "everything" } else { "nothing" };
+            let _ = writeln!(text, "role {name}: {may}");
+        }
+        for grant in &role.grants {
+            let keys = match &grant.keys {
+                Range::Span(from, None) if from.is_empty() => "every key".to_owned(),
+                keys if *keys == Range::prefix(keys.first()) => format!("{}*", keys.first()),
+                // etcd's clients also grant single keys and other ranges.
+                keys => keys.to_string(),
             };
-            let begin = match keys {
-                Range::Span(from, to) if from.is_empty() && to.is_none() => "every key".to_owned(),
-                keys => format!("{}*", keys.first()),
-            };
-            let _ = writeln!(text, "role {name}: {may} {begin}");
+            let _ = writeln!(text, "role {name}: {} {keys}", grant.rights());
         }
     }
     text

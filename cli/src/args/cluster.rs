@@ -93,7 +93,7 @@ pub(crate) enum MachineCommand {
     /// Take machines out of the cluster for good, whether they run or not
     ///
     /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again
-    /// later, empty its data directory.
+    /// later, empty its data directory. Its certificate is revoked, unless it is a witness or another machine uses it.
     Remove {
         /// Their addresses, or the numbers of their nodes as `quorate status` shows them
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
@@ -224,111 +224,7 @@ pub(crate) struct TlsArgs {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Certs {
-    /// Make a certificate authority for a new cluster
-    Init(AuthorityDir),
-    /// Issue certificates for machines, or for users: a directory each, for --tls
-    Issue(Issue),
-    /// Replace certificates with new ones. Running processes reload them automatically
-    Renew(Renew),
-}
-
-/// Where the certificate authority is.
-#[derive(Debug, Args)]
-pub(crate) struct AuthorityDir {
-    /// The directory of the authority. Its key can issue certificates for anybody: keep it off the
-    /// machines of the cluster
-    #[arg(long, env = "QUORATE_AUTHORITY", value_name = "DIR", default_value = "quorate-certs")]
-    pub(crate) authority: PathBuf,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Issue {
-    /// The machines, or the users. Any name will do for a machine, but browsers and etcd's clients can only
-    /// connect to one that is named after its host name or address
-    #[arg(value_name = "NAME", required = true)]
-    pub(crate) names: Vec<String>,
-    /// For users, who then need no password
-    #[arg(long)]
-    pub(crate) client: bool,
-    /// Days until they expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
-    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
-    pub(crate) days: u32,
-    #[command(flatten)]
-    pub(crate) authority: AuthorityDir,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Renew {
-    /// Directories that `quorate certs issue` made. The certificate of a machine gets the name of its directory
-    #[arg(value_name = "DIR", required = true)]
-    pub(crate) directories: Vec<PathBuf>,
-    /// Days until they expire
-    #[arg(long, value_name = "DAYS", default_value_t = 365)]
-    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
-    pub(crate) days: u32,
-    #[command(flatten)]
-    pub(crate) authority: AuthorityDir,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum UserCommand {
-    /// Add a user, or change its password. The first one is `root`, the administrator. From then on
-    /// every client must log in
-    Add {
-        /// The user
-        name: String,
-        /// Without a password: the user logs in with a certificate from `quorate certs issue --client`. Needs TLS
-        #[arg(long)]
-        certificate: bool,
-    },
-    /// Remove a user
-    Remove {
-        /// The user
-        name: String,
-    },
-    /// Give a role to a user
-    Grant(UserRole),
-    /// Take a role away from a user
-    Revoke(UserRole),
-    /// Show all users and roles
-    List,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct UserRole {
-    /// The user
-    pub(crate) name: String,
-    /// The role
-    pub(crate) role: String,
-}
-
-#[derive(Debug, Subcommand)]
-pub(crate) enum RoleCommand {
-    /// Let the users with a role read or write the keys that begin with a prefix
-    Allow {
-        /// The role; the first prefix creates it
-        role: String,
-        /// The prefix; '' is every key
-        prefix: String,
-        /// Reading and watching only
-        #[arg(long, conflicts_with = "write")]
-        read: bool,
-        /// Writing and deleting only
-        #[arg(long)]
-        write: bool,
-    },
-    /// Take a prefix away from a role
-    Deny {
-        /// The role
-        role: String,
-        /// The prefix
-        prefix: String,
-    },
-    /// Remove a role, also from its users
-    Remove {
-        /// The role
-        role: String,
-    },
+pub(crate) enum UpgradeCommand {
+    /// Switch to the newest rules that all nodes know. Until then, machines can go back to the release before
+    Finish,
 }

@@ -10,7 +10,8 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 
 use super::{
-    ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision, parse_wait,
+    At, ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision,
+    parse_wait,
 };
 
 #[derive(Debug, Subcommand)]
@@ -27,7 +28,7 @@ pub(crate) enum Data {
     /// List keys and their values, in key order
     #[command(alias = "ls")]
     List(List),
-    /// Print the past changes of a key
+    /// Print the past changes of a key: the revision, when, by whom, and what
     History(KeyArgs),
     /// Read and change several keys atomically, under conditions
     Txn(Txn),
@@ -38,7 +39,7 @@ pub(crate) enum Data {
     Ttl(KeyArgs),
     /// Stop a key from expiring
     Keep(Keep),
-    /// Print changes as they happen
+    /// Print changes as they happen: the revision, when, by whom, and what
     Watch(Watch),
     /// Run a command while holding a lock
     Lock(Lock),
@@ -46,11 +47,12 @@ pub(crate) enum Data {
     Elect(Elect),
     /// Keep a key for as long as a command runs, such as the address of a service
     Register(Register),
-    /// Write a snapshot of all keys to a file. Those that expire (`--ttl`) are left out
+    /// Write a snapshot of all keys, users and settings to a file. Keys that expire (`--ttl`) are left out.
+    /// Without a majority, use `--level weak`
     Backup(Backup),
     /// Write the same keys as plain lines of JSON, which you can edit and `import`
     Export(Backup),
-    /// Load the keys of a backup into this cluster
+    /// Load the keys, settings and users of a backup into this cluster
     #[command(visible_alias = "import")]
     Restore(Restore),
 }
@@ -88,9 +90,10 @@ impl Data {
 
     pub(crate) fn consistency(&mut self) -> Option<&mut Consistency> {
         match self {
-            Self::Read(Read { consistency, .. }) | Self::List(List { consistency, .. }) => {
-                Some(consistency)
-            }
+            Self::Read(Read { consistency, .. })
+            | Self::List(List { consistency, .. })
+            | Self::Backup(Backup { consistency, .. })
+            | Self::Export(Backup { consistency, .. }) => Some(consistency),
             _ => None,
         }
     }
@@ -100,9 +103,9 @@ impl Data {
 pub(crate) struct Read {
     /// The key. In bash, `$'a\nb'` is one with a newline
     pub(crate) key: String,
-    /// As of this revision
-    #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
-    pub(crate) at: Option<u64>,
+    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) at: Option<At>,
     /// Print the exact bytes of the value, without a final newline
     #[arg(long, env = "QUORATE_RAW", value_parser = FalseyValueParser::new())]
     #[arg(conflicts_with = "output")]
@@ -202,9 +205,9 @@ pub(crate) struct List {
     /// In reverse order
     #[arg(long)]
     pub(crate) reverse: bool,
-    /// As of this revision
-    #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
-    pub(crate) at: Option<u64>,
+    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) at: Option<At>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
@@ -382,17 +385,27 @@ pub(crate) struct Backup {
     /// Only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
+    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) at: Option<At>,
+    #[command(flatten)]
+    pub(crate) consistency: Consistency,
     #[command(flatten)]
     pub(crate) common: Common,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup, or lines as `export` and `list --json` print them. They need only `key` and `value`
+    /// The backup, or lines as `export` and `list --json` print them. They need only `key` and `value`.
+    /// `-` is standard input
     pub(crate) file: PathBuf,
-    /// Restore into a cluster that has keys already, and overwrite those of the same name
+    /// Restore into a cluster that has keys already, and overwrite those of the same name. Its users and
+    /// settings stay as they are
     #[arg(long)]
     pub(crate) merge: bool,
+    /// With --merge: also restore the users and settings
+    #[arg(long)]
+    pub(crate) all: bool,
     /// Skip this many keys, to resume an interrupted restore
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,

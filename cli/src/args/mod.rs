@@ -3,28 +3,38 @@
 //! Options can also be set by environment variables; the flag wins. `--yes` cannot: a forgotten variable would
 //! confirm every question. Neither can options that say what a command acts on: see `data`.
 
-mod cluster;
 mod data;
+mod at;
+mod cluster;
+mod access;
+mod trace;
 
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, PossibleValuesParser, TypedValueParser as _};
-use clap::{ArgGroup, Args, Parser, Subcommand, ValueEnum, value_parser};
+use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::units::{self, TIMES};
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
+#[cfg(test)]
+pub(crate) use access::AuthorityDir;
+pub(crate) use access::{
+    AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserRole,
+};
+pub(crate) use at::At;
 pub(crate) use cluster::{
-    Certs, Child, Issue, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs,
-    Rebuild, Renew, RoleCommand, Serve, Server, TlsArgs, UserCommand, UserRole,
+    Child, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs, Rebuild, Serve,
+    Server, TlsArgs, UpgradeCommand,
 };
 pub(crate) use data::{
     Add, Backup, Data, Delete, Elect, Holding, Keep, KeyArgs, LeaseTime, List, Lock, Read,
     Register, Restore, Txn, Watch, Write, parse_delete_prefix,
 };
+pub(crate) use trace::TraceCommand;
 
 /// The longest `sleep`: a day.
 pub(crate) const SLEEP_MS_MAX: u64 = 86_400_000;
@@ -83,7 +93,7 @@ pub(crate) enum Command {
     Data(Box<Data>),
     /// Check that a backup is complete and undamaged
     Verify {
-        /// The backup
+        /// The backup; `-` is standard input
         file: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
@@ -110,6 +120,13 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
+    /// Finish an upgrade, once every machine runs the new release
+    Upgrade {
+        #[command(subcommand)]
+        command: UpgradeCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
     /// Make a new registry from the nodes, after most servers lost their disks
     Rebuild(Rebuild),
     /// Continue with the data of one node, after the majority is gone for good
@@ -125,9 +142,16 @@ pub(crate) enum Command {
     Doctor(OperatorArgs),
     /// Print the manual page
     Manual,
-    /// Make certificates for machines and users
+    /// Make and revoke certificates for machines and users
     #[command(subcommand)]
     Certs(Certs),
+    /// Turn access control on or off
+    Auth {
+        #[command(subcommand)]
+        command: AuthCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
     /// Manage users and their roles
     User {
         #[command(subcommand)]
@@ -336,70 +360,6 @@ pub(crate) enum SettingsChange {
     },
 }
 
-#[derive(Debug, Subcommand)]
-pub(crate) enum TraceCommand {
-    /// One trace of all processes, for Perfetto and chrome://tracing
-    Merge {
-        /// Directories with recorded traces (--trace), from one or several machines
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
-        #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.json")]
-        out: PathBuf,
-        /// Also write the web page to this file
-        #[arg(long, env = "QUORATE_HTML", value_name = "FILE")]
-        html: Option<PathBuf>,
-    },
-    /// A page with the space-time diagram, for any browser
-    View {
-        /// Directories with recorded traces (--trace), from one or several machines
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
-        #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.html")]
-        out: PathBuf,
-    },
-    /// The log that ShiViz and TSViz read
-    Shiviz {
-        /// Directories with recorded traces (--trace), from one or several machines
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// Where to write; `-` is standard output
-        #[arg(short, long, env = "QUORATE_OUT", value_name = "FILE", default_value = "trace.log")]
-        out: PathBuf,
-    },
-    /// What the slowest requests spent their time on, one line each, if their clients were traced too; exits with 1 if
-    /// there are none
-    Why {
-        /// Directories with recorded traces (--trace), from one or several machines
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// Only requests about this key
-        #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-        key: Option<String>,
-        /// Show at most this many
-        #[arg(long, value_name = "N", default_value = "10", value_parser = parse_number::<usize>)]
-        limit: usize,
-    },
-    /// What happened to a key, to a request or in the elections, in causal order; exits with 1 if
-    /// there is nothing
-    #[command(group(ArgGroup::new("about").required(true).args(["key", "request", "election"])))]
-    Explain {
-        /// Directories with recorded traces (--trace), from one or several machines
-        #[arg(required = true, value_name = "DIR")]
-        dirs: Vec<PathBuf>,
-        /// What happened to this key
-        #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-        key: Option<String>,
-        /// What happened to this request, by its id in the logs, such as 0c0ffee0.12
-        #[arg(long, env = "QUORATE_REQUEST", value_name = "REQUEST")]
-        request: Option<String>,
-        /// How coordinators came and went
-        #[arg(long, env = "QUORATE_ELECTION", value_parser = FalseyValueParser::new())]
-        election: bool,
-    },
-}
-
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true, subcommand_precedence_over_arg = true)]
 pub(crate) struct Up {
@@ -596,7 +556,7 @@ mod tests {
                 // They say what a command acts on: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
-                            certificate read write key break resign";
+                            certificate read write key break resign of all-of";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -8,6 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use quorate_client::{Credentials, DEFAULT_PORT};
+use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
 use quorate_transport::KnownCluster;
@@ -83,6 +84,7 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
         cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
         log_segment_bytes: args.options.log_segment_bytes,
         etcd_port: None,
+        rules_known: RULES,
     };
     print_message(&format!("quorate serves at {address}, with the node at {advertise}"));
     open_endpoints(&args.options, &args.secure, &args.process, &mut node)?;

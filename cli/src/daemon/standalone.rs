@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use quorate_client::{DEFAULT_PORT, parse_address};
+use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
 use quorate_transport::{Credentials, KnownCluster};
 
@@ -81,6 +82,7 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
             log_segment_bytes: args.options.log_segment_bytes,
             etcd_port: None,
+            rules_known: RULES,
         };
         open_endpoints(&args.options, &args.cluster.secure, &args.process, &mut config)?;
         let stop = stop(args.process.child)?;

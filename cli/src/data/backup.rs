@@ -2,18 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::iter::Enumerate;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use quorate_client::command::{Operation, Put, Range, Txn};
 use quorate_client::{
-    BackupReader, BadBackup, ChangeOptions, Client, Key, ReadOptions, Value, put_bytes, take_bytes,
+    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Key, Level, Value,
+    put_bytes, take_bytes,
 };
 use serde_json::{Value as Json, json};
 
-use super::keys::{LOCK_LOST, fenced, first, prefix_range, unfenced};
+use super::keys::{LOCK_LOST, fenced, first, prefix_range, read_options, unfenced};
+use super::setup::Setup;
+use super::time;
 use crate::args::{self, Format};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message, progress};
@@ -22,13 +26,19 @@ use crate::common::output::{print_data, print_message, progress};
 const BATCH_KEYS: u64 = 500;
 const BATCH_BYTES: usize = 512 << 10;
 
+/// How long a raised limit may take to reach the coordinator, and the pause between two attempts until then.
+const SETTINGS_DELAY: Duration = Duration::from_secs(3);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
 /// `is_plain` is for `export`.
 pub(crate) async fn backup(
     client: &Client,
     args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
-    let args::Backup { file, prefix, common } = args;
+    let args::Backup { file, prefix, at, consistency, common } = args;
+    let options = read_options(common.request, consistency);
+    let at = time::revision(client, at, options).await?;
     let cannot = |error| Failure::unavailable(format!("cannot write {}: {error}", file.display()));
     let is_piped = file.as_os_str() == "-";
     // Rename the file when it is complete, so that there is never half a backup under its name.
@@ -41,13 +51,17 @@ pub(crate) async fn backup(
         true => Box::new(io::stdout()),
         false => Box::new(private.open(&partial).map_err(cannot)?),
     };
-    let options = ReadOptions::default().timeout(common.request.timeout);
-    let mut backup = client.backup(prefix_range(&prefix), options);
+    let mut backup = client.backup(prefix_range(&prefix), at, options);
     if is_plain {
         backup = backup.plain();
     }
+    let unread = |error: Error| match consistency.level {
+        Level::Weak => Failure::from(error),
+        _ => Failure::from(error)
+            .hint_if(Code::Unavailable, "without a majority, --level weak saves what one node has"),
+    };
     let writing = async {
-        while let Some(lines) = backup.next().await? {
+        while let Some(lines) = backup.next().await.map_err(unread)? {
             to.write_all(&lines).map_err(cannot)?;
             progress(&format!("{} keys", backup.keys()));
         }
@@ -75,7 +89,33 @@ pub(crate) async fn backup(
         backup.keys(),
         backup.revision()
     ));
+    if !is_plain && prefix.is_empty() && !backup.has_settings() {
+        print_message(match backup.has_users() {
+            true => {
+                "warning: it has users and roles, but no settings: no server that leads gave them"
+            }
+            false => "warning: it has no users, roles or settings; for those, log in as root",
+        });
+    }
     Ok(())
+}
+
+/// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.
+/// Also returns what messages call it.
+fn open(path: &Path) -> Result<(File, &Path), Failure> {
+    let spool = |from: &mut dyn io::Read| {
+        let copied = tempfile::tempfile().and_then(|mut to| io::copy(from, &mut to).map(|_| to));
+        copied.map_err(|error| {
+            let shown = path.display();
+            Failure::usage(format!("cannot copy {shown} to a temporary file: {error}; see TMPDIR"))
+        })
+    };
+    if path.as_os_str() == "-" {
+        return Ok((spool(&mut io::stdin().lock())?, Path::new("standard input")));
+    }
+    let mut file = File::open(path).map_err(|error| bad(path, &error.into()))?;
+    let is_pipe = file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
+    Ok((if is_pipe { spool(&mut file)? } else { file }, path))
 }
 
 /// A file that can be restored.
@@ -86,9 +126,11 @@ enum Source {
 }
 
 impl Source {
-    fn open(file: &Path) -> Result<Self, Failure> {
+    /// Reads `opened` from its beginning.
+    fn new(mut opened: &File, file: &Path) -> Result<Self, Failure> {
         let cannot = |error: io::Error| bad(file, &error.into());
-        let mut from = BufReader::new(File::open(file).map_err(cannot)?);
+        opened.rewind().map_err(cannot)?;
+        let mut from = BufReader::new(opened.try_clone().map_err(cannot)?);
         let start = from.fill_buf().map_err(cannot)?;
         // An empty file may be what is left of a backup, so it is refused as a damaged one.
         Ok(match start.is_empty() || start.starts_with(br#"{"quorate_backup""#) {
@@ -134,15 +176,16 @@ fn bad(file: &Path, why: &BadBackup) -> Failure {
 }
 
 /// Checks that a backup is complete and undamaged.
-pub(crate) fn verify(file: &Path, format: Format) -> Result<Code, Failure> {
-    let Source::Backup(mut reader) = Source::open(file)? else {
+pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
+    let (opened, file) = open(path)?;
+    let Source::Backup(mut reader) = Source::new(&opened, file)? else {
         let why = format!("{} is no backup, so it has no checksum to verify", file.display());
         return Err(Failure::usage(why));
     };
     while reader.next_key().map_err(|why| bad(file, &why))?.is_some() {}
     let (keys, revision) = (reader.keys(), reader.revision());
     let mut result = json!({ "keys": keys, "revision": revision.0 });
-    put_bytes(&mut result, "file", file.as_os_str().as_encoded_bytes());
+    put_bytes(&mut result, "file", path.as_os_str().as_encoded_bytes());
     print_data(match format {
         Format::Json => format!("{result}\n"),
         Format::Text => format!("complete: {keys} keys as of revision {revision}\n"),
@@ -151,14 +194,9 @@ pub(crate) fn verify(file: &Path, format: Format) -> Result<Code, Failure> {
 }
 
 pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(), Failure> {
-    let file = &args.file;
-    // A pipe cannot be read twice.
-    if file.as_os_str() == "-" || file.metadata().is_ok_and(|found| !found.is_file()) {
-        let why = format!("{} is no regular file; save it as one first", file.display());
-        return Err(Failure::usage(why));
-    }
+    let (opened, file) = open(&args.file)?;
     // Check the whole file before writing any of it.
-    let (mut checked, mut all) = (Source::open(file)?, 0);
+    let (mut checked, mut all) = (Source::new(&opened, file)?, 0);
     while checked.next_key(file)?.is_some() {
         all += 1;
     }
@@ -169,24 +207,61 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
              if it is elsewhere; or add --merge to write over keys of the same name",
         ));
     }
-    let written = write_keys(client, args, all).await;
+    let (done, found) = match checked {
+        Source::Backup(reader) => (
+            format!("{all} keys as of revision {} are restored", reader.revision()),
+            reader.into_setup(),
+        ),
+        Source::Plain(_) => (
+            format!("{all} keys are imported; those with a lease never are"),
+            BackupSetup::default(),
+        ),
+    };
+    let has_setup = !found.settings.is_empty() || !found.access.is_empty();
+    let wants_setup = has_setup && (args.all || !args.merge);
+    let setup = wants_setup.then(|| Setup::new(client, found, args.common.request.timeout));
+    let resume = if wants_setup { "--merge --all" } else { "--merge" };
+    let mut limits_hold = Instant::now();
+    if let Some(setup) = &setup
+        && setup.raise_limits().await
+    {
+        limits_hold = Instant::now() + SETTINGS_DELAY;
+    }
+    let keys = Keys { source: Source::new(&opened, file)?, file, all, resume, limits_hold };
+    let written = write_keys(client, args, keys).await;
     progress("");
     written?;
-    print_message(&match checked {
-        Source::Backup(reader) => format!(
-            "{all} keys as of revision {} are restored; settings and users are not part of a \
-             backup",
-            reader.revision()
-        ),
-        Source::Plain(_) => format!("{all} keys are imported; those with a lease never are"),
-    });
+    print_message(&done);
+    match setup {
+        Some(setup) => setup.finish().await.map_err(|failure| {
+            failure.hint(format!(
+                "the keys are restored; for the rest, run it again with {resume} --skip {all}"
+            ))
+        })?,
+        None if has_setup => {
+            print_message("its users and settings are left out; --all restores those too");
+        }
+        None => {}
+    }
     Ok(())
 }
 
-/// Writes the keys of a file that has `all` keys, except those to skip.
-async fn write_keys(client: &Client, args: &args::Restore, all: u64) -> Result<(), Failure> {
-    let args::Restore { file, skip, holding, common, .. } = args;
-    let mut source = Source::open(file)?;
+/// The keys to restore.
+struct Keys<'a> {
+    source: Source,
+    file: &'a Path,
+    /// How many the file has.
+    all: u64,
+    /// The flags that resume this restore.
+    resume: &'a str,
+    /// Until then, the coordinator may refuse keys by limits that were just raised.
+    limits_hold: Instant,
+}
+
+/// Writes the keys, except those to skip.
+async fn write_keys(client: &Client, args: &args::Restore, keys: Keys<'_>) -> Result<(), Failure> {
+    let args::Restore { skip, holding, common, .. } = args;
+    let Keys { mut source, file, all, resume, limits_hold } = keys;
     let mut done = all.min(*skip);
     for _ in 0..done {
         source.next_key(file)?;
@@ -207,8 +282,16 @@ async fn write_keys(client: &Client, args: &args::Restore, all: u64) -> Result<(
         let puts = batch.into_iter().map(|(key, value)| Operation::Put(Put::of(key, value)));
         let options = ChangeOptions::default().timeout(common.request.timeout);
         let txn = fenced(Txn::of(puts.collect::<Vec<_>>()), holding)?;
-        let committed = client.txn_with(txn, options).await.map_err(|error| {
-            let hint = format!("{done} keys are restored; go on with --merge --skip {done}");
+        let outcome = loop {
+            match client.txn_with(txn.clone(), options).await {
+                Err(Error::Refused(_)) if Instant::now() < limits_hold => {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
+                }
+                outcome => break outcome,
+            }
+        };
+        let committed = outcome.map_err(|error| {
+            let hint = format!("{done} keys are restored; go on with {resume} --skip {done}");
             Failure::from(error).hint(hint)
         })?;
         if unfenced(&committed).is_none() {

@@ -9,6 +9,7 @@ use quorate_client::{
 };
 use serde_json::{Value as Json, json};
 
+use super::time;
 use crate::args::{self, Consistency, Format, Holding, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message};
@@ -35,16 +36,22 @@ pub(crate) fn prefix_range(prefix: &str) -> Range {
 
 pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOutput, Failure> {
     let args::Read { key, at, consistency, common, .. } = args;
-    let get = Get { at: at.map(Revision), ..Get::of(Range::Key(key.as_str().into())) };
+    let options = read_options(common.request, consistency);
+    let at = time::revision(client, at, options).await?;
+    let get = Get { at, ..Get::of(Range::Key(key.as_str().into())) };
     let txn = Txn::of([Operation::Get(get)]);
-    let found = client.query(txn, read_options(common.request, consistency)).await?;
+    let found = client.query(txn, options).await?;
     let Some(item) = found.result.item() else {
         let json = json!({ "key": key, "value": null, "revision": null });
         return Ok(CommandOutput::missing(&key, json).with_origin(origin(&found, "nothing there")));
     };
-    let origin = origin(&found, &format!("revision {}", item.modified));
-    Ok(CommandOutput::text(item.value.as_bytes(), item_json(item, Some(&item.value)))
-        .with_origin(origin))
+    let origin =
+        origin(&found, &format!("revision {} of {}", item.modified, time::local(item.time)));
+    let mut json = item_json(item, Some(&item.value));
+    if common.request.verbose {
+        json["time"] = json!(time::utc(item.time));
+    }
+    Ok(CommandOutput::text(item.value.as_bytes(), json).with_origin(origin))
 }
 
 /// Which node answered a read, for `--verbose`.
@@ -221,9 +228,10 @@ pub(crate) async fn list(
         Some(prefix) => prefix_range(&prefix),
         None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
-    let (at, keys_only) = (args.at.map(Revision), keys || count);
+    let options = read_options(common.request, consistency);
+    let (at, keys_only) = (time::revision(client, args.at, options).await?, keys || count);
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
-    let mut listing = client.list(get, read_options(common.request, consistency));
+    let mut listing = client.list(get, options);
     let mut counted = 0;
     while let Some(items) = listing.next().await? {
         counted += items.len();

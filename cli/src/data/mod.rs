@@ -1,13 +1,16 @@
 //! The commands on keys, which applications and their developers type.
 //!
 //! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands.
-//! * [`value`], [`words`]: how values and lines are written.
+//! * `setup`: what a restore writes besides keys.
+//! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
 mod keys;
 mod txn;
 mod watch;
 pub(crate) mod lock;
 pub(crate) mod backup;
+mod setup;
+mod time;
 pub(crate) mod value;
 pub(crate) mod words;
 
@@ -43,6 +46,9 @@ impl Input {
             }
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
+            Data::Restore(args) if args.file.as_os_str() == "-" && !stdin_is_free => {
+                return Err(Failure::usage("standard input has the commands here; name a file"));
+            }
             _ => {}
         }
         Ok(input)

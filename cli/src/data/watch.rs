@@ -5,9 +5,11 @@ use std::process::{Command, Stdio};
 
 use quorate_client::command::{self, KeyChange, Range, Txn};
 use quorate_client::{Client, Error, ReadOptions, Revision, put_bytes};
+use quorate_protocol::access::Name;
 use serde_json::json;
 
 use super::keys::{first, prefix_range};
+use super::time;
 use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
 use crate::common::output::{escaped, print_data, print_message};
@@ -91,14 +93,18 @@ fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
     let mut text = String::new();
     for change in changes {
         let value = change.item.as_ref().map(|item| item.value.as_bytes());
+        let user = change.user.as_ref().map(Name::as_str);
         text += &match request.format() {
             Format::Text => {
                 let (revision, key) = (change.revision, escaped(change.key.as_bytes()));
                 let value = value.map(|value| format!("\t{}", escaped(value))).unwrap_or_default();
-                format!("{revision}\t{}\t{key}{value}\n", what(change))
+                let (time, user) = (time::local(change.time), user.unwrap_or("-"));
+                format!("{revision}\t{time}\t{user}\t{}\t{key}{value}\n", what(change))
             }
             Format::Json => {
                 let mut line = json!({ "revision": change.revision.0, "change": what(change) });
+                line["time"] = json!(time::utc(change.time));
+                line["user"] = json!(user);
                 put_bytes(&mut line, "key", change.key.as_bytes());
                 if let Some(value) = value {
                     put_bytes(&mut line, "value", value);

@@ -54,7 +54,8 @@ impl Session {
             Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
             Step::Status => {
                 let health = Health::take(&self.client, STATUS_TIMEOUT).await;
-                status::print(&health, self.request.format())?;
+                let costliest = status::costliest(&self.client, &health, STATUS_TIMEOUT).await;
+                status::print(&health, &costliest, self.request.format())?;
                 status::judge(&health)?;
             }
             Step::Kill { node } => control::kill(self.own_cluster()?, node).await?,

@@ -33,6 +33,7 @@ impl Health {
         all["machines"] = json!(self.server().map(|server| server.size));
         all["copies"] = json!(self.server().map(|server| server.copies));
         all["full"] = json!(self.full().is_some());
+        all["access_control"] = json!(self.newest_state().map(|state| state.access_is_on));
         all["risk"] = json!(self.one_copy_risk());
         all["warnings"] = json!(self.warnings());
         all["degraded"] = json!(self.degraded());
@@ -72,6 +73,10 @@ impl Health {
                 "revision": known.map(|status| status.revision.0),
                 "keys": known.map(|status| status.keys),
                 "state_bytes": known.map(|status| status.state_bytes),
+                "memory": known.map(|status| Json::from_iter(status.memory.parts())),
+                "rules": known.map(|status| status.rules),
+                "rules_known": known.map(|status| status.rules_known),
+                "certificate": known.and_then(|status| Some(status.certificate?.to_string())),
                 "needs_copy": known.map(|status| status.needs_copy),
                 "certificate_days": known.and_then(NodeStatus::certificate_days),
             })

@@ -48,6 +48,13 @@ impl Health {
         }
     }
 
+    /// The status of the node whose state is furthest, if any has one.
+    pub fn newest_state(&self) -> Option<&NodeStatus> {
+        let all = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+        all.filter(|status| !status.needs_copy)
+            .max_by_key(|status| (status.incarnation, status.applied))
+    }
+
     pub fn of(mut found: ClusterStatus) -> Self {
         let view = newest_view(&found);
         if let Ok((_, server)) = &found.server {

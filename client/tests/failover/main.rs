@@ -45,7 +45,7 @@ async fn node(
             return usual;
         }
         match request {
-            KvRequest::Change { change: asked } => change(seen.note(&asked)),
+            KvRequest::Change { change: asked, .. } => change(seen.note(&asked)),
             KvRequest::Read { .. } => found(1),
             _ => Do::Hold,
         }
@@ -172,7 +172,7 @@ async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
     let fake = {
         let (known, seen) = (known.clone(), seen.clone());
         fake::node(move |request| {
-            if let KvRequest::Change { change } = &request {
+            if let KvRequest::Change { change, .. } = &request {
                 seen.note(change);
             }
             usual(&request, &known.lock().unwrap()).unwrap_or(Do::Hold)
@@ -280,7 +280,7 @@ async fn a_list_goes_on_after_an_empty_page_at_the_key_that_it_names() {
     let known = known();
     let said = known.clone();
     let node = fake::node(move |request| {
-        let KvRequest::Read { read } = &request else {
+        let KvRequest::Read { read, .. } = &request else {
             return usual(&request, &said.lock().unwrap()).unwrap();
         };
         let [Operation::Get(get)] = &read.txn.then[..] else { panic!("{read:?}") };

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use quorate_golden_scripts::print;
-use quorate_protocol::command::{Command, Operation, Put};
+use quorate_protocol::command::{Answer, Command, Operation, Put};
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{ChangeReply, KeepAliveReply, KvResponse, ReadReply, Refused};
@@ -75,12 +75,17 @@ fn entries(batch: &Bytes) -> String {
 fn entry(entry: &Entry) -> String {
     let command = match &entry.command {
         Command::Barrier(_) => "barrier".to_owned(),
+        Command::Txn(txn) if txn.then.is_empty() => format!("compare x{}", txn.compares.len()),
         Command::Txn(txn) => txn.then.iter().map(operation).collect::<Vec<_>>().join(" "),
         Command::Grant { lease, ttl } => format!("grant {lease} {ttl}"),
         Command::Revoke { lease, .. } => format!("revoke {lease}"),
         Command::Compact { revision } => format!("compact r{revision}"),
+        Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
+        Command::RaiseRules { to } => format!("raise the rules to {to}"),
     };
-    format!("{} {command}", entry.id)
+    let time = if entry.time.0 > 0 { format!(" at {}", entry.time.0) } else { String::new() };
+    let user = entry.author.who.name().map(|user| format!(" by {user}")).unwrap_or_default();
+    format!("{} {command}{time}{user}", entry.id)
 }
 
 fn operation(operation: &Operation) -> String {
@@ -105,6 +110,11 @@ fn reply(reply: &KvResponse) -> String {
         }
         KvResponse::Change(ChangeReply::Unknown) => "unknown".to_owned(),
         KvResponse::Change(ChangeReply::Expired { now }) => format!("expired at {now}"),
+        KvResponse::Read(ReadReply::Served { answer: Answer::Txn(it), .. })
+            if it.results.len() > 1 =>
+        {
+            format!("{} results", it.results.len())
+        }
         KvResponse::Read(ReadReply::Served { answer, applied, .. }) => {
             format!("{} applied {applied}", print::answer(answer))
         }
@@ -123,6 +133,7 @@ fn refused(why: &Refused) -> String {
             });
             format!("no majority: {}", holders.collect::<Vec<_>>().join(", "))
         }
+        Refused::Denied(denial) => format!("denied: {}", denial.brief()),
         other => format!("refused: {other}"),
     }
 }

@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use quorate_golden_scripts::{Args, ScriptResult, list};
-use quorate_protocol::command::Command;
+use quorate_protocol::command::RULES;
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
-use quorate_protocol::rpc::kv::ChangeReply;
+use quorate_protocol::time::Timestamp;
 use quorate_store::Store;
 
 use crate::effect::Effect;
-use crate::event::{OwnReplica, Sequence};
+use crate::event::{EntryApplied, OwnReplica, Sequence};
 
 /// An append that the script has not answered yet.
 #[derive(Clone, Copy)]
@@ -36,6 +36,7 @@ pub(super) struct World {
     pub(super) promised: Promise,
     pub(super) state_bytes_max: u64,
     pub(super) room: bool,
+    pub(super) time: Timestamp,
     sent: BTreeMap<NodeId, VecDeque<Sent>>,
 }
 
@@ -50,6 +51,7 @@ impl World {
             promised: Promise::default(),
             state_bytes_max: u64::MAX,
             room: true,
+            time: Timestamp(0),
             sent: BTreeMap::new(),
         }
     }
@@ -86,6 +88,8 @@ impl World {
             promised: self.promised,
             has_room: self.room,
             state_bytes_max: self.state_bytes_max,
+            rules_known: RULES,
+            time: self.time,
         }
     }
 
@@ -129,16 +133,14 @@ impl World {
     }
 
     /// Applies the log up to `through`, by default as far as it is committed.
-    pub(super) fn apply(
-        &mut self,
-        through: Option<EntryId>,
-    ) -> (EntryId, Vec<(EntryId, ChangeReply)>) {
+    pub(super) fn apply(&mut self, through: Option<EntryId>) -> (EntryId, Vec<EntryApplied>) {
         let through = through.unwrap_or(self.committed);
         let mut replies = Vec::new();
-        for Entry { id: entry_id, token, command } in self.log.iter().cloned() {
+        for entry in &self.log {
+            let entry_id = entry.id;
             if entry_id.index > self.store.applied().index && entry_id <= through {
-                let applied = self.store.apply(entry_id, token, command).unwrap();
-                replies.push((entry_id, applied.reply()));
+                let reply = self.store.apply(entry.clone()).unwrap().reply();
+                replies.push(EntryApplied { entry_id, reply, cost: self.store.entry_cost() });
             }
         }
         (self.store.applied(), replies)
@@ -161,7 +163,7 @@ fn state_at(entry_id: EntryId) -> Store {
     let mut store = Store::new();
     for index in 1..=entry_id.index.0 {
         let entry_id = EntryId { epoch: entry_id.epoch, index: Index(index) };
-        store.apply(entry_id, None, Command::Barrier(Box::default()));
+        store.apply(Entry::barrier(entry_id));
     }
     store
 }

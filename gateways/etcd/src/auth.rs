@@ -1,171 +1,175 @@
-//! Authentication and authorization of callers.
+//! Finds out who calls, before anything of the request is read.
 //!
-//! A caller authenticates with the certificate of its connection, or with a token that it got for a password.
-//! The access rules are those of this machine's node.
+//! A caller authenticates with the certificate of its connection, or with a token that it got for a password. The store
+//! is asked once whether it lets the caller in, and that is remembered until it refuses a request. So what is remembered
+//! here grants nothing: the store checks each request again.
 
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_client::command::{Command, Range, Txn};
-use quorate_protocol::access::{AUDIT, Access, Principal};
-use quorate_transport::KnownCluster;
-use quorate_transport::password::{self, PasswordKey};
+use quorate_client::{Level, ReadOptions, Revision};
+use quorate_protocol::access::{Name, Principal, Proof, User};
+use quorate_protocol::metrics::now_ms;
+use quorate_transport::{audit, password};
 
-use crate::errors;
+use crate::body::CALL_BYTES;
+use crate::caller::Caller;
 use crate::status::Status;
+use crate::{TIMEOUT, errors};
 
 /// How long a token is valid. After that etcd's clients log in again by themselves.
-const TOKEN_LASTS: Duration = Duration::from_secs(24 * 3_600);
+const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
 
-/// Identifies callers, and has the access rules.
+/// How many callers are remembered. With one more, all are forgotten.
+const KNOWN_MAX: usize = 1 << 14;
+
+/// The owner of the connection's certificate, and the token of the request.
+pub(crate) type Credentials = (Principal, Option<String>);
+
+/// After this time the store is asked again about a user's login, before the body of a call is read.
+const CHECK_LASTS_MS: u64 = 1_000;
+
+/// A caller that the store has let in.
+#[derive(Clone, Debug)]
+struct Admitted {
+    caller: Arc<Caller>,
+    /// When its token expires.
+    until_ms: u64,
+    checked_ms: u64,
+}
+
+type Known = HashMap<Credentials, Admitted>;
+
 #[derive(Debug)]
 pub(crate) struct Auth {
-    cluster: KnownCluster,
-    /// Whether callers must authenticate even if there are no users.
-    needs_login: bool,
+    /// The gateway itself, with the rights of a machine. For logins, and for what needs none.
+    pub(crate) gateway: Arc<Caller>,
+    known: Mutex<Known>,
 }
 
 impl Auth {
-    pub(crate) fn new(cluster: KnownCluster, needs_login: bool) -> Self {
-        Self { cluster, needs_login }
+    pub(crate) fn new(gateway: Arc<Caller>) -> Self {
+        Self { gateway, known: Mutex::default() }
     }
 
-    /// The cluster id, cut to the 64 bits of etcd.
-    pub(crate) fn cluster(&self) -> u64 {
-        u64::try_from(self.cluster.id().0 & u128::from(u64::MAX)).unwrap_or_default()
-    }
-
-    /// The rules in force. Fails until the node has joined a cluster.
-    pub(crate) fn rules(&self) -> Result<Arc<Access>, Status> {
-        self.cluster.access().ok_or_else(errors::timed_out)
-    }
-
-    /// Derives the key of a password. That is slow on purpose, so it runs on a thread of its own.
-    pub(crate) async fn derive(
+    /// Returns a token for a password. Every machine can check it, and a new password ends it.
+    pub(crate) async fn log_in(
         &self,
-        user: String,
-        password: String,
-    ) -> Result<PasswordKey, Status> {
-        let cluster = self.cluster.id();
-        let derive = move || PasswordKey::derive(cluster, &user, &password);
-        tokio::task::spawn_blocking(derive).await.map_err(|_| errors::timed_out())
-    }
-
-    /// Returns a token for a password. Every machine can check it, and a new password invalidates it.
-    pub(crate) async fn log_in(&self, user: String, password: String) -> Result<String, Status> {
-        let rules = self.rules()?;
-        if !rules.is_on() {
+        name: &str,
+        password: &str,
+        from: IpAddr,
+    ) -> Result<String, Status> {
+        if !self.is_on().await? {
             return Err(errors::auth_off());
         }
-        let key = self.derive(user.clone(), password).await?;
-        if !key.is_of(&user, &rules) {
-            tracing::warn!(target: AUDIT, user, "wrong password");
-            return Err(errors::bad_password());
-        }
-        let until = now() + TOKEN_LASTS.as_secs();
-        let mac = password::mac(&key.hash(), &format!("{user} {until}"));
-        Ok(format!("{user}.{until}.{mac:x}"))
+        let found = self.gateway.client.log_in((name, password), from, options()).await;
+        let (_, user) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
+        let claim = format!("{name}.{}.{}", user.password_set_at, now_ms() + TOKEN_LASTS_MS);
+        let mac = sign(&user, &claim).ok_or_else(errors::bad_password)?;
+        Ok(format!("{claim}.{mac:x}"))
     }
 
-    /// The caller of a request, authenticated by its token or its connection.
-    pub(crate) fn caller(&self, peer: &Principal, token: Option<&str>) -> Result<Caller, Status> {
-        let rules = self.rules()?;
-        let is_on = rules.is_on();
-        let who = match token.filter(|_| is_on) {
-            Some(token) => user_of(&rules, token).ok_or_else(|| {
-                tracing::warn!(target: AUDIT, "a token is forged or no longer valid");
-                errors::bad_token()
-            })?,
-            None => peer.clone(),
-        };
-        if (is_on || self.needs_login) && who == Principal::Unknown {
-            return Err(errors::no_user());
+    pub(crate) async fn is_on(&self) -> Result<bool, Status> {
+        self.gateway.client.access_is_on(options()).await.map_err(errors::of)
+    }
+
+    /// The caller, if the store has let it in before.
+    pub(crate) async fn known(&self, credentials: &Credentials) -> Option<Arc<Caller>> {
+        let Admitted { caller, until_ms, checked_ms } = self.lock().get(credentials).cloned()?;
+        if caller.who.name().is_some() && now_ms().abs_diff(checked_ms) > CHECK_LASTS_MS {
+            let _waits = caller.budget.try_hold(CALL_BYTES)?;
+            let checked = Box::pin(caller.client.check_login(options().level(Level::Weak))).await;
+            if checked.is_err() {
+                self.lock().remove(credentials);
+                return None;
+            }
+            self.lock().get_mut(credentials)?.checked_ms = now_ms();
         }
-        let caller = Caller { cluster: self.cluster.clone(), who };
-        caller.may_call()?;
+        (now_ms() < until_ms).then_some(caller)
+    }
+
+    /// Asks the store whether it lets a caller in.
+    pub(crate) async fn admit(&self, credentials: &Credentials) -> Result<Arc<Caller>, Status> {
+        let (peer, token) = credentials;
+        let (who, until_ms) = match token {
+            None => (peer.clone(), u64::MAX),
+            Some(token) => match self.user_of(token).await? {
+                Some(user) => user,
+                // Clients keep sending their token after access control was turned off.
+                None if !self.is_on().await? => (peer.clone(), u64::MAX),
+                None => {
+                    audit::refusal(&Principal::Stranger, "a token is forged or no longer valid");
+                    return Err(errors::bad_token());
+                }
+            },
+        };
+        let caller = Caller::new(who, &self.gateway.client, self.gateway.machine.clone());
+        // Weak, so that it works without a majority.
+        caller.client.check_login(options().level(Level::Weak)).await.map_err(errors::of)?;
+        let mut known = self.lock();
+        if known.len() >= KNOWN_MAX {
+            known.clear();
+        }
+        known.insert(
+            credentials.clone(),
+            Admitted { caller: caller.clone(), until_ms, checked_ms: now_ms() },
+        );
         Ok(caller)
     }
-}
 
-/// The user of a token, if the token is valid.
-fn user_of(rules: &Access, token: &str) -> Option<Principal> {
-    let (user, rest) = token.split_once('.')?;
-    let (until, mac) = rest.split_once('.')?;
-    let password = rules.users.get(user)?.password?;
-    let is_good = password::mac(&password, &format!("{user} {until}"))
-        == u128::from_str_radix(mac, 16).ok()?;
-    (is_good && until.parse::<u64>().ok()? > now()).then(|| Principal::User(user.to_owned()))
-}
-
-/// The seconds since 1970.
-fn now() -> u64 {
-    SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
-}
-
-/// An authenticated caller. Each check uses the rules in force at that moment.
-#[derive(Clone)]
-pub(crate) struct Caller {
-    cluster: KnownCluster,
-    who: Principal,
-}
-
-impl Caller {
-    /// Fails if the user was removed. The user's certificate is still valid then.
-    pub(crate) fn may_call(&self) -> Result<(), Status> {
-        self.check(|rules| (!rules.knows(&self.who)).then(|| (Range::all(), false)))
-    }
-
-    pub(crate) fn may(&self, command: &Command) -> Result<(), Status> {
-        self.check(|rules| rules.denies(&self.who, command))
-    }
-
-    pub(crate) fn may_txn(&self, txn: &Txn) -> Result<(), Status> {
-        self.check(|rules| rules.denies_txn(&self.who, txn))
-    }
-
-    pub(crate) fn may_read(&self, range: &Range) -> Result<(), Status> {
-        self.check(|rules| (!rules.allows(&self.who, range, false)).then(|| (range.clone(), false)))
-    }
-
-    pub(crate) fn may_write(&self, range: &Range) -> Result<(), Status> {
-        self.check(|rules| (!rules.allows(&self.who, range, true)).then(|| (range.clone(), true)))
-    }
-
-    pub(crate) fn may_administer(&self) -> Result<(), Status> {
-        self.check(|rules| (!rules.is_administrator(&self.who)).then(|| (Range::all(), true)))
-    }
-
-    fn check(&self, denied: impl Fn(&Access) -> Option<(Range, bool)>) -> Result<(), Status> {
-        let rules = self.cluster.access().ok_or_else(errors::timed_out)?;
-        let Some((keys, writes)) = denied(&rules) else { return Ok(()) };
-        tracing::warn!(target: AUDIT, who = %self.who, %keys, writes, "denied");
-        Err(errors::denied())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_protocol::access::{AccessChange, ROOT};
-    use quorate_protocol::settings::Settings;
-
-    use super::*;
-    use crate::status::Code;
-
-    #[test]
-    fn the_certificate_of_a_removed_user_is_refused() {
-        let (cluster, mut settings) = (KnownCluster::default(), Settings::default());
-        let auth = Auth::new(cluster.clone(), true);
-        for user in [ROOT, "alice"] {
-            let user = AccessChange::SetUser { user: user.to_owned(), password: None };
-            settings.change_access(user).unwrap();
-        }
-        cluster.apply_settings(&settings);
-        let alice = Principal::User("alice".to_owned());
-        let caller = auth.caller(&alice, None).unwrap();
-        settings.change_access(AccessChange::RemoveUser { user: "alice".to_owned() }).unwrap();
-        cluster.apply_settings(&settings);
-        for refused in [caller.may_call(), auth.caller(&alice, None).map(drop)] {
-            assert_eq!(refused.unwrap_err().code, Code::PermissionDenied);
+    /// Forgets a caller if a call failed because of its login.
+    pub(crate) fn note_failure(&self, credentials: &Credentials, status: &Status) {
+        if [errors::bad_token(), errors::no_user()].iter().any(|it| it.message == status.message) {
+            self.lock().remove(credentials);
         }
     }
+
+    /// The user of a token and when it expires, if it is valid.
+    async fn user_of(&self, token: &str) -> Result<Option<(Principal, u64)>, Status> {
+        let Some(Token { claim, name, set_at, until_ms, mac }) = Token::parse(token) else {
+            return Ok(None);
+        };
+        let user = self.gateway.client.user(&name, options()).await.map_err(errors::of)?;
+        let is_valid =
+            user.is_some_and(|user| sign(&user, claim) == Some(mac)) && now_ms() < until_ms;
+        Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `NAME.SET_AT.UNTIL_MS.MAC`
+struct Token<'a> {
+    /// All but the last part.
+    claim: &'a str,
+    name: Name,
+    /// The revision at which the password was set.
+    set_at: Revision,
+    until_ms: u64,
+    mac: u128,
+}
+
+impl<'a> Token<'a> {
+    fn parse(token: &'a str) -> Option<Self> {
+        let (claim, mac) = token.rsplit_once('.')?;
+        let mut parts = claim.split('.');
+        Some(Self {
+            claim,
+            name: parts.next()?.parse().ok()?,
+            set_at: parts.next()?.parse().ok()?,
+            until_ms: parts.next()?.parse().ok()?,
+            mac: u128::from_str_radix(mac, 16).ok()?,
+        })
+    }
+}
+
+fn sign(user: &User, claim: &str) -> Option<u128> {
+    Some(password::mac(&user.password?.hash, claim))
+}
+
+fn options() -> ReadOptions {
+    ReadOptions::default().timeout(TIMEOUT)
 }

@@ -4,22 +4,23 @@ use std::sync::Arc;
 
 use quorate_client::command::{Get, Range};
 use quorate_client::{ClusterStatus, ReadOptions, Revision};
+use quorate_protocol::access::AUDIT;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::view::Registration;
 use ring::digest::{Context, SHA256};
 
-use crate::auth::Caller;
+use crate::caller::Caller;
 use crate::convert::{signed, unsigned};
 use crate::rpc::{Replies, Requests};
 use crate::status::{Code, Status};
-use crate::{Backend, TIMEOUT, VERSION, errors, pb};
+use crate::{TIMEOUT, VERSION, errors, pb};
 
 /// The length of a snapshot without its checksum is a multiple of this.
 const PAGE_BYTES: usize = 512;
 
-impl Backend {
+impl Caller {
     /// A hash of all keys at a revision.
     async fn hash_at(&self, at: Revision) -> Result<u32, Status> {
         let get = Get { at: Some(at), ..Get::of(Range::all()) };
@@ -39,7 +40,7 @@ impl Backend {
         let ClusterStatus { server, nodes, .. } = self.client.status(TIMEOUT / 5).await;
         let server = server.ok().map(|(_, server)| server);
         let view = server.as_ref().and_then(|server| server.active.as_ref());
-        let scheme = if self.has_tls { "https" } else { "http" };
+        let scheme = if self.machine.has_tls { "https" } else { "http" };
         let members = nodes.iter().filter_map(|report| {
             let node = report.node?;
             let known = server.as_ref().and_then(|server| server.nodes.get(&node));
@@ -47,7 +48,7 @@ impl Backend {
             let host = address.rsplit_once(':').map_or("", |(host, _)| host);
             // If it does not answer, assume the port of this machine.
             let port = report.status.as_ref().ok().and_then(|status| status.etcd_port);
-            let port = port.unwrap_or(self.port);
+            let port = port.unwrap_or(self.machine.port);
             Some(pb::Member {
                 id: u64::from(node.0),
                 name: node.to_string(),
@@ -61,51 +62,47 @@ impl Backend {
 }
 
 pub(crate) async fn list(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     _: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
-    let (header, members) = (backend.newest_header().await?, backend.members().await);
+    let (header, members) = (caller.newest_header().await?, caller.members().await);
     Ok(pb::MemberListResponse { header, members })
 }
 
 pub(crate) async fn remove(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     pb::MemberRemoveRequest { id }: pb::MemberRemoveRequest,
 ) -> Result<pb::MemberRemoveResponse, Status> {
-    caller.may_administer()?;
+    caller.check_administrator().await?;
     let node = u32::try_from(id).map(NodeId).map_err(|_| errors::member_not_found())?;
-    let status = backend.client.status(TIMEOUT).await.server;
+    let status = caller.client.status(TIMEOUT).await.server;
     let (_, status) = status.map_err(|_| errors::timed_out())?;
     let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
     let (server, nodes) = (status.seat_beside(address), status.nodes.at(address));
-    let removed =
-        backend.client.admin(AdminCommand::RemoveMachine { server, nodes }, TIMEOUT).await;
+    let removed = caller.client.admin(AdminCommand::RemoveMachine { server, nodes }, TIMEOUT).await;
     removed.map_err(errors::of_admin)?;
-    let (header, members) = (backend.newest_header().await?, backend.members().await);
+    // The registry only knows that a machine asked.
+    tracing::info!(target: AUDIT, who = %caller.who, what = format!("remove {node}"), "changed");
+    let (header, members) = (caller.newest_header().await?, caller.members().await);
     Ok(pb::MemberRemoveResponse { header, members })
 }
 
 pub(crate) async fn add(
-    _: Arc<Backend>,
-    _: Caller,
+    _: Arc<Caller>,
     _: pb::MemberAddRequest,
 ) -> Result<pb::MemberAddResponse, Status> {
     Err(not_needed("a machine that is started joins by itself"))
 }
 
 pub(crate) async fn update(
-    _: Arc<Backend>,
-    _: Caller,
+    _: Arc<Caller>,
     _: pb::MemberUpdateRequest,
 ) -> Result<pb::MemberUpdateResponse, Status> {
     Err(not_needed("a machine reports its new address by itself"))
 }
 
 pub(crate) async fn promote(
-    _: Arc<Backend>,
-    _: Caller,
+    _: Arc<Caller>,
     _: pb::MemberPromoteRequest,
 ) -> Result<pb::MemberPromoteResponse, Status> {
     Err(not_needed("a machine counts as soon as it has caught up"))
@@ -118,24 +115,22 @@ fn not_needed(what: &str) -> Status {
 
 /// There are no alarms: a full store refuses writes until there is room again.
 pub(crate) async fn alarm(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     _: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
-    Ok(pb::AlarmResponse { header: backend.newest_header().await?, alarms: Vec::new() })
+    Ok(pb::AlarmResponse { header: caller.newest_header().await?, alarms: Vec::new() })
 }
 
 pub(crate) async fn status(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
-    let node = backend.client.status_of(&backend.node, TIMEOUT / 5).await;
+    let node = caller.client.status_of(&caller.machine.node, TIMEOUT / 5).await;
     let node = node.map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
     let leader = node.view.as_ref().map(|view| u64::from(view.coordinator.0));
     let epoch = node.view.as_ref().map_or(0, |view| view.epoch.0);
     let header = pb::ResponseHeader {
-        cluster_id: backend.auth.cluster(),
+        cluster_id: caller.cluster_id(),
         member_id: node.node.map_or(0, |node| u64::from(node.0)),
         revision: signed(node.revision.0),
         raft_term: epoch,
@@ -156,36 +151,33 @@ pub(crate) async fn status(
 
 /// Does nothing: the state is in memory.
 pub(crate) async fn defragment(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
-    Ok(pb::DefragmentResponse { header: backend.newest_header().await? })
+    Ok(pb::DefragmentResponse { header: caller.newest_header().await? })
 }
 
 pub(crate) async fn hash(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: pb::HashRequest,
 ) -> Result<pb::HashResponse, Status> {
-    caller.may_administer()?;
-    let (newest, header) = backend.newest().await?;
-    let hash = backend.hash_at(newest).await?;
+    caller.check_administrator().await?;
+    let (newest, header) = caller.newest().await?;
+    let hash = caller.hash_at(newest).await?;
     Ok(pb::HashResponse { header: Some(header), hash })
 }
 
 pub(crate) async fn hash_kv(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::HashKvRequest,
 ) -> Result<pb::HashKvResponse, Status> {
-    caller.may_administer()?;
-    let (newest, header) = backend.newest().await?;
+    caller.check_administrator().await?;
+    let (newest, header) = caller.newest().await?;
     let wanted = Revision(unsigned(request.revision));
     let at = if wanted == Revision(0) { newest } else { wanted };
     Ok(pb::HashKvResponse {
         header: Some(header),
-        hash: backend.hash_at(at).await?,
+        hash: caller.hash_at(at).await?,
         compact_revision: 0,
         hash_revision: signed(at.0),
     })
@@ -193,13 +185,12 @@ pub(crate) async fn hash_kv(
 
 /// A backup for `quorate restore`, in the format that `etcdctl snapshot save` expects.
 pub(crate) async fn snapshot(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: Requests<pb::SnapshotRequest>,
     replies: Replies<pb::SnapshotResponse>,
 ) -> Result<(), Status> {
-    caller.may_administer()?;
-    let header = backend.newest_header().await?;
+    caller.check_administrator().await?;
+    let header = caller.newest_header().await?;
     // The size is not known in advance, so this only says whether something remains.
     let part = |blob: Vec<u8>, is_last: bool| pb::SnapshotResponse {
         header,
@@ -208,7 +199,7 @@ pub(crate) async fn snapshot(
         version: VERSION.to_owned(),
     };
     let options = ReadOptions::default().timeout(TIMEOUT);
-    let mut backup = backend.client.backup(Range::all(), options);
+    let mut backup = caller.client.backup(Range::all(), None, options);
     let (mut digest, mut bytes) = (Context::new(&SHA256), 0);
     while let Some(lines) = backup.next().await.map_err(errors::of)? {
         digest.update(&lines);

@@ -1,7 +1,8 @@
 //! The errors of etcd. Its clients compare codes and texts.
 
 use quorate_client::command::CommandError;
-use quorate_client::{Error, OperatorError, Refused};
+use quorate_client::{Denial, Error, OperatorError, Refused};
+use quorate_protocol::access::AccessError;
 
 use crate::status::{Code, Status};
 
@@ -42,6 +43,8 @@ errors! {
     no_root: FailedPrecondition, "etcdserver: root user does not exist";
     not_leader: Unknown, "election: not leader";
     no_leader: Unknown, "election: no leader";
+    too_many_requests: ResourceExhausted, "etcdserver: too many requests";
+    unread: Unavailable, "etcdserver: a response was dropped, because this user has too many unread ones; a change may have been made";
     timed_out: Unavailable, "etcdserver: request timed out";
 }
 
@@ -50,7 +53,9 @@ pub(crate) fn of(error: Error) -> Status {
     match error {
         Error::Failed(failure) => of_failure(&failure),
         Error::Compacted { .. } => compacted(),
-        Error::Refused(Refused::Denied { .. }) => denied(),
+        Error::Refused(Refused::Denied(Denial::NoLogin)) => no_user(),
+        Error::Refused(Refused::Denied(Denial::LoginEnded { .. })) => bad_token(),
+        Error::Refused(Refused::Denied(_)) => denied(),
         Error::Refused(Refused::Full { .. }) => no_space(),
         Error::Refused(refused) => Status::new(Code::InvalidArgument, refused.to_string()),
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. } => timed_out(),
@@ -74,5 +79,14 @@ fn of_failure(failure: &CommandError) -> Status {
         CommandError::LeaseExists { .. } => lease_exists(),
         CommandError::NoKey { .. } => key_not_found(),
         CommandError::ChangedTwice { .. } => duplicate_key(),
+        CommandError::TooManyLeases => Status::new(Code::ResourceExhausted, failure.to_string()),
+        CommandError::Access(AccessError::NoUser(_)) => no_such_user(),
+        CommandError::Access(AccessError::NoRole(_)) => no_such_role(),
+        CommandError::Access(AccessError::UserExists(_)) => user_exists(),
+        CommandError::Access(AccessError::RoleExists(_)) => role_exists(),
+        CommandError::Access(AccessError::RoleNotHeld(_)) => role_not_granted(),
+        CommandError::Access(AccessError::NoGrant(_)) => not_granted(),
+        CommandError::Access(AccessError::NoRoot) => no_root(),
+        CommandError::Access(AccessError::Invalid(why)) => Status::new(Code::InvalidArgument, why),
     }
 }

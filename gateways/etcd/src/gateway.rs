@@ -7,8 +7,10 @@ use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
+use quorate_client::command::OPERATIONS_MAX;
 use serde_json::json;
 
+use crate::errors;
 use crate::frame::frame;
 use crate::status::{Code, Status, bad_request};
 
@@ -29,6 +31,10 @@ pub(crate) fn method(path: &str) -> MethodDescriptor {
 
 /// Converts any number of requests from JSON to gRPC frames.
 pub(crate) fn decode(method: &MethodDescriptor, bytes: &[u8]) -> Result<BytesMut, Status> {
+    // Each object becomes a message of hundreds of bytes. An operation has up to three, and base64 has no braces.
+    if bytes.iter().filter(|byte| **byte == b'{').count() > 3 * OPERATIONS_MAX {
+        return Err(errors::too_many_operations());
+    }
     let mut frames = BytesMut::new();
     let mut texts = serde_json::Deserializer::from_slice(bytes);
     while texts.end().is_err() {

@@ -3,20 +3,21 @@
 use std::sync::Arc;
 
 use quorate_client::command::{
-    Answer, Command, Get, GetResult, Operation, OperationResult, Range, Txn, TxnResult,
+    Answer, Command, Get, GetResult, Item, Operation, OperationResult, Range, Txn, TxnResult,
 };
 use quorate_client::{ChangeOptions, EntryId, Error, Level, ReadOptions, Revision};
 use quorate_protocol::ids::NodeId;
+use tokio::sync::Semaphore;
 
-use crate::auth::Caller;
+use crate::caller::Caller;
 use crate::convert::{self, unsigned};
 use crate::status::Status;
-use crate::{Backend, TIMEOUT, errors, pb};
+use crate::{TIMEOUT, errors, pb};
 
 /// The most bytes of one range.
 const RANGE_BYTES_MAX: usize = 128 << 20;
 
-impl Backend {
+impl Caller {
     /// Runs a transaction, as a read if it changes nothing. Returns its outcome and the response header.
     pub(crate) async fn run(
         &self,
@@ -45,8 +46,13 @@ impl Backend {
 
     /// The newest revision, confirmed by a majority.
     pub(crate) async fn newest(&self) -> Result<(Revision, pb::ResponseHeader), Status> {
-        let (result, header) = self.run(revision_only(None), false).await?;
+        let (result, header) = self.run(Txn::default(), false).await?;
         Ok((result.revision, header))
+    }
+
+    /// Asks the store whether the caller is an administrator.
+    pub(crate) async fn check_administrator(&self) -> Result<(), Status> {
+        self.client.check_administrator(read_options(false)).await.map_err(errors::of)
     }
 
     /// The header of a response that does not depend on keys.
@@ -55,14 +61,18 @@ impl Backend {
     }
 }
 
-fn read_options(serializable: bool) -> ReadOptions {
+pub(crate) fn read_options(serializable: bool) -> ReadOptions {
     let level = if serializable { Level::Weak } else { Level::Majority };
     ReadOptions::default().level(level).timeout(TIMEOUT)
 }
 
-/// Reads no key: only the revision of the answer matters, and whether `at` can be read.
-fn revision_only(at: Option<Revision>) -> Txn {
-    Txn::of([Operation::Get(Get { at, limit: Some(0), ..Get::of(Range::Key("\0".into())) })])
+/// Reads no key: it only matters whether `at` can be read.
+fn revision_only(at: Revision) -> Txn {
+    Txn::of([Operation::Get(Get {
+        at: Some(at),
+        limit: Some(0),
+        ..Get::of(Range::Key("\0".into()))
+    })])
 }
 
 fn single_result(result: TxnResult) -> Result<OperationResult, Status> {
@@ -70,43 +80,46 @@ fn single_result(result: TxnResult) -> Result<OperationResult, Status> {
 }
 
 pub(crate) async fn range(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::RangeRequest,
 ) -> Result<pb::RangeResponse, Status> {
     let get = convert::get(&request)?;
-    caller.may_read(&get.range)?;
     let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
     let options = read_options(request.serializable);
     // In pages, because etcd's clients expect longer lists than one transaction can return.
-    let mut listing = backend.client.list(get, options);
+    let mut listing = caller.client.list(get, options);
     let mut items = listing.next().await.map_err(errors::of)?.unwrap_or_default();
-    let _permit = match !listing.is_complete() && items.len() < limit {
-        true => backend.long_lists.acquire().await.ok(),
-        false => None,
-    };
+    let size = |page: &[Item]| page.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>();
+    let own;
+    let mut permits = Vec::new();
+    if !listing.is_complete() && items.len() < limit {
+        let _waits = caller.budget.try_hold(size(&items)).ok_or_else(errors::too_many_requests)?;
+        if caller.who.is_limited() {
+            own = caller.machine.long_list_of.get(caller.who.account(), || Semaphore::new(1));
+            permits.push(own.acquire().await);
+        }
+        permits.push(caller.machine.long_lists.acquire().await);
+    }
     let mut bytes = 0;
     while let Some(page) = listing.next().await.map_err(errors::of)? {
-        bytes += page.iter().map(|item| item.key.len() + item.value.len()).sum::<usize>();
+        bytes += size(&page);
         if bytes > RANGE_BYTES_MAX {
             return Err(errors::range_too_large());
         }
         items.extend(page);
     }
     let first = listing.first().ok_or_else(errors::timed_out)?;
-    let header = Some(backend.header(first.result.revision, first.applied, first.by));
+    let header = Some(caller.header(first.result.revision, first.applied, first.by));
     let got = GetResult { items, more: listing.more(), count: listing.count(), next: None };
     Ok(pb::RangeResponse { header, ..convert::got(&request, got) })
 }
 
 pub(crate) async fn put(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::PutRequest,
 ) -> Result<pb::PutResponse, Status> {
     let txn = Txn::of([Operation::Put(convert::put(request)?)]);
-    caller.may_txn(&txn)?;
-    let (result, header) = backend.run(txn, false).await?;
+    let (result, header) = caller.run(txn, false).await?;
     let OperationResult::Put { previous } = single_result(result)? else {
         return Err(errors::timed_out());
     };
@@ -115,13 +128,11 @@ pub(crate) async fn put(
 }
 
 pub(crate) async fn delete_range(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::DeleteRangeRequest,
 ) -> Result<pb::DeleteRangeResponse, Status> {
     let txn = Txn::of([Operation::Delete(convert::delete(&request)?)]);
-    caller.may_txn(&txn)?;
-    let (result, header) = backend.run(txn, false).await?;
+    let (result, header) = caller.run(txn, false).await?;
     let OperationResult::Delete { count, previous } = single_result(result)? else {
         return Err(errors::timed_out());
     };
@@ -129,37 +140,34 @@ pub(crate) async fn delete_range(
 }
 
 pub(crate) async fn txn(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::TxnRequest,
 ) -> Result<pb::TxnResponse, Status> {
     let txn = convert::txn(request.clone())?;
-    caller.may_txn(&txn)?;
-    let (result, header) = backend.run(txn, false).await?;
+    let (result, header) = caller.run(txn, false).await?;
     Ok(convert::result(&request, result.succeeded, result.results, &header))
 }
 
 pub(crate) async fn compact(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::CompactionRequest,
 ) -> Result<pb::CompactionResponse, Status> {
     let revision = Revision(unsigned(request.revision));
     let command = Command::Compact { revision };
-    caller.may(&command)?;
-    let (newest, header) = backend.newest().await?;
+    caller.check_administrator().await?;
+    let (newest, header) = caller.newest().await?;
     if revision > newest {
         return Err(errors::future());
     }
     // If the revision before it cannot be read, this one was compacted already.
     let before = Revision(revision.0.saturating_sub(1));
-    match backend.client.query(revision_only(Some(before)), ReadOptions::default()).await {
+    match caller.client.query(revision_only(before), ReadOptions::default()).await {
         Ok(_) => {}
         // There is no revision before the first one.
         Err(Error::Failed(_)) if revision.0 <= 1 => {}
         Err(Error::Failed(_)) => return Err(errors::compacted()),
         Err(error) => return Err(errors::of(error)),
     }
-    backend.command(command).await?;
+    caller.command(command).await?;
     Ok(pb::CompactionResponse { header: Some(header) })
 }

@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::LeaseId;
-use quorate_client::command::{Command, Range};
-use quorate_protocol::rpc::kv::{LEASE_KEYS_MAX, LeaseInfo};
+use quorate_client::command::Command;
+use quorate_protocol::rpc::kv::LeaseInfo;
 use quorate_protocol::time::Millis;
 use tokio::time::Instant;
 
-use crate::auth::Caller;
+use crate::caller::Caller;
 use crate::convert::{lease, lease_number, signed, unsigned};
 use crate::rpc::{Replies, Requests};
 use crate::status::{Code, Status};
-use crate::{Backend, TIMEOUT, errors, pb};
+use crate::{TIMEOUT, errors, pb};
 
 /// The longest time that etcd gives a lease, in seconds.
 const TTL_MAX: i64 = 9_000_000_000;
@@ -28,8 +28,7 @@ fn seconds_until(end: Instant) -> i64 {
 }
 
 pub(crate) async fn grant(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     request: pb::LeaseGrantRequest,
 ) -> Result<pb::LeaseGrantResponse, Status> {
     let pb::LeaseGrantRequest { ttl, id } = request;
@@ -49,84 +48,64 @@ pub(crate) async fn grant(
         id => id,
     };
     let time = Millis(unsigned(ttl) * 1_000);
-    backend.command(Command::Grant { lease: lease(id), ttl: time }).await?;
-    let header = backend.newest_header().await?;
+    caller.command(Command::Grant { lease: lease(id), ttl: time }).await?;
+    let header = caller.newest_header().await?;
     Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
 pub(crate) async fn revoke(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     let lease = lease(request.id);
-    // No majority confirms the list of keys, so first make sure who coordinates.
-    backend.newest().await?;
-    let keys = backend.lease_of(lease).await?.map(|found| found.keys).unwrap_or_default();
-    if keys.len() >= LEASE_KEYS_MAX {
-        // The lease may have further keys, which are not listed.
-        caller.may_write(&Range::all())?;
-    }
-    for key in keys {
-        caller.may_write(&Range::Key(key))?;
-    }
-    backend.command(Command::Revoke { lease, granted_at: None }).await?;
-    Ok(pb::LeaseRevokeResponse { header: backend.newest_header().await? })
+    caller.command(Command::Revoke { lease, granted_at: None }).await?;
+    Ok(pb::LeaseRevokeResponse { header: caller.newest_header().await? })
 }
 
 /// Renews leases for their full time. The response for one that has ended is zero seconds.
 pub(crate) async fn keep_alive(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     mut requests: Requests<pb::LeaseKeepAliveRequest>,
     replies: Replies<pb::LeaseKeepAliveResponse>,
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.next().await? {
-        caller.may_call()?;
-        let ends = backend.client.keep_alive(lease(id), TIMEOUT).await.map_err(errors::of)?;
+        let ends = caller.client.keep_alive(lease(id), TIMEOUT).await.map_err(errors::of)?;
         let ttl = ends.map_or(0, seconds_until);
-        let header = backend.newest_header().await?;
+        let header = caller.newest_header().await?;
         replies.send(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     Ok(())
 }
 
 pub(crate) async fn time_to_live(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = request;
-    let header = backend.newest_header().await?;
-    let ends = backend.client.lease_ends(lease(id), TIMEOUT).await.map_err(errors::of)?;
-    let found = backend.lease_of(lease(id)).await?;
+    let header = caller.newest_header().await?;
+    let ends = caller.client.lease_ends(lease(id), TIMEOUT).await.map_err(errors::of)?;
+    let found = caller.lease_of(lease(id)).await?;
     let (Some(ends), Some(found)) = (ends, found) else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: GONE, ..Default::default() });
     };
     let granted_ttl = signed(Duration::from_millis(found.ttl.0).as_secs());
-    let mut keys = Vec::new();
-    if wants_keys {
-        for key in found.keys {
-            caller.may_read(&Range::Key(key.clone()))?;
-            keys.push(key.as_bytes().to_vec());
-        }
-    }
+    let keys =
+        found.keys.iter().filter(|_| wants_keys).map(|key| key.as_bytes().to_vec()).collect();
     // etcd rounds down here.
     let ttl = (seconds_until(ends).min(granted_ttl) - 1).max(0);
     Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys })
 }
 
 pub(crate) async fn leases(
-    backend: Arc<Backend>,
-    _: Caller,
+    caller: Arc<Caller>,
     _: pb::LeaseLeasesRequest,
 ) -> Result<pb::LeaseLeasesResponse, Status> {
-    let leases = backend.client.leases(None, TIMEOUT).await.map_err(errors::of)?;
+    let leases = caller.client.leases(None, TIMEOUT).await.map_err(errors::of)?;
     let leases = leases.iter().map(|it| pb::LeaseStatus { id: lease_number(it.lease) }).collect();
-    Ok(pb::LeaseLeasesResponse { header: backend.newest_header().await?, leases })
+    Ok(pb::LeaseLeasesResponse { header: caller.newest_header().await?, leases })
 }
 
-impl Backend {
+impl Caller {
     async fn lease_of(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, Status> {
         let found = self.client.leases(Some(lease), TIMEOUT).await.map_err(errors::of)?;
         Ok(found.into_iter().next())

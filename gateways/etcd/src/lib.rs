@@ -5,14 +5,15 @@
 //!
 //! * `convert`: from etcd's messages to the store's commands, and back.
 //! * `errors`: the codes and texts that etcd's clients match.
-//! * `auth`: authentication and authorization.
+//! * `auth`, `caller`: who calls. The store decides the rights.
 //! * `kv`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/etcd.md` has the intended differences from
 //!   etcd.
 //! * `methods`: the table of all methods.
-//! * `rpc`: gRPC over HTTP; `gateway`: the same calls in JSON; `frame`, `status`: gRPC's envelopes.
+//! * `rpc`: gRPC over HTTP; `body`, `operations`: what a request may take; `gateway`: the same calls in JSON; `frame`, `status`: gRPC's envelopes.
 
 mod convert;
 mod errors;
+mod caller;
 mod auth;
 mod kv;
 mod watch;
@@ -22,6 +23,8 @@ mod cluster;
 mod users;
 mod methods;
 mod rpc;
+mod body;
+mod operations;
 mod gateway;
 mod frame;
 mod status;
@@ -53,14 +56,17 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use quorate_client::{Client, EntryId};
-use quorate_protocol::ids::{NodeId, Revision};
+use quorate_client::Client;
+use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
+use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::port::serve_each;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use self::auth::Auth;
+use self::caller::{Caller, Machine};
+use self::rpc::Connection;
 
 /// The version of etcd that clients see. Kubernetes disables features for older ones.
 pub const VERSION: &str = "3.5.21";
@@ -68,8 +74,15 @@ pub const VERSION: &str = "3.5.21";
 /// The timeout of a request. Longer than a failover takes.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The most connections. Further ones wait, to leave file descriptors for the node of this process.
+/// The most connections. That leaves file descriptors for the node of this process.
 const CONNECTIONS_MAX: usize = 2_048;
+
+/// How many calls without a known caller each connection may have, and how many more all of them together.
+const STRANGER_CALLS_OWN: usize = 2;
+const STRANGER_CALLS_MAX: usize = 2_048;
+
+/// The longest head of a request in HTTP/1, and the most that is read of its body at once.
+const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 
 /// The most requests and watches of one connection. Some clients have a stream for each watch.
 const STREAMS_MAX: u32 = 10_000;
@@ -86,22 +99,9 @@ const LONG_LISTS_MAX: usize = 2;
 /// Returns the metrics of this machine, in the format of Prometheus.
 pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = String> + Send>> + Send + Sync>;
 
-/// What all methods share.
-struct Backend {
-    client: Client,
-    metrics: Metrics,
-    auth: Auth,
-    /// The address of this machine's node.
-    node: String,
-    /// The port of this API.
-    port: u16,
-    has_tls: bool,
-    long_lists: Semaphore,
-}
-
 /// Serves etcd's clients until the process ends.
 ///
-/// `client` must have all permissions: the permissions of each caller are checked here. `node` is the address of this
+/// `client` is the machine's, and calls on behalf of each caller. `node` is the address of this
 /// machine's node, and `cluster` what that node knows of its cluster.
 ///
 /// # Errors
@@ -116,44 +116,36 @@ pub async fn serve(
     let at = listener.local_addr()?;
     // Local clients need no certificate.
     let tls = cluster.credentials().tls.clone().filter(|_| !at.ip().is_loopback());
-    let has_tls = tls.is_some();
-    let auth = Auth::new(cluster, has_tls);
-    let backend = Arc::new(Backend {
-        client,
-        metrics,
-        auth,
-        node,
-        port: at.port(),
-        has_tls,
-        long_lists: Semaphore::new(LONG_LISTS_MAX),
-    });
+    let (long_lists, long_list_of) = (Semaphore::new(LONG_LISTS_MAX), PerKey::default());
+    let (port, has_tls, budgets) = (at.port(), tls.is_some(), PerKey::default());
+    let machine =
+        Arc::new(Machine { cluster, node, port, has_tls, long_lists, long_list_of, budgets });
+    let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
+    let (metrics, shared_calls) = (Arc::new(metrics), Arc::new(Budget::new(STRANGER_CALLS_MAX)));
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    // Without `writev`, hyper would copy each response into a buffer that counts for nobody.
+    server.http1().max_buf_size(HTTP1_BUFFER_BYTES).writev(true);
     server
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX);
-    let serving = serve_each(listener, tls, CONNECTIONS_MAX, |socket, peer| {
-        let (backend, server) = (backend.clone(), server.clone());
-        let service = service_fn(move |request| {
-            let (backend, peer) = (backend.clone(), peer.clone());
-            async move { Ok::<_, Infallible>(methods::answer(backend, peer, request).await) }
+    let serving = serve_each(listener, tls, CONNECTIONS_MAX, |socket, visitor| {
+        let connection = Arc::new(Connection {
+            auth: auth.clone(),
+            metrics: metrics.clone(),
+            is_loopback: at.ip().is_loopback(),
+            visitor,
+            stranger_calls: [Arc::new(Budget::new(STRANGER_CALLS_OWN)), shared_calls.clone()],
         });
+        let service = service_fn(move |request| {
+            let connection = connection.clone();
+            async move { Ok::<_, Infallible>(methods::answer(connection, request).await) }
+        });
+        let server = server.clone();
         // A broken connection is normal: the client reconnects.
         async move { drop(server.serve_connection(TokioIo::new(socket), service).await) }
     });
     match serving.await {}
-}
-
-impl Backend {
-    /// The header of a response. `entry_id` is the newest entry that it depends on: its epoch is etcd's term.
-    fn header(&self, revision: Revision, entry_id: EntryId, by: NodeId) -> pb::ResponseHeader {
-        pb::ResponseHeader {
-            cluster_id: self.auth.cluster(),
-            member_id: u64::from(by.0),
-            revision: convert::signed(revision.0),
-            raft_term: entry_id.epoch.0,
-        }
-    }
 }

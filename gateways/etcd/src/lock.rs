@@ -7,19 +7,19 @@ use std::time::Duration;
 use quorate_client::command::{Delete, Get, Operation, OperationResult, Put, Range, Txn};
 use quorate_client::{Error, Key, Lease, Revision, held_condition};
 
-use crate::auth::Caller;
+use crate::caller::Caller;
 use crate::convert::{self, lease, signed, unsigned};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
 use crate::rpc::{Replies, Requests};
 use crate::status::{Code, Status};
-use crate::{Backend, errors, pb};
+use crate::{errors, pb};
 
 /// The time to live of a lock whose caller names no lease.
 const TTL: Duration = Duration::from_secs(60);
 
 /// A key in the queue of a lock. If the caller hangs up before it has the lock, dropping this deletes the key.
 struct Waiter {
-    backend: Arc<Backend>,
+    caller: Arc<Caller>,
     key: Key,
     created: Revision,
     acquired: bool,
@@ -29,9 +29,9 @@ impl Drop for Waiter {
     fn drop(&mut self) {
         if !self.acquired {
             let left = if_held(self.key.clone(), self.created, delete(self.key.clone()));
-            let backend = self.backend.clone();
+            let caller = self.caller.clone();
             // If that fails, the key is deleted with its lease.
-            tokio::spawn(async move { backend.run(left, false).await });
+            tokio::spawn(async move { caller.run(left, false).await });
         }
     }
 }
@@ -47,8 +47,7 @@ fn delete(key: Key) -> Operation {
 
 /// Joins the queue of a lock, and waits until the caller holds the lock.
 async fn acquire(
-    backend: &Arc<Backend>,
-    caller: &Caller,
+    caller: &Arc<Caller>,
     name: &[u8],
     id: i64,
     value: Vec<u8>,
@@ -56,10 +55,13 @@ async fn acquire(
     if name.is_empty() {
         return Err(errors::empty_key());
     }
-    caller.may_read(&queue(name))?;
+    // A caller who cannot see the queue must not join it.
+    caller
+        .run(Txn::of([Operation::Get(Get { limit: Some(0), ..Get::of(queue(name)) })]), false)
+        .await?;
     // Kept alive while the caller waits.
     let own = match id {
-        0 => Some(backend.client.lease(TTL).await.map_err(errors::of)?),
+        0 => Some(caller.client.lease(TTL).await.map_err(errors::of)?),
         _ => None,
     };
     let lease = own.as_ref().map_or(lease(id), Lease::id);
@@ -72,19 +74,17 @@ async fn acquire(
         // The caller is in the queue already, and keeps its place.
         otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone()))), Operation::Put(put)],
     };
-    caller.may_txn(&txn)?;
-    let (result, _) = backend.run(txn, false).await?;
+    let (result, _) = caller.run(txn, false).await?;
     let created = match result.results.first() {
         Some(OperationResult::Get(got)) => got.items.first().map(|item| item.created),
         _ => None,
     };
     let created = created.unwrap_or(result.revision);
-    let mut waiter =
-        Waiter { backend: backend.clone(), key: key.clone(), created, acquired: false };
-    backend.client.wait_for_turn(name, &key, created, None).await.map_err(errors::of)?;
+    let mut waiter = Waiter { caller: caller.clone(), key: key.clone(), created, acquired: false };
+    caller.client.wait_for_turn(name, &key, created, None).await.map_err(errors::of)?;
     // The wait also ends if the key is gone.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
-    let (result, header) = backend.run(still, false).await?;
+    let (result, header) = caller.run(still, false).await?;
     if !result.succeeded {
         return Err(errors::lease_not_found());
     }
@@ -105,7 +105,6 @@ fn queue(name: &[u8]) -> Range {
 
 /// Runs an operation only if the caller still is the leader. Returns whether it is.
 async fn as_leader(
-    backend: &Backend,
     caller: &Caller,
     leader: Option<election::LeaderKey>,
     operation: impl FnOnce(Key) -> Operation,
@@ -114,85 +113,75 @@ async fn as_leader(
         .ok_or_else(|| Status::new(Code::InvalidArgument, "\"leader\" field must be provided"))?;
     let key = Key::from(leader.key);
     let txn = if_held(key.clone(), Revision(unsigned(leader.rev)), operation(key));
-    caller.may_txn(&txn)?;
-    let (result, header) = backend.run(txn, false).await?;
+    let (result, header) = caller.run(txn, false).await?;
     Ok((result.succeeded, header))
 }
 
 pub(crate) async fn lock(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: lock::LockRequest,
 ) -> Result<lock::LockResponse, Status> {
     let lock::LockRequest { name, lease } = request;
-    let (header, holder) = acquire(&backend, &caller, &name, lease, Vec::new()).await?;
+    let (header, holder) = acquire(&caller, &name, lease, Vec::new()).await?;
     Ok(lock::LockResponse { header: Some(header), key: holder.key })
 }
 
 pub(crate) async fn unlock(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: lock::UnlockRequest,
 ) -> Result<lock::UnlockResponse, Status> {
     let range = convert::range(&request.key, b"")?;
     let txn = Txn::of([Operation::Delete(Delete { range, previous: false })]);
-    caller.may_txn(&txn)?;
-    let (_, header) = backend.run(txn, false).await?;
+    let (_, header) = caller.run(txn, false).await?;
     Ok(lock::UnlockResponse { header: Some(header) })
 }
 
 pub(crate) async fn campaign(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: election::CampaignRequest,
 ) -> Result<election::CampaignResponse, Status> {
     let election::CampaignRequest { name, lease, value } = request;
-    let (header, leader) = acquire(&backend, &caller, &name, lease, value).await?;
+    let (header, leader) = acquire(&caller, &name, lease, value).await?;
     Ok(election::CampaignResponse { header: Some(header), leader: Some(leader) })
 }
 
 pub(crate) async fn proclaim(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: election::ProclaimRequest,
 ) -> Result<election::ProclaimResponse, Status> {
     let election::ProclaimRequest { leader, value } = request;
     // The key keeps its lease.
     let put = |key| Operation::Put(Put { lease: None, ..Put::of(key, value.into()) });
-    match as_leader(&backend, &caller, leader, put).await? {
+    match as_leader(&caller, leader, put).await? {
         (true, header) => Ok(election::ProclaimResponse { header: Some(header) }),
         (false, _) => Err(errors::not_leader()),
     }
 }
 
 pub(crate) async fn resign(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: election::ResignRequest,
 ) -> Result<election::ResignResponse, Status> {
     // It is no error if the caller is no longer the leader.
-    let (_, header) = as_leader(&backend, &caller, request.leader, delete).await?;
+    let (_, header) = as_leader(&caller, request.leader, delete).await?;
     Ok(election::ResignResponse { header: Some(header) })
 }
 
 pub(crate) async fn leader(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: election::LeaderRequest,
 ) -> Result<election::LeaderResponse, Status> {
-    let (leader, _) = leader_of(&backend, &caller, &request.name).await?;
+    let (leader, _) = leader_of(&caller, &request.name).await?;
     leader.ok_or_else(errors::no_leader)
 }
 
 /// The key of the leader, if there is one, and the revision at which it was read.
 async fn leader_of(
-    backend: &Backend,
     caller: &Caller,
     name: &[u8],
 ) -> Result<(Option<election::LeaderResponse>, Revision), Status> {
-    caller.may_read(&queue(name))?;
-    let (entries, as_of) = backend.client.lock_queue(name).await.map_err(errors::of)?;
-    let header = backend.newest_header().await?;
+    let (entries, as_of) = caller.client.lock_queue(name).await.map_err(errors::of)?;
+    let header = caller.newest_header().await?;
     let kv = entries.into_iter().next().map(convert::key_value);
     let leader = kv.map(|kv| election::LeaderResponse { header, kv: Some(kv) });
     Ok((leader, as_of))
@@ -200,21 +189,20 @@ async fn leader_of(
 
 /// Sends each new leader, and each new value of a leader.
 pub(crate) async fn observe(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     mut requests: Requests<election::LeaderRequest>,
     replies: Replies<election::LeaderResponse>,
 ) -> Result<(), Status> {
     let name = requests.next().await?.unwrap_or_default().name;
     let mut last = None;
     loop {
-        let (leader, as_of) = leader_of(&backend, &caller, &name).await?;
+        let (leader, as_of) = leader_of(&caller, &name).await?;
         let kv = leader.as_ref().and_then(|leader| leader.kv.clone());
         if let Some(leader) = leader.filter(|_| kv != last) {
             replies.send(&leader).await?;
             last = kv;
         }
-        match backend.client.changes(queue(&name), as_of).next().await {
+        match caller.client.changes(queue(&name), as_of).next().await {
             // Read the queue again.
             Ok(_) | Err(Error::Compacted { .. }) => {}
             Err(error) => return Err(errors::of(error)),

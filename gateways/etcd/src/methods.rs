@@ -3,16 +3,19 @@
 use std::sync::Arc;
 
 use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
-use hyper::{Request, StatusCode};
-use quorate_protocol::access::Principal;
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
+use hyper::http::uri::Authority;
+use hyper::{Request, StatusCode, Version};
+use quorate_transport::browser;
 use serde_json::json;
 
+use crate::caller::Caller;
 use crate::rpc::{
-    Call, Encoding, HttpResponse, ResponseFuture, json_error_response, json_response, text_response,
+    Call, Connection, Encoding, HttpResponse, ResponseFuture, json_error_response, json_response,
+    text_response,
 };
 use crate::status::{Code, Status};
-use crate::{Backend, VERSION, cluster, gateway, kv, lease, lock, users, watch};
+use crate::{VERSION, cluster, gateway, kv, lease, lock, users, watch};
 
 /// The path in gRPC, the paths in the gateway below `/v3/`, and the handler.
 type Method = (&'static str, &'static [&'static str], fn(Call) -> ResponseFuture);
@@ -20,7 +23,7 @@ type Method = (&'static str, &'static [&'static str], fn(Call) -> ResponseFuture
 const METHODS: &[Method] = &[
     ("/etcdserverpb.KV/Range", &["kv/range"], |it| it.unary(kv::range)),
     ("/etcdserverpb.KV/Put", &["kv/put"], |it| it.unary(kv::put)),
-    ("/etcdserverpb.KV/Txn", &["kv/txn"], |it| it.unary(kv::txn)),
+    ("/etcdserverpb.KV/Txn", &["kv/txn"], |it| it.counting_operations().unary(kv::txn)),
     ("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |it| it.unary(kv::delete_range)),
     ("/etcdserverpb.KV/Compact", &["kv/compaction"], |it| it.unary(kv::compact)),
     ("/etcdserverpb.Watch/Watch", &["watch"], |it| it.stream(watch::watch)),
@@ -90,45 +93,80 @@ const METHODS: &[Method] = &[
 
 /// Answers a request, of gRPC or of the gateway.
 pub(crate) async fn answer(
-    backend: Arc<Backend>,
-    who: Principal,
+    connection: Arc<Connection>,
     request: Request<Incoming>,
 ) -> HttpResponse {
-    let kind = request.headers().get(CONTENT_TYPE);
+    let is_public = matches!(request.uri().path(), "/version" | "/health" | "/metrics");
+    let response = route(connection.clone(), request).await;
+    // What a method returns with success is counted already.
+    if is_public || !response.status().is_success() {
+        connection.for_stranger(response)
+    } else {
+        response
+    }
+}
+
+async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpResponse {
+    let kind = request.headers().get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     let path = request.uri().path();
-    if kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+    // Browsers send this type only to their own origin, and never speak HTTP/2 without TLS.
+    let is_grpc = kind.starts_with(b"application/grpc");
+    if !(is_grpc && request.version() == Version::HTTP_2)
+        && let Err(why) = check_browser(&request, connection.is_loopback)
+    {
+        return json_error_response(&Status::new(Code::PermissionDenied, why));
+    }
+    if is_grpc {
         let Some((_, _, method)) = METHODS.iter().find(|(grpc, _, _)| *grpc == path) else {
-            let status = Status::new(Code::Unimplemented, format!("there is no {path}"));
+            let status = Status::new(Code::Unimplemented, format!("there is no {path:.100}"));
             return Encoding::Protobuf.error_response(&status);
         };
-        return method(Call::new(backend, who, request, Encoding::Protobuf)).await;
+        return method(Call::new(connection, request, Encoding::Protobuf)).await;
     }
     match path {
         "/version" => {
             let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
             json_response(StatusCode::OK, &version)
         }
-        "/health" => match backend.newest().await {
-            Ok(_) => crate::rpc::json_response(
-                StatusCode::OK,
-                &json!({ "health": "true", "reason": "" }),
-            ),
-            Err(why) => {
-                let health = json!({ "health": "false", "reason": why.message });
-                json_response(StatusCode::SERVICE_UNAVAILABLE, &health)
-            }
+        "/health" | "/metrics" => match connection.stranger_call() {
+            Ok(_call) if path == "/health" => health(&connection.auth.gateway).await,
+            Ok(_call) => text_response((connection.metrics)().await),
+            Err(status) => json_error_response(&status),
         },
-        "/metrics" => text_response((backend.metrics)().await),
         path => {
             let named = path.strip_prefix("/v3/");
             let found = METHODS.iter().find(|it| named.is_some_and(|path| it.1.contains(&path)));
             let Some((grpc, _, method)) = found else {
                 return json_error_response(&Status::new(
                     Code::NotFound,
-                    format!("there is no {path}"),
+                    format!("there is no {path:.100}"),
                 ));
             };
-            method(Call::new(backend, who, request, Encoding::Json(gateway::method(grpc)))).await
+            // Pages can send these without asking first. `curl -d` sends the type of a form, so that one has to pass.
+            if request.method() != hyper::Method::POST
+                || kind.starts_with(b"text/")
+                || kind.starts_with(b"multipart/")
+            {
+                let why = "send a POST with the content type application/json";
+                return json_error_response(&Status::new(Code::InvalidArgument, why));
+            }
+            method(Call::new(connection, request, Encoding::Json(gateway::method(grpc)))).await
+        }
+    }
+}
+
+fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &'static str> {
+    let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+    let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
+    browser::check(host, header(ORIGIN), is_loopback)
+}
+
+async fn health(gateway: &Caller) -> HttpResponse {
+    match gateway.newest().await {
+        Ok(_) => json_response(StatusCode::OK, &json!({ "health": "true", "reason": "" })),
+        Err(why) => {
+            let health = json!({ "health": "false", "reason": why.message });
+            json_response(StatusCode::SERVICE_UNAVAILABLE, &health)
         }
     }
 }

@@ -6,29 +6,47 @@
 use std::convert::Infallible;
 use std::future::ready;
 use std::marker::PhantomData;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use bytes::{Buf as _, Bytes, BytesMut};
-use http_body_util::{BodyExt as _, Limited};
+use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Request, Response};
 use prost::Message;
 use prost_reflect::MethodDescriptor;
-use quorate_protocol::access::Principal;
+use quorate_client::command::OPERATIONS_MAX;
+use quorate_transport::budget::{Budget, Held};
+use quorate_transport::port::Visitor;
 use serde_json::{Value, json};
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::timeout;
 
-use crate::auth::Caller;
+use crate::auth::{Auth, Credentials};
+use crate::body::{CALL_BYTES, Frames};
+use crate::caller::Caller;
 use crate::frame::{PREFIX_BYTES, frame};
 use crate::status::{Code, Status, bad_request};
-use crate::{Backend, errors, gateway};
+use crate::{Metrics, TIMEOUT, errors, gateway, operations};
 
 /// The longest request. etcd takes less by default.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// How long the body of a single request may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The longest request that needs no login.
+const PUBLIC_BYTES_MAX: usize = 4 << 10;
+
+/// Longer tokens are cut. Ours are shorter.
+const TOKEN_BYTES_MAX: usize = 128;
+
+/// About how much memory a decoded operation takes, in all its copies.
+const OPERATION_BYTES: usize = 1 << 10;
 
 /// The most queued responses of a stream. Then the method waits for the client.
 const RESPONSES_QUEUED_MAX: usize = 16;
@@ -42,16 +60,65 @@ pub(crate) type HttpResponse = Response<ResponseBody>;
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
 /// Turns an encoded request into a length-prefixed response.
-type Handler =
-    Box<dyn FnOnce(Bytes) -> Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>> + Send>;
+type Handled = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
-/// A call that has arrived.
+/// A client's connection, and what all of them share.
+pub(crate) struct Connection {
+    pub(crate) auth: Arc<Auth>,
+    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) is_loopback: bool,
+    pub(crate) visitor: Arc<Visitor>,
+    /// For calls whose caller is not known: the few that this connection may always have, and those that all share.
+    pub(crate) stranger_calls: [Arc<Budget>; 2],
+}
+
+impl Connection {
+    /// Counts a call for as long as its caller is not known.
+    pub(crate) fn stranger_call(&self) -> Result<Held, Status> {
+        self.stranger_calls
+            .iter()
+            .find_map(|it| it.try_hold(1))
+            .ok_or_else(errors::too_many_requests)
+    }
+
+    /// Counts a response that no user pays for as such a call, until it has left this process. If there are too many,
+    /// the response is a refusal without a body.
+    pub(crate) fn for_stranger(&self, mut response: HttpResponse) -> HttpResponse {
+        let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
+        match self.stranger_call() {
+            Ok(held) => *body = Bytes::from_owner(Counted { response: body.clone(), _held: held }),
+            Err(status) => {
+                let is_grpc = response.headers().get(CONTENT_TYPE) == Some(&GRPC);
+                response = Encoding::Protobuf.error_response(&status);
+                if !is_grpc {
+                    *response.status_mut() = StatusCode::TOO_MANY_REQUESTS;
+                }
+            }
+        }
+        response
+    }
+}
+
+/// A response that holds a part of a budget.
+struct Counted {
+    response: Bytes,
+    _held: Held,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.response
+    }
+}
+
+/// A call that has arrived. Nothing of its body was read.
 pub(crate) struct Call {
-    backend: Arc<Backend>,
-    peer: Principal,
-    token: Option<String>,
-    frames: Frames,
+    connection: Arc<Connection>,
+    credentials: Credentials,
+    body: Incoming,
     encoding: Encoding,
+    /// How many operations a request has.
+    operations: fn(&[u8]) -> usize,
 }
 
 /// How messages are encoded.
@@ -64,72 +131,105 @@ pub(crate) enum Encoding {
 
 impl Call {
     pub(crate) fn new(
-        backend: Arc<Backend>,
-        peer: Principal,
+        connection: Arc<Connection>,
         request: Request<Incoming>,
         encoding: Encoding,
     ) -> Self {
         let (head, body) = request.into_parts();
         let token = head.headers.get("token").or(head.headers.get(AUTHORIZATION));
-        let token = token.and_then(|token| token.to_str().ok()).map(str::to_owned);
-        let json = match &encoding {
-            Encoding::Protobuf => None,
-            Encoding::Json(method) => Some(method.clone()),
-        };
-        let frames = Frames { body, json, bytes: BytesMut::new() };
-        Self { backend, peer, token, frames, encoding }
+        let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
+        let token = token.map(|token| token[..token.len().min(TOKEN_BYTES_MAX)].to_owned());
+        let credentials = (connection.visitor.principal.clone(), token);
+        Self { connection, credentials, body, encoding, operations: |_| 0 }
     }
 
-    fn caller(&self) -> Result<Caller, Status> {
-        self.backend.auth.caller(&self.peer, self.token.as_deref())
+    /// The request is a transaction.
+    pub(crate) fn counting_operations(self) -> Self {
+        Self { operations: operations::count, ..self }
+    }
+
+    /// Finds out who calls, and only then gives out the body.
+    async fn admit(self) -> Result<(Arc<Caller>, Frames), Status> {
+        let Connection { auth, visitor, .. } = &*self.connection;
+        let caller = match auth.known(&self.credentials).await {
+            Some(caller) => caller,
+            None => {
+                let _call = self.connection.stranger_call()?;
+                Box::pin(auth.admit(&self.credentials)).await?
+            }
+        };
+        visitor.acts_as(&caller.who);
+        let held = caller.budget.try_hold(CALL_BYTES).ok_or_else(errors::too_many_requests)?;
+        Ok((caller, Frames::new(self.body, self.encoding.json(), REQUEST_BYTES_MAX, Some(held))))
     }
 
     /// One request, one response.
     pub(crate) fn unary<Req, Resp, F>(
         self,
-        method: impl FnOnce(Arc<Backend>, Caller, Req) -> F + Send + 'static,
+        method: impl FnOnce(Arc<Caller>, Req) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
         Resp: Message,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
-        let caller = self.caller();
-        self.public(|backend, request| async move { method(backend, caller?, request).await })
-    }
-
-    /// Like [`unary`](Self::unary), but needs no login.
-    pub(crate) fn public<Req, Resp, F>(
-        self,
-        method: impl FnOnce(Arc<Backend>, Req) -> F + Send + 'static,
-    ) -> ResponseFuture
-    where
-        Req: Message + Default,
-        Resp: Message,
-        F: Future<Output = Result<Resp, Status>> + Send + 'static,
-    {
-        let backend = self.backend.clone();
-        self.respond(Box::new(|request| match decode(request) {
-            Err(status) => Box::pin(ready(Err(status))),
-            Ok(request) => {
-                let response = method(backend, request);
-                Box::pin(async { Ok(frame(&response.await?)) })
-            }
-        }))
+        self.respond(Box::new(|caller, request| handle(request, |request| method(caller, request))))
     }
 
     /// Not generic, so that it is compiled only once.
-    fn respond(self, handler: Handler) -> ResponseFuture {
-        let Self { mut frames, encoding, .. } = self;
+    fn respond(
+        self,
+        handler: Box<dyn FnOnce(Arc<Caller>, Bytes) -> Handled + Send>,
+    ) -> ResponseFuture {
+        let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
+        let (encoding, operations) = (self.encoding.clone(), self.operations);
         Box::pin(async move {
             let result = async {
-                let request = frames.next().await?.unwrap_or_default();
-                let response = handler(request).await?;
-                encoding.encode(response)
+                let (caller, mut frames) = self.admit().await?;
+                let request = timeout(BODY_TIMEOUT, frames.next()).await;
+                let request = request.map_err(|_| errors::timed_out())??.unwrap_or_default();
+                let count = operations(&request);
+                if count > OPERATIONS_MAX {
+                    return Err(errors::too_many_operations());
+                }
+                frames.hold(request.len() + count * OPERATION_BYTES)?;
+                let _held = frames.into_held();
+                let response = encoding.encode(handler(caller.clone(), request).await?)?;
+                counted(response, &caller.budget)
             };
-            match result.await {
-                Ok(bytes) => encoding.response(ResponseBody::One(Some(bytes), encoding.trailers())),
-                Err(status) => encoding.error_response(&status),
+            encoding
+                .respond(result.await.inspect_err(|status| auth.note_failure(&credentials, status)))
+        })
+    }
+
+    /// Like [`unary`](Self::unary), but needs no login. The method gets the caller's address.
+    pub(crate) fn public<Req, Resp, F>(
+        self,
+        method: impl FnOnce(Arc<Auth>, IpAddr, Req) -> F + Send + 'static,
+    ) -> ResponseFuture
+    where
+        Req: Message + Default + 'static,
+        Resp: Message,
+        F: Future<Output = Result<Resp, Status>> + Send + 'static,
+    {
+        let Self { connection, body, encoding, .. } = self;
+        Box::pin(async move {
+            let result = async {
+                let _call = connection.stranger_call()?;
+                let mut frames = Frames::new(body, encoding.json(), PUBLIC_BYTES_MAX, None);
+                let request =
+                    timeout(TIMEOUT, frames.next()).await.map_err(|_| errors::timed_out())?;
+                // A copy, and no more of the body: the call may wait for long, and must not keep a large buffer.
+                let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
+                drop(frames);
+                let (auth, from) = (connection.auth.clone(), connection.visitor.address.ip());
+                encoding.encode(handle(request, |request| method(auth, from, request)).await?)
+            };
+            let response = encoding.respond(result.await);
+            if response.status().is_success() {
+                connection.for_stranger(response)
+            } else {
+                response
             }
         })
     }
@@ -137,29 +237,38 @@ impl Call {
     /// Any number of requests and responses. The method is cancelled when the client disconnects.
     pub(crate) fn stream<Req, Resp, F>(
         self,
-        method: impl FnOnce(Arc<Backend>, Caller, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
+        method: impl FnOnce(Arc<Caller>, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
     ) -> ResponseFuture
     where
         Req: 'static,
         Resp: 'static,
         F: Future<Output = Result<(), Status>> + Send,
     {
-        let caller = self.caller();
-        let Self { backend, frames, encoding, .. } = self;
+        let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
+        let encoding = self.encoding.clone();
         Box::pin(async move {
-            let caller = match caller {
-                Ok(caller) => caller,
+            let (caller, frames) = match self.admit().await {
+                Ok(admitted) => admitted,
                 Err(status) => return encoding.error_response(&status),
             };
             let (sender, mut rest) = mpsc::channel(RESPONSES_QUEUED_MAX);
+            let (budget, overflow) = (caller.budget.clone(), Arc::new(Notify::new()));
+            let replies = Replies {
+                sender: sender.clone(),
+                encoding: encoding.clone(),
+                budget,
+                overflow: overflow.clone(),
+                of: PhantomData,
+            };
             tokio::spawn(async move {
-                let requests = Requests { frames, of: PhantomData };
-                let replies = Replies { sender: sender.clone(), of: PhantomData };
                 let ended = tokio::select! {
+                    biased;
                     () = sender.closed() => return,
-                    ended = method(backend, caller, requests, replies) => ended,
+                    () = overflow.notified() => Err(errors::unread()),
+                    ended = method(caller, Requests { frames, of: PhantomData }, replies) => ended,
                 };
                 if let Err(status) = ended {
+                    auth.note_failure(&credentials, &status);
                     // This fails only if the client has disconnected.
                     let _ = sender.send(Err(status)).await;
                 }
@@ -169,19 +278,39 @@ impl Call {
                 Encoding::Protobuf => None,
                 Encoding::Json(_) => rest.recv().await,
             };
-            match first {
-                Some(Err(status)) => encoding.error_response(&status),
-                first => {
-                    let body = ResponseBody::Many {
-                        first: first.and_then(Result::ok),
-                        rest: Some(rest),
-                        encoding: encoding.clone(),
-                    };
-                    encoding.response(body)
-                }
+            match first.transpose() {
+                Err(status) => encoding.error_response(&status),
+                Ok(first) => encoding.response(ResponseBody::Many {
+                    first,
+                    rest: Some(rest),
+                    encoding: encoding.clone(),
+                }),
             }
         })
     }
+}
+
+/// Decodes a request, calls a method, and encodes its response.
+fn handle<Req: Message + Default, Resp: Message, F>(
+    request: Bytes,
+    method: impl FnOnce(Req) -> F,
+) -> Handled
+where
+    F: Future<Output = Result<Resp, Status>> + Send + 'static,
+{
+    match decode(request).map(method) {
+        Err(status) => Box::pin(ready(Err(status))),
+        Ok(response) => Box::pin(async { Ok(frame(&response.await?)) }),
+    }
+}
+
+/// Makes a response count for its user until it has left this process. A short one is never refused.
+fn counted(response: Bytes, budget: &Arc<Budget>) -> Result<Bytes, Status> {
+    let held = match response.len() {
+        bytes if bytes <= CALL_BYTES => budget.hold(bytes + CALL_BYTES / 4),
+        bytes => budget.try_hold(bytes).ok_or_else(errors::unread)?,
+    };
+    Ok(Bytes::from_owner(Counted { response, _held: held }))
 }
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
@@ -189,6 +318,10 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
 }
 
 impl Encoding {
+    fn json(&self) -> Option<MethodDescriptor> {
+        if let Self::Json(method) = self { Some(method.clone()) } else { None }
+    }
+
     /// Encodes a single response.
     fn encode(&self, frame: Bytes) -> Result<Bytes, Status> {
         match self {
@@ -207,12 +340,20 @@ impl Encoding {
     }
 
     /// Encodes a response of a stream.
-    fn stream_message(&self, frame: Bytes) -> Frame<Bytes> {
-        Frame::data(match (self, self.encode(frame)) {
+    fn stream_message(&self, frame: Bytes) -> Bytes {
+        match (self, self.encode(frame)) {
             (Self::Protobuf, Ok(bytes)) => bytes,
             (_, Ok(json)) => [b"{\"result\":", &json[..], b"}\n"].concat().into(),
             (_, Err(status)) => gateway::error_line(&status),
-        })
+        }
+    }
+
+    /// The response to a call with one request.
+    fn respond(&self, result: Result<Bytes, Status>) -> HttpResponse {
+        match result {
+            Ok(bytes) => self.response(ResponseBody::One(Some(bytes), self.trailers())),
+            Err(status) => self.error_response(&status),
+        }
     }
 
     /// Ends a stream.
@@ -282,53 +423,6 @@ fn add_status(status: &Status, headers: &mut HeaderMap) {
     headers.insert(GRPC_MESSAGE, HeaderValue::try_from(text).expect("it is all in ASCII"));
 }
 
-/// Reads the messages in the body of a request.
-struct Frames {
-    body: Incoming,
-    /// Set if the body is JSON that was not read yet.
-    json: Option<MethodDescriptor>,
-    /// What has arrived of the next messages.
-    bytes: BytesMut,
-}
-
-impl Frames {
-    /// The next message; `None` at the end.
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        if let Some(method) = self.json.take() {
-            let body = Limited::new(&mut self.body, REQUEST_BYTES_MAX).collect().await;
-            let body = body.map_err(|_| errors::too_large())?.to_bytes();
-            self.bytes = gateway::decode(&method, &body)?;
-        }
-        loop {
-            if let Some((prefix, rest)) = self.bytes.split_first_chunk::<PREFIX_BYTES>() {
-                let [compressed, length @ ..] = *prefix;
-                let length = u32::from_be_bytes(length) as usize;
-                if compressed != 0 {
-                    let why = "compressed requests are not supported";
-                    return Err(Status::new(Code::Unimplemented, why));
-                }
-                if length > REQUEST_BYTES_MAX {
-                    return Err(errors::too_large());
-                }
-                if rest.len() >= length {
-                    self.bytes.advance(PREFIX_BYTES);
-                    return Ok(Some(self.bytes.split_to(length).freeze()));
-                }
-            }
-            let Some(frame) = self.body.frame().await else { return Ok(None) };
-            let frame = frame.map_err(|why| Status::new(Code::Unknown, why.to_string()))?;
-            if let Ok(data) = frame.into_data() {
-                if self.bytes.is_empty() {
-                    // Avoids a copy: most requests arrive in one piece.
-                    self.bytes = data.into();
-                } else {
-                    self.bytes.extend_from_slice(&data);
-                }
-            }
-        }
-    }
-}
-
 /// The requests of a stream.
 pub(crate) struct Requests<Req> {
     frames: Frames,
@@ -345,12 +439,22 @@ impl<Req: Message + Default> Requests<Req> {
 /// Sends the responses of a stream.
 pub(crate) struct Replies<Resp> {
     sender: mpsc::Sender<Result<Bytes, Status>>,
+    encoding: Encoding,
+    budget: Arc<Budget>,
+    /// Ends the stream, because the budget is used up.
+    overflow: Arc<Notify>,
     of: PhantomData<fn(Resp)>,
 }
 
 impl<Resp> Clone for Replies<Resp> {
     fn clone(&self) -> Self {
-        Self { sender: self.sender.clone(), of: PhantomData }
+        Self {
+            sender: self.sender.clone(),
+            encoding: self.encoding.clone(),
+            budget: self.budget.clone(),
+            overflow: self.overflow.clone(),
+            of: PhantomData,
+        }
     }
 }
 
@@ -367,7 +471,13 @@ impl From<ClientGone> for Status {
 impl<Resp: Message> Replies<Resp> {
     /// Queues a response. Waits while the queue is full.
     pub(crate) async fn send(&self, response: &Resp) -> Result<(), ClientGone> {
-        self.sender.send(Ok(frame(response))).await.map_err(|_| ClientGone)
+        let Ok(message) = counted(self.encoding.stream_message(frame(response)), &self.budget)
+        else {
+            self.overflow.notify_one();
+            // Nothing may follow the gap. The end of the stream cancels this.
+            return std::future::pending().await;
+        };
+        self.sender.send(Ok(message)).await.map_err(|_| ClientGone)
     }
 
     /// Waits until the client disconnects.
@@ -408,7 +518,7 @@ impl Body for ResponseBody {
                     (None, None) => return Poll::Ready(None),
                 };
                 match next {
-                    Some(Ok(bytes)) => Some(encoding.stream_message(bytes)),
+                    Some(Ok(bytes)) => Some(Frame::data(bytes)),
                     last => {
                         *rest = None;
                         encoding.stream_end(last.and_then(Result::err).as_ref())

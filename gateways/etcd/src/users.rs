@@ -1,54 +1,44 @@
 //! Login, and the management of users and roles. They are the same as those of `quorate user` and `quorate role`.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_client::Key;
 use quorate_client::command::Range;
-use quorate_protocol::access::{Access, AccessChange, Grant, ROOT};
-use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_client::command::{Answer, Command};
+use quorate_protocol::access::{AccessChange, Grant, Name, Password};
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::password::PasswordKey;
 
-use crate::auth::Caller;
+use crate::auth::Auth;
+use crate::caller::Caller;
+use crate::kv::read_options;
 use crate::pb::permission::Type;
 use crate::status::{Code, Status};
-use crate::{Backend, TIMEOUT, convert, errors, pb};
+use crate::{convert, errors, pb};
 
-impl Backend {
-    /// The rules as the registry has them: this machine's node may lag behind.
-    async fn rules(&self, caller: &Caller) -> Result<Access, Status> {
-        caller.may_administer()?;
-        let settings = self.client.settings(TIMEOUT).await.map_err(errors::of_admin)?;
-        Ok(settings.access)
-    }
-
+impl Caller {
     async fn change(&self, change: AccessChange) -> Result<Option<pb::ResponseHeader>, Status> {
-        let command = AdminCommand::ChangeAccess { change };
-        self.client.admin(command, TIMEOUT).await.map_err(errors::of_admin)?;
-        self.newest_header().await
+        let (entry_id, answer, by) = self.command(Command::Access(vec![change])).await?;
+        let Answer::Txn(result) = answer else { return Err(errors::timed_out()) };
+        Ok(Some(self.header(result.revision, entry_id, by)))
     }
 
-    /// Sets a user's password. Without one, the user needs a certificate.
-    async fn set_user(
-        &self,
-        user: String,
-        password: Option<String>,
-    ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let password = match password {
-            Some(password) if password.is_empty() => return Err(errors::empty_password()),
-            Some(password) => Some(self.auth.derive(user.clone(), password).await?.hash()),
-            None => None,
-        };
-        self.change(AccessChange::SetUser { user, password }).await
+    async fn new_password(&self, user: &Name, password: &str) -> Result<Password, Status> {
+        // Before the work.
+        self.check_administrator().await?;
+        if password.is_empty() {
+            return Err(errors::empty_password());
+        }
+        let salt = self.machine.cluster.id();
+        let key = PasswordKey::derive_in_turn(salt, user.as_str(), password, None).await;
+        Ok(Password { salt, hash: key.hash() })
     }
+}
 
-    /// Sets the permissions of a role for some keys. `(false, false)` removes the grant.
-    async fn set_grant(
-        &self,
-        role: String,
-        keys: Range,
-        (read, write): (bool, bool),
-    ) -> Result<Option<pb::ResponseHeader>, Status> {
-        self.change(AccessChange::Allow { role, grant: Grant { keys, read, write } }).await
-    }
+fn name(text: &str) -> Result<Name, Status> {
+    text.parse().map_err(|why: String| Status::new(Code::InvalidArgument, why))
 }
 
 /// The keys of a permission. In etcd a range over all keys begins with `\0`, here with the empty key. The inverse of
@@ -76,215 +66,163 @@ fn permission(grant: &Grant) -> pb::Permission {
     pb::Permission { perm_type: kind.into(), key: key.to_vec(), range_end: range_end.to_vec() }
 }
 
-/// Changes nothing: rules are in force as soon as there are users.
 pub(crate) async fn enable(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: pb::AuthEnableRequest,
 ) -> Result<pb::AuthEnableResponse, Status> {
-    if !backend.rules(&caller).await?.is_on() {
-        return Err(errors::no_root());
-    }
-    Ok(pb::AuthEnableResponse { header: backend.newest_header().await? })
+    let change = AccessChange::Switch { on: true };
+    Ok(pb::AuthEnableResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn disable(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: pb::AuthDisableRequest,
 ) -> Result<pb::AuthDisableResponse, Status> {
-    if backend.rules(&caller).await?.is_on() {
-        let why = "rules end with the last user: remove all users, root at the end";
-        return Err(Status::new(Code::FailedPrecondition, why));
-    }
-    Ok(pb::AuthDisableResponse { header: backend.newest_header().await? })
+    let change = AccessChange::Switch { on: false };
+    Ok(pb::AuthDisableResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn status(
-    backend: Arc<Backend>,
+    auth: Arc<Auth>,
+    _: IpAddr,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let (header, enabled) = (backend.newest_header().await?, backend.auth.rules()?.is_on());
+    let (header, enabled) = (auth.gateway.newest_header().await?, auth.is_on().await?);
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 1 })
 }
 
 pub(crate) async fn authenticate(
-    backend: Arc<Backend>,
+    auth: Arc<Auth>,
+    from: IpAddr,
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
-    let token = backend.auth.log_in(request.name, request.password).await?;
-    Ok(pb::AuthenticateResponse { header: backend.newest_header().await?, token })
+    let token = auth.log_in(&request.name, &request.password, from).await?;
+    Ok(pb::AuthenticateResponse { header: auth.gateway.newest_header().await?, token })
 }
 
 pub(crate) async fn add_user(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserAddRequest,
 ) -> Result<pb::AuthUserAddResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let pb::AuthUserAddRequest { name, password, options } = request;
-    if rules.users.contains_key(&name) {
-        return Err(errors::user_exists());
-    }
-    let has_password = !options.is_some_and(|options| options.no_password);
-    let header = backend.set_user(name, has_password.then_some(password)).await?;
-    Ok(pb::AuthUserAddResponse { header })
+    let user = name(&request.name)?;
+    let password = match request.options.is_some_and(|options| options.no_password) {
+        true => None,
+        false => Some(caller.new_password(&user, &request.password).await?),
+    };
+    let change = AccessChange::AddUser { user, password };
+    Ok(pb::AuthUserAddResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn get_user(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let user = rules.users.get(&request.name).ok_or_else(errors::no_such_user)?;
-    let (header, roles) = (backend.newest_header().await?, user.roles.iter().cloned().collect());
-    Ok(pb::AuthUserGetResponse { header, roles })
+    let user = caller.client.user(&name(&request.name)?, read_options(false)).await;
+    let user = user.map_err(errors::of)?.ok_or_else(errors::no_such_user)?;
+    let roles = user.roles.iter().map(Name::to_string).collect();
+    Ok(pb::AuthUserGetResponse { header: caller.newest_header().await?, roles })
 }
 
 pub(crate) async fn list_users(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let users = rules.users.into_keys().collect();
-    Ok(pb::AuthUserListResponse { header: backend.newest_header().await?, users })
+    let users = caller.client.users(read_options(false)).await.map_err(errors::of)?;
+    let users = users.iter().map(|(name, _)| name.to_string()).collect();
+    Ok(pb::AuthUserListResponse { header: caller.newest_header().await?, users })
 }
 
 pub(crate) async fn delete_user(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserDeleteRequest,
 ) -> Result<pb::AuthUserDeleteResponse, Status> {
-    let (rules, user) = (backend.rules(&caller).await?, request.name);
-    rules.users.get(&user).ok_or_else(errors::no_such_user)?;
-    let header = backend.change(AccessChange::RemoveUser { user }).await?;
-    Ok(pb::AuthUserDeleteResponse { header })
+    let change = AccessChange::RemoveUser { user: name(&request.name)?, now: Timestamp(now_ms()) };
+    Ok(pb::AuthUserDeleteResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn change_password(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserChangePasswordRequest,
 ) -> Result<pb::AuthUserChangePasswordResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    rules.users.get(&request.name).ok_or_else(errors::no_such_user)?;
-    let header = backend.set_user(request.name, Some(request.password)).await?;
-    Ok(pb::AuthUserChangePasswordResponse { header })
+    let user = name(&request.name)?;
+    let password = Some(caller.new_password(&user, &request.password).await?);
+    let change = AccessChange::SetPassword { user, password };
+    Ok(pb::AuthUserChangePasswordResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn grant_role(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserGrantRoleRequest,
 ) -> Result<pb::AuthUserGrantRoleResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let pb::AuthUserGrantRoleRequest { user, role } = request;
-    rules.users.get(&user).ok_or_else(errors::no_such_user)?;
-    // The user `root` has all permissions without a role.
-    let header = if user == ROOT && role == ROOT {
-        backend.newest_header().await?
-    } else {
-        rules.roles.get(&role).ok_or_else(errors::no_such_role)?;
-        backend.change(AccessChange::SetRole { user, role, has: true }).await?
-    };
-    Ok(pb::AuthUserGrantRoleResponse { header })
+    let change =
+        AccessChange::SetRole { user: name(&request.user)?, role: name(&request.role)?, has: true };
+    Ok(pb::AuthUserGrantRoleResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn revoke_role(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthUserRevokeRoleRequest,
 ) -> Result<pb::AuthUserRevokeRoleResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let pb::AuthUserRevokeRoleRequest { name: user, role } = request;
-    let known = rules.users.get(&user).ok_or_else(errors::no_such_user)?;
-    if !known.roles.contains(&role) {
-        return Err(errors::role_not_granted());
-    }
-    let header = backend.change(AccessChange::SetRole { user, role, has: false }).await?;
-    Ok(pb::AuthUserRevokeRoleResponse { header })
+    let change = AccessChange::SetRole {
+        user: name(&request.name)?,
+        role: name(&request.role)?,
+        has: false,
+    };
+    Ok(pb::AuthUserRevokeRoleResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn add_role(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthRoleAddRequest,
 ) -> Result<pb::AuthRoleAddResponse, Status> {
-    let (rules, role) = (backend.rules(&caller).await?, request.name);
-    if rules.roles.contains_key(&role) {
-        return Err(errors::role_exists());
-    }
-    // A new role has no permissions.
-    let header = backend.set_grant(role, Range::all(), (false, false)).await?;
-    Ok(pb::AuthRoleAddResponse { header })
+    let change = AccessChange::AddRole { role: name(&request.name)? };
+    Ok(pb::AuthRoleAddResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn get_role(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let role = rules.roles.get(&request.role).ok_or_else(errors::no_such_role)?;
-    let mut perm: Vec<_> = role.iter().map(permission).collect();
+    let role = caller.client.role(&name(&request.role)?, read_options(false)).await;
+    let role = role.map_err(errors::of)?.ok_or_else(errors::no_such_role)?;
+    let mut perm: Vec<_> = role.grants.iter().map(permission).collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
-    let header = backend.newest_header().await?;
-    Ok(pb::AuthRoleGetResponse { header, perm })
+    Ok(pb::AuthRoleGetResponse { header: caller.newest_header().await?, perm })
 }
 
 pub(crate) async fn list_roles(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let roles = rules.roles.into_keys().collect();
-    Ok(pb::AuthRoleListResponse { header: backend.newest_header().await?, roles })
+    let roles = caller.client.roles(read_options(false)).await.map_err(errors::of)?;
+    let roles = roles.iter().map(|(name, _)| name.to_string()).collect();
+    Ok(pb::AuthRoleListResponse { header: caller.newest_header().await?, roles })
 }
 
 pub(crate) async fn delete_role(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthRoleDeleteRequest,
 ) -> Result<pb::AuthRoleDeleteResponse, Status> {
-    let (rules, role) = (backend.rules(&caller).await?, request.role);
-    rules.roles.get(&role).ok_or_else(errors::no_such_role)?;
-    let header = backend.change(AccessChange::RemoveRole { role }).await?;
-    Ok(pb::AuthRoleDeleteResponse { header })
+    let change = AccessChange::RemoveRole { role: name(&request.role)? };
+    Ok(pb::AuthRoleDeleteResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn allow(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthRoleGrantPermissionRequest,
 ) -> Result<pb::AuthRoleGrantPermissionResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let pb::AuthRoleGrantPermissionRequest { name, perm } = request;
-    rules.roles.get(&name).ok_or_else(errors::no_such_role)?;
-    let perm = perm.unwrap_or_default();
-    let may = match perm.perm_type() {
-        Type::Read => (true, false),
-        Type::Write => (false, true),
-        Type::Readwrite => (true, true),
-    };
-    let header = backend.set_grant(name, keys(&perm.key, &perm.range_end)?, may).await?;
-    Ok(pb::AuthRoleGrantPermissionResponse { header })
+    let perm = request.perm.unwrap_or_default();
+    let (read, write) = (perm.perm_type() != Type::Write, perm.perm_type() != Type::Read);
+    let grant = Grant { keys: keys(&perm.key, &perm.range_end)?, read, write };
+    let change = AccessChange::Allow { role: name(&request.name)?, grant };
+    Ok(pb::AuthRoleGrantPermissionResponse { header: caller.change(change).await? })
 }
 
 pub(crate) async fn disallow(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     request: pb::AuthRoleRevokePermissionRequest,
 ) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
-    let rules = backend.rules(&caller).await?;
-    let pb::AuthRoleRevokePermissionRequest { role, key, range_end } = request;
-    let keys = keys(&key, &range_end)?;
-    let known = rules.roles.get(&role).ok_or_else(errors::no_such_role)?;
-    if !known.iter().any(|grant| grant.keys == keys) {
-        return Err(errors::not_granted());
-    }
-    let header = backend.set_grant(role, keys, (false, false)).await?;
-    Ok(pb::AuthRoleRevokePermissionResponse { header })
+    let keys = keys(&request.key, &request.range_end)?;
+    let change = AccessChange::Disallow { role: name(&request.role)?, keys };
+    Ok(pb::AuthRoleRevokePermissionResponse { header: caller.change(change).await? })
 }

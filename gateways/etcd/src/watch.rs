@@ -9,22 +9,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
-use quorate_client::command::{KeyChange, Range, WatchPosition};
-use quorate_client::{Changes, Error, Revision};
+use quorate_client::command::{Get, KeyChange, Operation, Range, Txn, WatchPosition};
+use quorate_client::{Changes, Error, Refused, Revision};
+use quorate_transport::budget::Held;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use crate::auth::Caller;
+use crate::caller::Caller;
 use crate::convert::{self, signed, unsigned};
+use crate::kv::read_options;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
 use crate::rpc::{ClientGone, Replies, Requests};
 use crate::status::Status;
-use crate::{Backend, errors, pb};
+use crate::{errors, pb};
 
 /// The most watches of one stream.
 const WATCHES_MAX: usize = 10_000;
+
+/// What a watch counts for its user: this, and so many copies of its range.
+const WATCH_BYTES: usize = 4 << 10;
+const RANGE_COPIES: usize = 4;
 
 /// The interval of progress notifications for an idle watch, if the client asks for them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -36,15 +42,14 @@ const FRAGMENT_BYTES: usize = 1 << 20;
 const ALL: i64 = -1;
 
 pub(crate) async fn watch(
-    backend: Arc<Backend>,
-    caller: Caller,
+    caller: Arc<Caller>,
     mut requests: Requests<pb::WatchRequest>,
     replies: Replies<pb::WatchResponse>,
 ) -> Result<(), Status> {
-    let mut watches = Watches { backend, replies, open: BTreeMap::new(), next_id: 0 };
+    let mut watches = Watches { caller, replies, open: BTreeMap::new(), next_id: 0 };
     while let Some(request) = requests.next().await? {
         match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => watches.create(&caller, request).await?,
+            Some(RequestUnion::CreateRequest(request)) => watches.create(request).await?,
             Some(RequestUnion::CancelRequest(request)) => watches.cancel(request.watch_id).await?,
             Some(RequestUnion::ProgressRequest(_)) => watches.progress().await?,
             None => {}
@@ -57,7 +62,7 @@ pub(crate) async fn watch(
 
 /// The watches of one stream. Dropping it ends them.
 struct Watches {
-    backend: Arc<Backend>,
+    caller: Arc<Caller>,
     replies: Replies<pb::WatchResponse>,
     open: BTreeMap<i64, OpenWatch>,
     next_id: i64,
@@ -65,6 +70,7 @@ struct Watches {
 
 struct OpenWatch {
     task: AbortHandle,
+    _held: Held,
     /// Asks the task to send all events up to a revision, and to signal when that is done.
     flush: mpsc::Sender<(Revision, oneshot::Sender<()>)>,
 }
@@ -76,13 +82,9 @@ impl Drop for OpenWatch {
 }
 
 impl Watches {
-    async fn create(
-        &mut self,
-        caller: &Caller,
-        request: pb::WatchCreateRequest,
-    ) -> Result<(), Status> {
+    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Status> {
         self.open.retain(|_, open| !open.task.is_finished());
-        let (newest, header) = self.backend.newest().await?;
+        let (newest, header) = self.caller.newest().await?;
         let refuse = |why: &str| pb::WatchResponse {
             header: Some(header),
             watch_id: ALL,
@@ -95,7 +97,14 @@ impl Watches {
         let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key };
         let range = convert::range(key, &request.range_end)?;
         let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
-        let refusal = if caller.may_read(&range).is_err() {
+        let look = Get { limit: Some(0), ..Get::of(range.clone()) };
+        let looked =
+            self.caller.client.query(Txn::of([Operation::Get(look)]), read_options(true)).await;
+        let bytes = WATCH_BYTES + RANGE_COPIES * (key.len() + request.range_end.len());
+        let Some(held) = self.caller.budget.try_hold(bytes) else {
+            return self.send(refuse("the watches of this user take too much memory")).await;
+        };
+        let refusal = if matches!(looked, Err(Error::Refused(Refused::Denied(_)))) {
             Some("etcdserver: permission denied")
         } else if self.open.contains_key(&id) {
             Some("mvcc: duplicate watch ID provided on the WatchStream")
@@ -119,18 +128,16 @@ impl Watches {
         let (flush, flushes) = mpsc::channel(1);
         let watch = Watch {
             id,
-            changes: changes(&self.backend, range.clone(), after, request.prev_kv),
-            caller: caller.clone(),
-            range,
+            changes: changes(&self.caller, range, after, request.prev_kv),
             filters: request.filters().collect(),
             header,
             replies: self.replies.clone(),
-            backend: self.backend.clone(),
+            caller: self.caller.clone(),
             wants_progress: request.progress_notify,
             accepts_fragments: request.fragment,
         };
         let task = tokio::spawn(watch.run(flushes)).abort_handle();
-        self.open.insert(id, OpenWatch { task, flush });
+        self.open.insert(id, OpenWatch { task, _held: held, flush });
         Ok(())
     }
 
@@ -147,7 +154,7 @@ impl Watches {
         if self.open.remove(&id).is_none() {
             return Ok(());
         }
-        let (_, header) = self.backend.newest().await?;
+        let (_, header) = self.caller.newest().await?;
         self.send(pb::WatchResponse {
             header: Some(header),
             watch_id: id,
@@ -159,7 +166,7 @@ impl Watches {
 
     /// Sends the newest revision, after all watches have sent their events up to it.
     async fn progress(&mut self) -> Result<(), Status> {
-        let (newest, header) = self.backend.newest().await?;
+        let (newest, header) = self.caller.newest().await?;
         self.open.retain(|_, open| !open.task.is_finished());
         let mut flushed = Vec::new();
         for open in self.open.values() {
@@ -181,8 +188,8 @@ impl Watches {
     }
 }
 
-fn changes(backend: &Backend, range: Range, after: Revision, previous: bool) -> Changes {
-    let changes = backend.client.changes(range, after);
+fn changes(caller: &Caller, range: Range, after: Revision, previous: bool) -> Changes {
+    let changes = caller.client.changes(range, after);
     if previous { changes.with_previous() } else { changes }
 }
 
@@ -190,13 +197,10 @@ fn changes(backend: &Backend, range: Range, after: Revision, previous: bool) -> 
 struct Watch {
     id: i64,
     changes: Changes,
-    /// Checked before each response: the access rules may change.
-    caller: Caller,
-    range: Range,
     filters: Vec<FilterType>,
     header: pb::ResponseHeader,
     replies: Replies<pb::WatchResponse>,
-    backend: Arc<Backend>,
+    caller: Arc<Caller>,
     wants_progress: bool,
     /// Whether the client accepts a revision in several responses.
     accepts_fragments: bool,
@@ -207,7 +211,6 @@ enum End {
     /// The client is gone.
     Gone,
     Failed(Error),
-    Denied(Status),
 }
 
 impl Watch {
@@ -217,7 +220,6 @@ impl Watch {
             // As in etcd: `compact_revision` is the reason.
             Err(End::Failed(Error::Compacted { oldest })) => (String::new(), signed(oldest.0)),
             Err(End::Failed(error)) => (errors::of(error).message, 0),
-            Err(End::Denied(why)) => (why.message, 0),
             Err(End::Gone) | Ok(()) => return,
         };
         let last = pb::WatchResponse {
@@ -256,7 +258,7 @@ impl Watch {
                     let _ = done.send(());
                 }
                 _ = ticks.tick(), if self.wants_progress => {
-                    if is_idle && let Ok((newest, header)) = self.backend.newest().await {
+                    if is_idle && let Ok((newest, header)) = self.caller.newest().await {
                         self.flush(newest, Vec::new()).await?;
                         self.header = header;
                         self.send(Vec::new(), newest, false).await?;
@@ -284,7 +286,6 @@ impl Watch {
 
     async fn send_changes(&mut self, changes: Vec<KeyChange>) -> Result<(), End> {
         let Some(last) = changes.last().map(|change| change.revision) else { return Ok(()) };
-        self.caller.may_read(&self.range).map_err(End::Denied)?;
         let no_puts = self.filters.contains(&FilterType::Noput);
         let no_deletes = self.filters.contains(&FilterType::Nodelete);
         let wanted = changes.into_iter().filter(|change| match change.item {

@@ -1,7 +1,7 @@
 //! `quorate serve --http`: health checks, metrics for Prometheus, and the dashboard.
 //!
-//! It has its own thread and queries the cluster as any client does, so it hardly loads the node. If the cluster has
-//! users, everything but health checks and metrics needs a login, and shows what that user may read.
+//! It has its own thread and queries the cluster as any client does, so it hardly loads the node. With access
+//! control, everything but health checks and metrics needs a login, and shows what that user may read.
 //!
 //! * `metrics`: the metrics for Prometheus.
 //! * `events`: recent changes of the cluster, for the dashboard.
@@ -10,7 +10,7 @@
 mod events;
 mod metrics;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,17 +19,22 @@ use std::time::Duration;
 use base64::Engine as _;
 use bytes::Bytes;
 use http_body_util::Full;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, WWW_AUTHENTICATE};
+use hyper::header::{
+    AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, ORIGIN,
+    WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
+};
+use hyper::http::uri::Authority;
 use hyper::{Request, Response, StatusCode, Uri};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_client::ConnectError;
 use quorate_client::Health;
 use quorate_client::command::{Get, Range, Txn};
-use quorate_client::{Client, Credentials, Error, Key, Login, ReadOptions, Refused};
+use quorate_client::{Client, Denial, Error, Key, Level, ReadOptions, Refused};
 use quorate_protocol::access::Principal;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
-use quorate_transport::KnownCluster;
+use quorate_transport::port::Visitor;
+use quorate_transport::{KnownCluster, browser};
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore};
@@ -43,8 +48,11 @@ pub const PORT: u16 = 4_780;
 /// How long the cluster may take to answer.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Further connections wait.
-const CONNECTIONS_MAX: usize = 64;
+/// A further connection takes the place of the one that was idle longest.
+const CONNECTIONS_MAX: usize = 256;
+
+/// The most that is buffered of a request. None has a body.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// How many requests one connection may have in flight.
 const STREAMS_MAX: u32 = 16;
@@ -58,8 +66,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How many requests may read values at once. Each may hold megabytes.
 const READERS_MAX: usize = 4;
 
-/// How many logged-in users are cached, each with a client.
-const USERS_MAX: usize = 32;
+/// The page loads nothing from elsewhere, runs no inline script, and cannot be framed.
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; \
+    connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// How many keys, or changes of a key, are shown.
 const SHOWN_MAX: u32 = 100;
@@ -90,36 +99,37 @@ pub struct Config {
 /// If the address of a server is malformed.
 pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
     let Config { servers, node, cluster } = config;
+    // No TLS on a loopback address, so that a local browser needs no certificate.
+    let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
+    let tls = cluster.credentials().tls.clone().filter(|_| !is_loopback);
     let state = Arc::new(HttpState {
         client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
-        servers,
         node,
-        cluster,
-        users: Mutex::default(),
+        is_loopback,
+        scrapers: Semaphore::new(READERS_MAX),
         events: Mutex::default(),
         readers: Semaphore::new(READERS_MAX),
     });
-    // No TLS on a loopback address, so that a local browser needs no certificate.
-    let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
-    let tls = state.cluster.credentials().tls.clone().filter(|_| !is_loopback);
-    let has_tls = tls.is_some();
     tokio::spawn(events::watch(state.clone()));
     let serving =
-        quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, who| {
-            // Without TLS there are no certificates to ask for.
-            let is_trusted = !has_tls || who != Principal::Unknown;
+        quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, visitor| {
+            let connection = Arc::new(Connection { visitor, login: tokio::sync::Mutex::default() });
             let state = state.clone();
             let asked = Arc::new(Notify::new());
             let asks = asked.clone();
             let service = hyper::service::service_fn(move |request| {
                 asks.notify_one();
-                let state = state.clone();
-                async move { Ok::<_, Infallible>(state.answer(&request, is_trusted).await) }
+                let (state, connection) = (state.clone(), connection.clone());
+                async move { Ok::<_, Infallible>(state.answer(&request, &connection).await) }
             });
             async move {
                 // TLS offers both versions of HTTP, and most clients then choose the second.
                 let mut server = auto::Builder::new(TokioExecutor::new());
-                server.http2().max_concurrent_streams(STREAMS_MAX);
+                server.http1().max_buf_size(HEAD_BYTES_MAX);
+                server
+                    .http2()
+                    .initial_connection_window_size(HEAD_BYTES_MAX as u32)
+                    .max_concurrent_streams(STREAMS_MAX);
                 let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
                 let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
                 tokio::select! {
@@ -145,32 +155,44 @@ pub async fn metrics(client: &Client, node: &str) -> String {
 struct HttpState {
     /// Has the rights of this machine.
     client: Client,
-    servers: Vec<String>,
     /// The node of this machine.
     node: String,
-    /// The cluster id, users and credentials, shared with that node.
-    cluster: KnownCluster,
-    /// The clients of logged-in users, by the credentials in their `Authorization` header.
-    users: Mutex<BTreeMap<String, Client>>,
+    is_loopback: bool,
+    /// One permit for each request for the metrics. Each asks all machines.
+    scrapers: Semaphore,
     events: Mutex<Events>,
     readers: Semaphore,
 }
 
+/// A browser's connection.
+struct Connection {
+    visitor: Arc<Visitor>,
+    /// The `Authorization` header that was last checked here, and whom it logs in. Each connection checks it once: if all
+    /// shared the result, anybody could try passwords against it without the work.
+    login: tokio::sync::Mutex<Option<(HeaderValue, Principal)>>,
+}
+
 impl HttpState {
-    async fn answer<B>(&self, request: &Request<B>, is_trusted: bool) -> HttpResponse {
+    async fn answer<B>(&self, request: &Request<B>, connection: &Connection) -> HttpResponse {
+        let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+        let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
+        if let Err(why) = browser::check(host, header(ORIGIN), self.is_loopback) {
+            return status(StatusCode::FORBIDDEN, why.to_owned());
+        }
         match request.uri().path() {
             "/healthz" => verdict(self.own_status().await.map(drop)),
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
+                let _turn = self.scrapers.acquire().await;
                 page(metrics(&self.client, &self.node).await, "text/plain; version=0.0.4")
             }
             "/" => page(HTML, "text/html; charset=utf-8"),
             "/dashboard.css" => page(CSS, "text/css; charset=utf-8"),
             "/dashboard.js" => page(SCRIPT, "text/javascript; charset=utf-8"),
             path @ ("/api/cluster" | "/api/keys" | "/api/history") => {
-                let client = match self.client_of(request, is_trusted).await {
+                let client = match self.client_of(request, connection).await {
                     Ok(client) => client,
-                    Err(answer) => return answer,
+                    Err(error) => return failure(error),
                 };
                 let uri = request.uri();
                 let _turn = match path {
@@ -182,13 +204,7 @@ impl HttpState {
                     "/api/keys" => keys(&client, &parameter(uri, "prefix")).await,
                     _ => history(&client, &parameter(uri, "key")).await,
                 };
-                match found {
-                    Ok(found) => page(found.to_string(), "application/json"),
-                    Err(Error::Refused(Refused::Denied { who, what })) => {
-                        status(StatusCode::FORBIDDEN, format!("{who} may not {what}"))
-                    }
-                    Err(error) => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
-                }
+                found.map_or_else(failure, |found| page(found.to_string(), "application/json"))
             }
             _ => status(
                 StatusCode::NOT_FOUND,
@@ -234,48 +250,63 @@ impl HttpState {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The client for this request: that of the user, or that of this machine if the cluster has no users.
+    /// A client with the rights of whoever asks.
     async fn client_of<B>(
         &self,
         request: &Request<B>,
-        is_trusted: bool,
-    ) -> Result<Client, HttpResponse> {
-        let unknown = |why: &str| {
-            let mut answer = status(StatusCode::UNAUTHORIZED, why.to_owned());
-            let basic = hyper::header::HeaderValue::from_static("Basic realm=\"Quorate\"");
-            answer.headers_mut().insert(WWW_AUTHENTICATE, basic);
-            answer
+        connection: &Connection,
+    ) -> Result<Client, Error> {
+        let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
+        let mut login = connection.login.lock().await;
+        let who = match (request.headers().get(AUTHORIZATION), &*login) {
+            (None, _) => connection.visitor.principal.clone(),
+            (Some(given), Some((checked, who))) if given == checked => who.clone(),
+            (Some(given), _) => {
+                let text = basic(given).unwrap_or_default();
+                let (login_of, from) =
+                    (text.split_once(':').unwrap_or_default(), connection.visitor.address.ip());
+                // Weak, so that the page can show an outage. The store refuses an old password all the same.
+                let found = self.client.log_in(login_of, from, options.level(Level::Weak)).await?;
+                let (who, _) = found.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
+                login.insert((given.clone(), who)).1.clone()
+            }
         };
-        let access = self.cluster.access().ok_or_else(|| {
-            status(StatusCode::SERVICE_UNAVAILABLE, "the node has not joined yet".to_owned())
-        })?;
-        if !access.is_on() {
-            let why = "show a certificate of the cluster, or add users with `quorate user add`";
-            return is_trusted.then(|| self.client.clone()).ok_or_else(|| unknown(why));
+        let client = self.client.on_behalf_of(who.clone());
+        // If no node can tell, go on: the status needs no login, and the store checks everything else.
+        if let Err(denied @ Error::Refused(_)) =
+            client.check_login(options.level(Level::Weak)).await
+        {
+            *login = None;
+            return Err(denied);
         }
-        let given = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-        let given = given.and_then(|value| value.strip_prefix("Basic ")).unwrap_or_default();
-        let known = |users: &BTreeMap<String, Client>| users.get(given).cloned();
-        if let Some(client) = known(&self.users.lock().unwrap_or_else(PoisonError::into_inner)) {
-            return Ok(client);
-        }
-        let decoded = base64::engine::general_purpose::STANDARD.decode(given).unwrap_or_default();
-        let decoded = String::from_utf8(decoded).unwrap_or_default();
-        let (user, password) = decoded
-            .split_once(':')
-            .ok_or_else(|| unknown("log in with a user and its password"))?;
-        let login = Some(Login::new(user.to_owned(), password.to_owned()));
-        let tls = self.cluster.credentials().tls.clone();
-        let credentials = Credentials { tls, login, is_machine: false };
-        let client = Client::connect_as(&self.servers, credentials).await;
-        let client =
-            client.map_err(|_| unknown("there is no such user, or the password is wrong"))?;
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
-        if users.len() >= USERS_MAX {
-            users.clear();
-        }
-        users.insert(given.to_owned(), client.clone());
+        connection.visitor.acts_as(&who);
         Ok(client)
+    }
+}
+
+/// `USER:PASSWORD` from an `Authorization` header.
+fn basic(header: &HeaderValue) -> Option<String> {
+    let encoded = header.to_str().ok()?.strip_prefix("Basic ")?;
+    String::from_utf8(base64::engine::general_purpose::STANDARD.decode(encoded).ok()?).ok()
+}
+
+fn failure(error: Error) -> HttpResponse {
+    match error {
+        Error::Refused(Refused::Denied(denial @ Denial::NoRight { .. })) => {
+            status(StatusCode::FORBIDDEN, denial.brief())
+        }
+        Error::Refused(Refused::Denied(denial)) => {
+            let why = format!(
+                "{}; log in with a user and its password, or show a user's certificate",
+                denial.brief()
+            );
+            let mut answer = status(StatusCode::UNAUTHORIZED, why);
+            answer
+                .headers_mut()
+                .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Quorate\""));
+            answer
+        }
+        error => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
 
@@ -337,7 +368,13 @@ fn verdict(checked: Result<(), String>) -> HttpResponse {
 
 fn page(text: impl Into<Bytes>, kind: &'static str) -> HttpResponse {
     let mut answer = Response::new(Full::new(text.into()));
-    answer.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
+    for (name, value) in [
+        (CONTENT_TYPE, kind),
+        (CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+    ] {
+        answer.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
     answer
 }
 

@@ -1,10 +1,10 @@
-//! The metrics of one machine, in the text format of Prometheus. No label has a key or a user.
+//! The metrics of one machine, in the text format of Prometheus. No label has a key.
 
 use std::fmt::Write as _;
 
 use quorate_client::ClusterStatus;
 use quorate_client::Health;
-use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
+use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use serde_json::{Value as Json, json};
 
@@ -53,9 +53,11 @@ pub(super) fn render(
         gauge("state_bytes", "About how much memory the state takes.", node.state_bytes);
         gauge(
             "live_bytes",
-            "The same without the history. It may reach state_bytes_max.",
+            "The part of that for keys and leases. It may reach state_bytes_max.",
             node.live_bytes,
         );
+        gauge("access_control", "Whether clients need a user.", u64::from(node.access_is_on));
+        gauge("rules", "The version of the rules that its state follows.", node.rules.into());
         gauge("log_bytes", "How much of the disk the log takes.", node.log_bytes);
         if let Some(seconds) = node.certificate_valid_s {
             gauge("certificate_valid_seconds", "Until its certificate expires.", seconds);
@@ -79,6 +81,7 @@ pub(super) fn render(
         describe(&mut text, name, help, "counter");
         let _ = writeln!(text, "quorate_{name} {value}");
     }
+    render_costs(&mut text, node, metrics);
     describe(&mut text, "requests_total", "Requests that this node answered.", "counter");
     for (operation, result, count) in &counts.requests {
         let labels = format!("operation={operation:?},outcome={result:?}");
@@ -95,6 +98,32 @@ pub(super) fn render(
         render_histogram(&mut text, name, help, histogram);
     }
     text
+}
+
+/// What fills the state, and which users cost most.
+fn render_costs(text: &mut String, node: Option<&NodeStatus>, metrics: &Metrics) {
+    describe(
+        text,
+        "state_part_bytes",
+        "About how much memory each part of the state takes.",
+        "gauge",
+    );
+    for (part, bytes) in node.into_iter().flat_map(|node| node.memory.parts()) {
+        let _ = writeln!(text, "quorate_state_part_bytes{{part={part:?}}} {bytes}");
+    }
+    describe(
+        text,
+        "user_work_total",
+        "The work for the five costliest users, as bytes hashed.",
+        "counter",
+    );
+    for UserCost { user, work, .. } in &metrics.costliest {
+        let _ = writeln!(text, "quorate_user_work_total{{user={user:?}}} {work}");
+    }
+    describe(text, "user_bytes", "The memory for their leases and stored answers.", "gauge");
+    for UserCost { user, bytes, .. } in &metrics.costliest {
+        let _ = writeln!(text, "quorate_user_bytes{{user={user:?}}} {bytes}");
+    }
 }
 
 fn describe(text: &mut String, name: &str, help: &str, kind: &str) {

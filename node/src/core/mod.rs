@@ -19,6 +19,7 @@ mod freshness;
 #[cfg(test)]
 mod tests;
 
+use quorate_protocol::access::Serial;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId, ProcessId};
 use quorate_protocol::rpc::appoint::{Announcement, AppointRefused, Appointment, Survey};
 use quorate_protocol::rpc::heartbeat::Beat;
@@ -48,6 +49,8 @@ pub struct NodeIdentity {
     pub public_address: Option<String>,
     /// The id of its data directory.
     pub disk_id: DiskId,
+    /// The certificate of its machine.
+    pub certificate: Option<Serial>,
     /// Its cluster and node id, once it has registered.
     pub identity: Option<(ClusterId, NodeId)>,
 }
@@ -201,6 +204,7 @@ impl Core {
                 lost_data: self.replica.lost_data(),
             }),
             proof: 0,
+            certificate: self.myself.certificate,
         }
     }
 

@@ -293,6 +293,7 @@ impl goldenscript::Runner for Runner {
 
 fn myself(node: NodeId, known: bool) -> NodeIdentity {
     NodeIdentity {
+        certificate: None,
         public_address: None,
         address: format!("host{}", node.0),
         disk_id: DiskId(node.0.into()),

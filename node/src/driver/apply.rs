@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes};
-use quorate_coordinator::event::OwnReplica;
-use quorate_protocol::command::{Command, RULES};
+use quorate_coordinator::event::{EntryApplied, OwnReplica};
+use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, Frame, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::ChangeReply;
+use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
 
 use super::message::CoordinatorEvent;
@@ -61,7 +62,20 @@ impl Driver {
             promised: replica.promised(),
             has_room: self.has_room(),
             state_bytes_max: self.state_room(),
+            rules_known: self.rules_known,
+            time: Timestamp(self.clock.1.0.saturating_add(self.now.since(self.clock.0).0)),
         }
+    }
+
+    /// The end of this process, if it does not know this version of the rules. It would compute other answers.
+    pub(super) fn unknown_rules(&self, rules: u32) -> Option<Output> {
+        let known = self.rules_known;
+        (rules > known).then(|| {
+            Output::Fail(format!(
+                "the data follows version {rules} of the rules, and this program knows {known}; the upgrade \
+                 was finished, so install the newer release"
+            ))
+        })
     }
 
     /// Whether the log takes more entries. Its limit does not count in two cases where the log cannot be
@@ -113,7 +127,7 @@ impl Driver {
         } else {
             observer.before_batch(before);
         }
-        let through = self.applying.through;
+        let (through, rules) = (self.applying.through, store.rules());
         let cost_max = self.part_bytes as u64 * COST_PER_PART_BYTE;
         while !self.applying.is_paused && store.applied().index < through.index {
             if self.applying.cost + (store.cost() - cost_before) > cost_max {
@@ -128,26 +142,25 @@ impl Driver {
             {
                 std::mem::swap(&mut entry.command, &mut next.command);
             }
-            if let Command::Barrier(barrier) = &entry.command
-                && barrier.rules > RULES
-            {
-                self.store = Some(store);
-                return self.out.push(Output::Fail(format!(
-                    "entry {} follows rules of version {}, and this program knows {RULES}; \
-                     upgrade it",
-                    entry.id, barrier.rules
-                )));
+            let rules = if let Command::RaiseRules { to } = entry.command { to } else { rules };
+            if let Some(fail) = self.unknown_rules(rules) {
+                self.applying.is_paused = true;
+                self.out.push(fail);
+                break;
             }
             observer.applies(&store, &entry);
-            let Entry { id: entry_id, token, command } = entry;
-            let result = store.apply(entry_id, token, command);
+            if entry.token.is_some() {
+                self.reads.shares.note(&entry.author.who.account(), self.now);
+            }
+            let entry_id = entry.id;
+            let result = store.apply(entry);
             self.entry_applied(entry_id, result, &store, &mut replies, observer);
         }
         let applied = store.applied();
         self.applying.cost += store.cost() - cost_before;
         if store.is_damaged() {
             // The answers may be wrong.
-            replies.iter_mut().for_each(|(_, reply)| *reply = ChangeReply::Unknown);
+            replies.iter_mut().for_each(|applied| applied.reply = ChangeReply::Unknown);
         }
         self.store = Some(store);
         if applied > before {
@@ -170,7 +183,7 @@ impl Driver {
         entry_id: EntryId,
         result: Option<ApplyResult>,
         store: &Store,
-        replies: &mut Vec<(EntryId, ChangeReply)>,
+        replies: &mut Vec<EntryApplied>,
         observer: &mut impl Observer,
     ) {
         match result {
@@ -181,7 +194,11 @@ impl Driver {
             Some(result) => {
                 observer.applied(store, &result);
                 if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
-                    replies.push((entry_id, result.reply()));
+                    replies.push(EntryApplied {
+                        entry_id,
+                        reply: result.reply(),
+                        cost: store.entry_cost(),
+                    });
                 }
             }
         }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_coordinator::event::{self as coordination, Sequence};
+use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Index, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
@@ -24,7 +25,7 @@ pub enum Request {
     /// From the server.
     Appoint(Box<AppointeeRequest>),
     /// From a client.
-    Kv(KvRequest),
+    Kv(Author, KvRequest),
     /// From a node that copies our state.
     Bulk(BulkRequest),
 }

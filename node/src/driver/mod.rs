@@ -37,7 +37,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::ReplicaResponse;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::{ApplyResult, Store};
 
 use crate::core::Core;
@@ -104,6 +104,8 @@ pub struct InitialState {
     pub log_bytes: u64,
     /// About how much of the state is given at once to a checkpoint, a peer or a watch. It blocks the core meanwhile.
     pub part_bytes: usize,
+    /// The newest version of the rules that this node applies. Only tests have another one than the program.
+    pub rules_known: u32,
 }
 
 /// A running node, without its sockets, threads and files.
@@ -125,6 +127,9 @@ pub struct Driver {
     checkpoints: Checkpoints,
     log_bytes: u64,
     part_bytes: usize,
+    rules_known: u32,
+    /// The time of day at some moment.
+    clock: (Moment, Timestamp),
     /// When a planned stop began, and the epoch to hand over first, if this node coordinates it.
     stopping: Option<(Moment, Option<Epoch>)>,
     /// Something in memory is damaged, so the node begins again with what is on disk.
@@ -136,7 +141,8 @@ impl Driver {
     /// A node that has not registered yet.
     #[must_use]
     pub fn new(now: Moment, initial: InitialState) -> Self {
-        let InitialState { node, store, state_bytes_max, log_bytes, part_bytes } = initial;
+        let InitialState { node, store, state_bytes_max, log_bytes, part_bytes, rules_known } =
+            initial;
         let has_state = node.replica().has_state();
         Self {
             now,
@@ -153,6 +159,8 @@ impl Driver {
             checkpoints: Checkpoints::default(),
             log_bytes,
             part_bytes,
+            rules_known,
+            clock: Default::default(),
             stopping: None,
             reopens: false,
             out: Vec::new(),
@@ -183,6 +191,11 @@ impl Driver {
             Input::Tick => self.tick(),
         }
         self.run_cores(observer);
+    }
+
+    /// Says what time of day it is at a moment. Entries that this node orders carry it.
+    pub fn set_clock(&mut self, now: Moment, time: Timestamp) {
+        self.clock = (now, time);
     }
 
     /// Sends the batches and read rounds that are due, and returns what is to be done. Call it once no more inputs are
@@ -285,6 +298,8 @@ impl Driver {
         self.maintain_log();
         if let Some(store) = &mut self.store {
             store.free_history();
+            let rules = store.rules();
+            self.out.extend(self.unknown_rules(rules));
         }
     }
 
@@ -343,6 +358,13 @@ impl Driver {
     #[must_use]
     pub fn store(&self) -> Option<&Store> {
         self.store.as_ref()
+    }
+
+    /// The state, if it has been complete since this node started. That of a checkpoint may lack users, or their removal.
+    #[must_use]
+    pub fn caught_up_store(&self) -> Option<&Store> {
+        let serves = self.coordinator.as_ref().is_some_and(Coordinator::is_serving);
+        self.store.as_ref().filter(|_| serves || self.node.staleness(self.now).is_some())
     }
 
     /// Flips a bit of a value in memory, for simulations. `false`: there is no such key.

@@ -6,15 +6,20 @@
 //!
 //! A *watch* waits for changes after a position. It only sees applied entries, and those are committed. If our
 //! state is [behind](Driver::is_behind), no watch waits here: the changes may never come.
+//!
+//! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
 
 use std::mem;
 
 use quorate_coordinator::event::Query;
-use quorate_protocol::command::Txn;
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::SYSTEM_KEYS_ARE_RESERVED;
 use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::{KvResponse, Level, Read, ReadReply, Refused, Watch, WatchReply};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::time::{Millis, Moment};
+use quorate_store::{Action, Shares, Store};
 
 use super::{CallId, CallPurpose, Driver, Response};
 
@@ -24,14 +29,34 @@ const WAITING_MAX: usize = 1 << 16;
 /// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
 const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
-/// Reads that wait together, each with its deadline.
-type Waiting = Vec<(CallId, Txn, Moment)>;
+/// A read that waits.
+#[derive(Debug)]
+pub(super) struct WaitingRead {
+    pub(super) call: CallId,
+    pub(super) who: Principal,
+    pub(super) read: Read,
+    pub(super) deadline: Moment,
+}
+
+/// Reads that wait together.
+type Waiting = Vec<WaitingRead>;
+
+/// A watch that waits.
+#[derive(Debug)]
+struct Watcher {
+    call: CallId,
+    who: Principal,
+    watch: Watch,
+    deadline: Moment,
+    /// The revision of the state in which its rights were last checked.
+    checked_at: Option<Revision>,
+}
 
 /// The reads and watches that wait.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Weak reads, until our own state has the revision.
-    weak: Vec<(CallId, Read, Moment)>,
+    weak: Waiting,
     /// Nearby reads, until the next call to the coordinator.
     nearby: Waiting,
     /// Nearby reads whose call to the coordinator is in flight.
@@ -40,7 +65,9 @@ pub(super) struct Reads {
     last_ask: u64,
     /// Nearby reads, until our own state has applied the confirmed entry.
     pub(super) confirmed: Vec<(Confirmed, Waiting)>,
-    watches: Vec<(CallId, Watch, Moment)>,
+    watches: Vec<Watcher>,
+    /// What each user has cost with these reads.
+    pub(super) shares: Shares,
 }
 
 impl Reads {
@@ -66,26 +93,24 @@ impl Driver {
         self.node.staleness(self.now).is_none_or(|age| age > age_max)
     }
 
-    pub(super) fn read(&mut self, call: CallId, read: Read, deadline: Moment) {
-        if !read.txn.is_read() {
-            let why = "a read changes nothing; send it as a change".to_owned();
+    pub(super) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
+        let changes =
+            (!read.txn.is_read()).then(|| "a read changes nothing; send it as a change".to_owned());
+        if let Some(why) = changes.or_else(|| read.txn.flaw()) {
             return self.refuse_read(call, Refused::Invalid { why });
         }
         // Majority reads wait at the coordinator's core, which has a limit of its own.
         if read.level != Level::Majority && self.reads.waiting() >= WAITING_MAX {
             return self.refuse_read(call, Refused::Busy);
         }
-        match read.level {
-            Level::Weak => self.read_weakly(call, read, deadline),
-            Level::Majority => match self.redirect() {
-                Some(refused) => self.refuse_read(call, refused),
-                None => self.query(call, Query::Read(read.txn), deadline),
-            },
-            Level::Nearby if self.redirect().is_none() => {
-                self.query(call, Query::Read(read.txn), deadline);
+        match (read.level, self.redirect()) {
+            (Level::Weak, _) => self.read_weakly(WaitingRead { call, who, read, deadline }),
+            (Level::Majority | Level::Nearby, None) => {
+                self.query(call, Query::Read(who, read.txn), deadline);
             }
-            Level::Nearby => {
-                self.reads.nearby.push((call, read.txn, deadline));
+            (Level::Majority, Some(refused)) => self.refuse_read(call, refused),
+            (Level::Nearby, Some(_)) => {
+                self.reads.nearby.push(WaitingRead { call, who, read, deadline });
                 self.ask_coordinator();
             }
         }
@@ -95,35 +120,38 @@ impl Driver {
         self.answer(call, Response::Kv(KvResponse::Read(ReadReply::Refused(refused))));
     }
 
-    fn read_weakly(&mut self, call: CallId, read: Read, deadline: Moment) {
+    fn read_weakly(&mut self, waiting: WaitingRead) {
         match &self.store {
-            None => self.refuse_read(call, Refused::Damaged),
+            None => self.refuse_read(waiting.call, Refused::Damaged),
             // After a start the state is that of the last checkpoint, and may be empty.
             Some(_) if self.node.staleness(self.now).is_none() => {
-                self.refuse_read(call, Refused::Behind);
+                self.refuse_read(waiting.call, Refused::Behind);
             }
-            Some(store) if store.revision() < read.at_least => {
-                self.reads.weak.push((call, read, deadline));
+            Some(store) if store.revision() < waiting.read.at_least => {
+                // It may wait for long, which only a user may.
+                match store.authorize(&waiting.who, Action::Inquire) {
+                    Ok(()) => self.reads.weak.push(waiting),
+                    Err(denial) => self.refuse_read(waiting.call, denial.into()),
+                }
             }
-            Some(_) => self.answer_read(call, &read.txn, true),
+            Some(_) => self.answer_read(&waiting),
         }
     }
 
     /// Answers from our own state, as it is.
-    fn answer_read(&mut self, call: CallId, txn: &Txn, is_weak: bool) {
-        let Some(store) = &self.store else { return self.refuse_read(call, Refused::Damaged) };
-        if store.is_busy() {
-            return self.refuse_read(call, Refused::Busy);
-        }
-        let answer = store.read(txn);
-        if store.is_damaged() {
-            return self.refuse_read(call, Refused::Damaged);
-        }
-        let (applied, by) = (store.applied(), self.me());
-        let heard_ms_ago =
-            if is_weak { self.node.staleness(self.now).map(|ago| ago.0) } else { None };
-        let found = ReadReply::Served { answer, applied, by, heard_ms_ago };
-        self.answer(call, Response::Kv(KvResponse::Read(found)));
+    fn answer_read(&mut self, waiting: &WaitingRead) {
+        let WaitingRead { call, who, read, .. } = waiting;
+        let Some(store) = &self.store else { return self.refuse_read(*call, Refused::Damaged) };
+        let reply = match self.reads.shares.read(store, who, &read.txn, self.now) {
+            Ok(answer) => {
+                let age =
+                    if read.level == Level::Weak { self.node.staleness(self.now) } else { None };
+                let heard_ms_ago = age.map(|age| age.0);
+                ReadReply::Served { answer, applied: store.applied(), by: self.me(), heard_ms_ago }
+            }
+            Err(refused) => ReadReply::Refused(refused),
+        };
+        self.answer(*call, Response::Kv(KvResponse::Read(reply)));
     }
 
     /// Asks the coordinator for a confirmation, if reads wait for one and no call is in flight.
@@ -148,7 +176,7 @@ impl Driver {
     }
 
     fn refuse_reads(&mut self, waiting: Waiting, refused: &Refused) {
-        for (call, _, _) in waiting {
+        for WaitingRead { call, .. } in waiting {
             self.refuse_read(call, refused.clone());
         }
     }
@@ -185,8 +213,8 @@ impl Driver {
                 // Our state is far ahead, and no longer knows its fingerprint at that entry.
                 None => self.reads.nearby.extend(waiting),
                 Some(ours) if ours == confirmed.fingerprint => {
-                    for (call, txn, _) in waiting {
-                        self.answer_read(call, &txn, false);
+                    for read in &waiting {
+                        self.answer_read(read);
                     }
                 }
                 // Our state differs. The next round of the coordinator notices that, and has it replaced.
@@ -195,14 +223,30 @@ impl Driver {
         }
     }
 
-    pub(super) fn watch(&mut self, call: CallId, watch: Watch, deadline: Moment) {
-        if self.reads.watches.len() >= WAITING_MAX {
-            return self.answer_watch(call, WatchReply::Refused(Refused::Busy));
+    pub(super) fn watch(&mut self, call: CallId, who: Principal, watch: Watch, deadline: Moment) {
+        let user = who.account();
+        let refused = if watch.range.first().is_system() {
+            Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
+        } else if self.reads.watches.len() >= WAITING_MAX
+            || self.reads.shares.must_wait(&user, self.now)
+        {
+            Some(Refused::Busy)
+        } else {
+            // Only a machine's rights do not depend on the state.
+            (who != Principal::Machine && self.caught_up_store().is_none())
+                .then_some(Refused::Behind)
+        };
+        if let Some(refused) = refused {
+            return self.answer_watch(call, WatchReply::Refused(refused));
         }
         // An empty answer must arrive before the caller's timeout.
-        let patience = Millis(deadline.since(self.now).0 * 4 / 5);
-        self.reads.watches.push((call, watch, self.now + patience));
+        let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
+        self.reads.watches.push(Watcher { call, who, watch, deadline, checked_at: None });
+        // It pays for searching the past. Later changes cost it little.
+        let cost = |driver: &Self| driver.store.as_ref().map_or(0, Store::cost);
+        let cost_before = cost(self);
         self.answer_watches(self.reads.watches.len() - 1);
+        self.reads.shares.charge(&user, cost(self) - cost_before, self.now);
     }
 
     fn answer_watch(&mut self, call: CallId, reply: WatchReply) {
@@ -211,52 +255,58 @@ impl Driver {
 
     /// Answers the watches from this position on, if there is anything new for them.
     fn answer_watches(&mut self, from: usize) {
-        for (call, mut watch, deadline) in self.reads.watches.split_off(from) {
-            match self.changes(&mut watch) {
-                Some(reply) => self.answer_watch(call, reply),
-                None => self.reads.watches.push((call, watch, deadline)),
+        for mut watcher in self.reads.watches.split_off(from) {
+            match self.changes(&mut watcher) {
+                Ok(Some(reply)) => self.answer_watch(watcher.call, reply),
+                Ok(None) => self.reads.watches.push(watcher),
+                Err(refused) => self.answer_watch(watcher.call, WatchReply::Refused(refused)),
             }
         }
     }
 
     /// The reply to a watch, if there is anything new for it. Advances its position.
-    fn changes(&self, watch: &mut Watch) -> Option<WatchReply> {
-        let Some(store) = &self.store else { return Some(WatchReply::Refused(Refused::Damaged)) };
-        // Otherwise wait: nothing is new, or the client has seen a newer revision on another node.
-        if store.revision() > watch.after.revision {
-            if store.is_busy() {
-                return Some(WatchReply::Refused(Refused::Busy));
-            }
-            // A watcher that has part of a revision may wait for the rest. Answer it even if no change follows.
-            let has_part = watch.after.changes > 0;
-            let changes = store.changes_after(watch.after, &watch.range, self.part_bytes);
-            if store.is_damaged() {
-                return Some(WatchReply::Refused(Refused::Damaged));
-            }
-            match changes {
-                Ok((mut changes, up_to)) => {
-                    watch.after = up_to;
-                    // A long search ends early. Then the watcher continues from there.
-                    if !changes.is_empty() || has_part || store.revision() > up_to.revision {
-                        if !watch.previous {
-                            changes.iter_mut().for_each(|change| change.previous = None);
-                        }
-                        return Some(WatchReply::Changes { changes, up_to });
-                    }
-                }
-                Err(oldest) => return Some(WatchReply::Compacted { oldest }),
-            }
+    fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
+        let store = self.store.as_ref().ok_or(Refused::Damaged)?;
+        let Watcher { who, watch, checked_at, .. } = watcher;
+        let may_have_ended = |at: Revision| {
+            at < store.access_changed() && !mutant::is_on(Mutant::WatchWithoutRights)
+        };
+        if checked_at.is_none_or(may_have_ended) {
+            store.authorize(who, Action::Read(&watch.range))?;
+            *checked_at = Some(store.revision());
         }
-        None
+        // Nothing is new, or the client has seen a newer revision on another node.
+        if store.revision() <= watch.after.revision {
+            return Ok(None);
+        }
+        if store.is_busy() {
+            return Err(Refused::Busy);
+        }
+        // A watcher that has part of a revision may wait for the rest. Answer it even if no change follows.
+        let has_part = watch.after.changes > 0;
+        let changes = store.changes_after(watch.after, &watch.range, self.part_bytes);
+        if store.is_damaged() {
+            return Err(Refused::Damaged);
+        }
+        let (mut changes, up_to) = match changes {
+            Ok(found) => found,
+            Err(oldest) => return Ok(Some(WatchReply::Compacted { oldest })),
+        };
+        watch.after = up_to;
+        if !watch.previous {
+            changes.iter_mut().for_each(|change| change.previous = None);
+        }
+        // A long search ends early. Then the watcher continues from there.
+        let is_due = !changes.is_empty() || has_part || store.revision() > up_to.revision;
+        Ok(is_due.then_some(WatchReply::Changes { changes, up_to }))
     }
 
     /// Our state has applied more, or was replaced.
     pub(super) fn state_changed(&mut self) {
-        let revision =
-            self.store.as_ref().map_or(Revision(u64::MAX), quorate_store::Store::revision);
-        let is_due = |(_, read, _): &mut (CallId, Read, Moment)| read.at_least <= revision;
-        for (call, read, _) in self.reads.weak.extract_if(.., is_due).collect::<Vec<_>>() {
-            self.answer_read(call, &read.txn, true);
+        let revision = self.store.as_ref().map_or(Revision(u64::MAX), Store::revision);
+        let is_due = |waiting: &mut WaitingRead| waiting.read.at_least <= revision;
+        for waiting in self.reads.weak.extract_if(.., is_due).collect::<Vec<_>>() {
+            self.answer_read(&waiting);
         }
         self.answer_confirmed();
         self.ask_coordinator();
@@ -268,10 +318,9 @@ impl Driver {
         let now = self.now;
         let reads = &mut self.reads;
         let mut late = Vec::new();
-        late.extend(reads.weak.extract_if(.., |(_, _, deadline)| now >= *deadline).map(|it| it.0));
         let confirmed = reads.confirmed.iter_mut().map(|(_, waiting)| waiting);
-        for waiting in confirmed.chain([&mut reads.nearby]) {
-            late.extend(waiting.extract_if(.., |(_, _, end)| now >= *end).map(|it| it.0));
+        for waiting in confirmed.chain([&mut reads.weak, &mut reads.nearby]) {
+            late.extend(waiting.extract_if(.., |it| now >= it.deadline).map(|it| it.call));
         }
         // While our state lags, every confirmation adds an item.
         reads.confirmed.retain(|(_, waiting)| !waiting.is_empty());
@@ -279,12 +328,14 @@ impl Driver {
             self.refuse_read(call, Refused::NotServing);
         }
         if !self.reads.watches.is_empty() && self.is_behind() {
-            for (call, ..) in mem::take(&mut self.reads.watches) {
+            for Watcher { call, .. } in mem::take(&mut self.reads.watches) {
                 self.answer_watch(call, WatchReply::Refused(Refused::Behind));
             }
         }
-        let is_late = |(_, _, deadline): &mut (CallId, Watch, Moment)| now >= *deadline;
-        for (call, watch, _) in self.reads.watches.extract_if(.., is_late).collect::<Vec<_>>() {
+        let is_late = |watcher: &mut Watcher| now >= watcher.deadline;
+        for Watcher { call, watch, .. } in
+            self.reads.watches.extract_if(.., is_late).collect::<Vec<_>>()
+        {
             let (changes, up_to) = (Vec::new(), watch.after);
             self.answer_watch(call, WatchReply::Changes { changes, up_to });
         }

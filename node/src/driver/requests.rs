@@ -1,8 +1,12 @@
 //! Incoming calls.
 
+use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::event::Query;
+use quorate_protocol::access::{Author, Principal};
+use quorate_protocol::command::{CommandError, Range};
 use quorate_protocol::entry::decode_batch;
-use quorate_protocol::ids::{Index, LeaseId};
+use quorate_protocol::ids::{Index, LeaseId, Revision};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::kv::{
     ChangeReply, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo,
@@ -10,8 +14,8 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
-use quorate_protocol::time::Moment;
-use quorate_store::Store;
+use quorate_protocol::time::{Moment, Timestamp};
+use quorate_store::{Action, Lease, Store};
 
 use super::message::CoordinatorEvent;
 use super::{CallId, Driver, OWN_CALLS, Output, Request, Response, Work};
@@ -22,7 +26,7 @@ impl Driver {
         match request {
             Request::Replica(request) => self.take_replica(call, request, deadline),
             Request::Appoint(request) => self.take_appoint(call, *request),
-            Request::Kv(request) => self.take_kv(call, request, deadline),
+            Request::Kv(author, request) => self.take_kv(call, author, request, deadline),
             Request::Bulk(request) => self.take_bulk(call, &request),
         }
     }
@@ -73,45 +77,98 @@ impl Driver {
         self.work.push_back(Work::Node(event));
     }
 
-    fn take_kv(&mut self, call: CallId, request: KvRequest, deadline: Moment) {
+    fn take_kv(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
         let response = match request {
-            KvRequest::Read { read } => return self.read(call, read, deadline),
-            KvRequest::Watch { watch } => return self.watch(call, watch, deadline),
-            KvRequest::Change { change } => match self.redirect() {
+            KvRequest::Read { read, .. } => return self.read(call, author.who, read, deadline),
+            KvRequest::Watch { watch, .. } => return self.watch(call, author.who, watch, deadline),
+            KvRequest::Change { change, .. } => match self.redirect() {
                 Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                 None => {
-                    let event = CoordinatorEvent::Change { call, change, deadline };
+                    let event = CoordinatorEvent::Change { call, author, change, deadline };
                     return self.work.push_back(Work::Coordinator(event));
                 }
             },
-            KvRequest::KeepAlive { lease, renew } => match self.redirect() {
+            KvRequest::KeepAlive { lease, renew, .. } => match self.redirect() {
                 Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
-                None => return self.query(call, Query::KeepAlive { lease, renew }, deadline),
+                None => {
+                    let query = Query::KeepAlive { who: author.who, lease, renew };
+                    return self.query(call, query, deadline);
+                }
             },
-            KvRequest::Leases { lease } => KvResponse::Leases(self.leases(lease)),
-            KvRequest::Committed {} => KvResponse::Committed(self.committed()),
+            KvRequest::Leases { lease, .. } => {
+                let leases = self.leases(&author.who, lease);
+                KvResponse::Leases(leases.map_or_else(LeasesReply::Refused, LeasesReply::Leases))
+            }
+            KvRequest::RevisionAt { time } => {
+                KvResponse::RevisionAt(self.revision_at(&author.who, time))
+            }
+            KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
             // The shell fills them in.
-            KvRequest::Metrics {} => KvResponse::Metrics(Box::default()),
+            KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
         };
         self.answer(call, Response::Kv(response));
     }
 
-    fn leases(&self, lease: Option<LeaseId>) -> LeasesReply {
-        let (None, Some(store)) = (self.redirect(), &self.store) else {
-            return LeasesReply::Refused(self.redirect().unwrap_or(Refused::NotServing));
-        };
+    /// The coordinator and its state, if this node serves and knows `who`.
+    fn serving(&self, who: &Principal) -> Result<(&Coordinator, &Store), Refused> {
+        let coordinator = self.coordinator.as_ref().filter(|it| it.is_serving());
+        let serving = coordinator.zip(self.store.as_ref());
+        let (coordinator, store) =
+            serving.ok_or_else(|| self.redirect().unwrap_or(Refused::NotServing))?;
+        store.authorize(who, Action::Inquire)?;
+        Ok((coordinator, store))
+    }
+
+    /// One lease with its keys, or all of the caller's. Either may be long, so it takes turns with reads.
+    fn leases(
+        &mut self,
+        who: &Principal,
+        lease: Option<LeaseId>,
+    ) -> Result<Vec<LeaseInfo>, Refused> {
+        self.serving(who)?;
+        let store = self.store.as_ref().ok_or(Refused::NotServing)?;
+        self.reads.shares.admit(store, who, self.now)?;
+        let found = Self::find_leases(store, who, lease);
+        let attached = lease.and_then(|lease| store.lease(lease)).map_or(0, |it| it.keys.len());
+        let bytes = found.iter().flat_map(|it| &it.keys).map(Key::len).sum();
+        let size = (found.len() + attached.min(LEASE_KEYS_MAX), bytes);
+        self.reads.shares.charge_list(store, who, size, self.now);
+        Ok(found)
+    }
+
+    fn find_leases(store: &Store, who: &Principal, lease: Option<LeaseId>) -> Vec<LeaseInfo> {
+        let is_administrator = store.authorize(who, Action::Administer).is_ok();
         let Some(lease) = lease else {
-            let all = store.leases().take(LEASES_MAX);
-            let all = all.map(|(lease, _, ttl)| LeaseInfo { lease, ttl, keys: Vec::new() });
-            return LeasesReply::Leases(all.collect());
+            let info = |(lease, found): (LeaseId, &Lease)| LeaseInfo {
+                lease,
+                ttl: found.ttl,
+                keys: Vec::new(),
+            };
+            return match who.name().filter(|_| !is_administrator) {
+                Some(user) => store.leases_of(user).take(LEASES_MAX).map(info).collect(),
+                None => store.leases().take(LEASES_MAX).map(info).collect(),
+            };
         };
-        let found = store.lease(lease).map(|(_, ttl, keys)| {
-            let keys = keys.take(LEASE_KEYS_MAX).cloned().collect();
-            LeaseInfo { lease, ttl, keys }
-        });
-        LeasesReply::Leases(found.into_iter().collect())
+        let Some(found) = store.lease(lease) else { return Vec::new() };
+        let may_use = store.authorize(who, Action::UseLease(lease)).is_ok();
+        let may_read = |key: &&Key| {
+            is_administrator
+                || store.authorize(who, Action::Read(&Range::Key((*key).clone()))).is_ok()
+        };
+        let keys = found.keys.iter().take(if may_use { LEASE_KEYS_MAX } else { 0 });
+        vec![LeaseInfo { lease, ttl: found.ttl, keys: keys.filter(may_read).cloned().collect() }]
+    }
+
+    fn revision_at(
+        &self,
+        who: &Principal,
+        time: Timestamp,
+    ) -> Result<Result<Revision, CommandError>, Refused> {
+        let store = self.caught_up_store().ok_or(Refused::NotServing)?;
+        store.authorize(who, Action::Inquire)?;
+        Ok(store.revision_at(time))
     }
 
     /// Asks our own coordinator for something that a majority must confirm.
@@ -120,11 +177,8 @@ impl Driver {
         self.work.push_back(Work::Coordinator(event));
     }
 
-    fn committed(&self) -> Result<Index, Refused> {
-        match &self.coordinator {
-            Some(coordinator) if coordinator.is_serving() => Ok(coordinator.committed().index),
-            _ => Err(self.redirect().unwrap_or(Refused::NotServing)),
-        }
+    fn committed(&self, who: &Principal) -> Result<Index, Refused> {
+        self.serving(who).map(|(coordinator, _)| coordinator.committed().index)
     }
 
     /// The refusal that sends clients to the coordinator; `None` if this node coordinates or is about to.
@@ -160,9 +214,9 @@ impl Driver {
         let is_member = self.node.view().is_some_and(|view| view.members.contains(self.me()));
         if !self.node.is_registered() {
             Role::Joining
-        } else if coordinator.is_some_and(quorate_coordinator::Core::is_serving) {
+        } else if coordinator.is_some_and(Coordinator::is_serving) {
             Role::Coordinator
-        } else if coordinator.is_some_and(quorate_coordinator::Core::is_taking_over) {
+        } else if coordinator.is_some_and(Coordinator::is_taking_over) {
             Role::TakingOver
         } else if is_member {
             Role::Member
@@ -194,10 +248,17 @@ impl Driver {
             keys: store.map_or(0, Store::keys) as u64,
             state_bytes: store.map_or(0, Store::bytes) as u64,
             live_bytes: store.map_or(0, Store::live_bytes) as u64,
+            memory: store.map(Store::memory).unwrap_or_default(),
+            access_is_on: store.is_some_and(Store::access_is_on),
+            rules: store.map_or(0, Store::rules),
+            rules_known: self.rules_known,
             state_bytes_max: self.state_room(),
             log_bytes: self.log_bytes,
             pid: std::process::id(),
+            // The shell fills in the rest.
             certificate_valid_s: None,
+            certificate: None,
+            revoked: Vec::new(),
             etcd_port: None,
         }
     }

@@ -1,5 +1,6 @@
 //! What a simulation would not notice, or only rarely: measurements, memory that is never freed, narrow races.
 
+use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
 use quorate_protocol::rpc::kv::{Read, Watch};
@@ -29,13 +30,20 @@ impl Observer for Times {
 
 fn driver() -> Driver {
     let (address, public_address) = ("a:1".to_owned(), None);
-    let myself = NodeIdentity { address, public_address, disk_id: DiskId(1), identity: None };
+    let myself = NodeIdentity {
+        address,
+        public_address,
+        disk_id: DiskId(1),
+        identity: None,
+        certificate: None,
+    };
     let found = InitialState {
         node: Core::new(myself, Settings::default(), Recovered::default()),
         store: Store::new(),
         state_bytes_max: u64::MAX,
         log_bytes: 0,
         part_bytes: PART_BYTES,
+        rules_known: 1,
     };
     Driver::new(Moment(0), found)
 }
@@ -44,7 +52,9 @@ fn driver() -> Driver {
 fn a_confirmation_is_dropped_with_its_last_read() {
     let mut driver = driver();
     let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint: Fingerprint::default() };
-    driver.reads.confirmed.push((confirmed, vec![(CallId(1), Txn::get("a"), Moment(5))]));
+    let (who, read) = (Principal::Machine, Read::majority(Txn::get("a")));
+    let waiting = reads::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
+    driver.reads.confirmed.push((confirmed, vec![waiting]));
     driver.take(Moment(5), Input::Tick, &mut Times::default());
     assert!(driver.reads.confirmed.is_empty());
 }
@@ -55,7 +65,7 @@ fn an_entry_that_takes_many_slices_begins_once() {
     let (short, long) = (EntryId::new(1, 1), EntryId::new(1, 2));
     let delete = Operation::Delete(Delete::of(Range::Key("a".into())));
     let command = Command::Txn(Txn::of(vec![delete; 20_000]));
-    let entries = [Entry::barrier(short), Entry { id: long, token: None, command }];
+    let entries = [Entry::barrier(short), Entry::of(long, command)];
     driver.applying.written.extend(entries);
     driver.applying.through = long;
     let mut times = Times::default();
@@ -93,11 +103,16 @@ fn an_entry_that_was_read_before_its_commit_is_not_used() {
 fn one_turn_answers_only_so_many_watches() {
     let mut driver = driver();
     let put = Command::Txn(Txn::put("a", vec![0; 1 << 20]));
-    driver.store.as_mut().unwrap().apply(EntryId::new(1, 1), None, put);
+    driver.store.as_mut().unwrap().apply(Entry::of(EntryId::new(1, 1), put));
     let after = WatchPosition { revision: Revision(1), changes: 0 };
     for _turn in 0..2 {
         for call in (0..135).map(CallId) {
-            driver.watch(call, Watch { range: Range::all(), after, previous: false }, Moment(9));
+            driver.watch(
+                call,
+                Principal::Machine,
+                Watch { range: Range::all(), after, previous: false },
+                Moment(9),
+            );
         }
         let answers = format!("{:?}", driver.settle(&mut Times::default()));
         assert_eq!(answers.matches("Refused(Busy)").count(), 7);
@@ -124,8 +139,8 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
         let after = WatchPosition { revision: Revision(1), changes: 0 };
         let watch = Watch { range: Range::all(), after, previous: false };
         driver.take(now, Input::ApplyMore, &mut times);
-        driver.read(CallId(1), Read::weak(Txn::get("a")), now + Millis(20_000));
-        driver.watch(CallId(2), watch, now + Millis(20_000));
+        driver.read(CallId(1), Principal::Machine, Read::weak(Txn::get("a")), now + Millis(20_000));
+        driver.watch(CallId(2), Principal::Machine, watch, now + Millis(20_000));
         driver.take(now, Input::Tick, &mut times);
         format!("{:?}", driver.settle(&mut times)).matches("Refused(Behind)").count()
     };

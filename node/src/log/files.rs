@@ -2,7 +2,8 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::FallocateFlags;
@@ -76,7 +77,7 @@ impl RealFiles {
     /// If it cannot be created, or another process uses it.
     pub fn create(path: &Path) -> io::Result<Self> {
         if !path.is_dir() {
-            fs::create_dir(path)?;
+            fs::DirBuilder::new().mode(0o700).create(path)?;
         }
         // Even if it exists: the process that created it may have ended before the sync.
         quorate_disk::sync(quorate_disk::parent(path))?;
@@ -106,7 +107,12 @@ impl Files for RealFiles {
 
     fn create(&self, name: &str, bytes: u64) -> io::Result<RealFile> {
         let path = self.path.join(name);
-        let file = fs::OpenOptions::new().read(true).write(true).create_new(true).open(path)?;
+        let file = fs::OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
         // Not left to fallocate: ZFS does not log the length that it sets, so a power cut would shorten a synced file.
         file.set_len(bytes)?;
         match retry_on_intr(|| rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, bytes)) {

@@ -3,6 +3,7 @@
 //! ```text
 //! DIR/node         the identity of the node: a line of text with a checksum, replaced as a whole
 //! DIR/lock         locked while a process uses the directory
+//! DIR/revoked      the serials of revoked certificates, one a line
 //! DIR/log/         the log
 //! DIR/checkpoint*  the state: see `checkpoint.rs`
 //! ```
@@ -12,6 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, Owner};
+use quorate_protocol::access::Serial;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 
 use super::identity::{parse, print};
@@ -32,6 +34,8 @@ pub enum DirectoryError {
 
 const OWNER: Owner = Owner { role: "node", file: "node", lock: "lock" };
 
+const REVOKED: &str = "revoked";
+
 /// An open data directory. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct Directory {
@@ -39,6 +43,7 @@ pub(crate) struct Directory {
     _lock: File,
     pub(crate) disk_id: DiskId,
     pub(crate) identity: Option<(ClusterId, NodeId)>,
+    pub(crate) revoked: Vec<Serial>,
 }
 
 impl Directory {
@@ -49,7 +54,13 @@ impl Directory {
         let text = match fs::read_to_string(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
                 let (disk_id, identity) = (new_disk, None);
-                let made = Self { dir: dir.to_owned(), _lock: lock, disk_id, identity };
+                let made = Self {
+                    dir: dir.to_owned(),
+                    _lock: lock,
+                    disk_id,
+                    identity,
+                    revoked: Vec::new(),
+                };
                 made.write()?;
                 return Ok(made);
             }
@@ -57,7 +68,17 @@ impl Directory {
         };
         let (disk_id, identity) =
             parse(&text).map_err(|why| DirectoryError::Unreadable { file, why })?;
-        Ok(Self { dir: dir.to_owned(), _lock: lock, disk_id, identity })
+        // The registry has the list too, so damage here loses nothing.
+        let revoked = fs::read_to_string(dir.join(REVOKED)).unwrap_or_default();
+        let revoked = revoked.lines().filter_map(|line| line.parse().ok()).collect();
+        Ok(Self { dir: dir.to_owned(), _lock: lock, disk_id, identity, revoked })
+    }
+
+    pub(crate) fn save_revoked(&mut self, revoked: Vec<Serial>) -> Result<(), DirectoryError> {
+        let lines: Vec<_> = revoked.iter().map(|serial| format!("{serial}\n")).collect();
+        self.revoked = revoked;
+        let replaced = quorate_disk::replace(&self.dir, REVOKED, lines.concat().as_bytes());
+        Ok(replaced.map_err(DirError::at(&self.dir.join(REVOKED)))?)
     }
 
     /// Persists the identity of the node.

@@ -3,13 +3,12 @@
 //! The channel is unbounded, but its senders are not: connections have a bound on unanswered requests, calls have a
 //! timeout, and threads send one answer at a time.
 
-use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
-use quorate_transport::Responder;
-use tokio::sync::mpsc;
+use quorate_transport::{Responder, Users};
+use tokio::sync::{mpsc, oneshot};
 
 use super::{Error, PendingCall};
 use crate::driver;
@@ -17,7 +16,9 @@ use crate::driver;
 /// One thing for the core thread.
 pub(super) enum Input {
     /// From a client.
-    Kv(Arc<Principal>, KvRequest, Responder<KvResponse>),
+    Kv(Principal, KvRequest, Responder<KvResponse>),
+    /// From a handshake: who has this name?
+    Login(Name, oneshot::Sender<Option<User>>),
     /// From the server or another node, with the time until which it waits.
     Call(driver::Request, Instant, PendingCall),
     /// From our own threads and calls.
@@ -44,6 +45,12 @@ impl Inbox {
     /// Puts an input for the driver.
     pub(crate) fn drive(&self, input: driver::Input) {
         self.put(Input::Driver(input));
+    }
+
+    /// Lets handshakes look up users in the state.
+    pub(super) fn users(&self) -> Users {
+        let inbox = self.clone();
+        Box::new(move |name, found| inbox.put(Input::Login(name, found)))
     }
 
     /// A [`Sentinel`] for a thread or a task, to be kept as long as it runs.

@@ -10,6 +10,7 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{Counts, Histogram, Metrics, SLOW_MAX, SlowRequest, now_ms};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
+use quorate_store::Store;
 use quorate_transport::Traced as _;
 
 use crate::core::event::Ticket;
@@ -123,12 +124,13 @@ impl Meter {
         let counts = Counts {
             requests: requests.collect(),
             watchers: driver.watchers() as u64,
-            leases: driver.store().map_or(0, |store| store.leases().count()) as u64,
+            leases: driver.store().map_or(0, |store| store.leases().len()) as u64,
             state_bytes_max: driver.state_room(),
             ..self.meters.counts
         };
         Metrics {
             counts,
+            costliest: driver.store().map(Store::costliest).unwrap_or_default(),
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
@@ -142,7 +144,7 @@ impl Meter {
         *self.requests.entry((asked.what, outcome(response))).or_default() += 1;
         if let Some(why) = response.refused() {
             self.meters.refused += 1;
-            self.meters.denied += u64::from(matches!(why, Refused::Denied { .. }));
+            self.meters.denied += u64::from(matches!(why, Refused::Denied(_)));
             return;
         }
         let histogram = match response {
@@ -201,7 +203,7 @@ fn outcome(response: &KvResponse) -> &'static str {
         KvResponse::Change(ChangeReply::Unknown) => "unknown",
         KvResponse::Change(ChangeReply::Expired { .. }) => "expired",
         _ => match response.refused() {
-            Some(Refused::Denied { .. }) => "denied",
+            Some(Refused::Denied(_)) => "denied",
             Some(_) => "refused",
             None => "ok",
         },

@@ -15,13 +15,13 @@
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
 //! * `heartbeats`: heartbeats, on a thread of their own.
 //! * `registry`: calls to the server.
-//! * `serve`: incoming connections; `guard`: access control.
+//! * `serve`: incoming connections; `clients`: the calls of clients.
 //! * `trace`: spans, events and log lines; `meter`: how long things take.
 
 mod heartbeats;
 pub(crate) mod directory;
 pub mod identity;
-mod guard;
+mod clients;
 mod inbox;
 mod job_thread;
 mod log_thread;
@@ -38,26 +38,27 @@ use std::path::PathBuf;
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::Principal;
+use quorate_protocol::access::Name;
 use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
+use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::{KnownCluster, Link, Listener, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
 
+use self::clients::ClientCall;
 use self::directory::Directory;
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
 use self::job_thread::JobThread;
-use self::meter::PendingRequest;
 use self::open::Opened;
 use self::registry::Servers;
 use self::trace::Timeline;
@@ -97,6 +98,8 @@ pub struct Config {
     pub log_segment_bytes: u64,
     /// Where this machine answers etcd's clients, if it does.
     pub etcd_port: Option<u16>,
+    /// The newest version of the rules that it applies. Only tests have another one than the program.
+    pub rules_known: u32,
 }
 
 /// Why a node ended.
@@ -152,6 +155,9 @@ async fn run_once(
     let directory = Directory::open(&config.data, DiskId(random_u128()));
     let directory = directory.map_err(OpenFailed::from)?;
     let cluster = config.cluster.clone();
+    if let Some(tls) = &cluster.credentials().tls {
+        tls.revoke(&directory.revoked);
+    }
     let server = Servers::new(&config.servers, &cluster);
     if let Some((known, _)) = directory.identity {
         cluster.set_id(known);
@@ -165,6 +171,7 @@ async fn run_once(
         address: config.advertise.clone(),
         public_address: config.public_address.clone(),
         disk_id,
+        certificate: cluster.credentials().tls.as_ref().and_then(|tls| tls.serial()),
         identity: directory.identity,
     };
     let found = InitialState {
@@ -173,6 +180,7 @@ async fn run_once(
         state_bytes_max: memory::state_bytes_max(),
         log_bytes: log.bytes(),
         part_bytes: PART_BYTES,
+        rules_known: config.rules_known,
     };
     let mut shell = Shell {
         started: Instant::now(),
@@ -192,12 +200,14 @@ async fn run_once(
         links: BTreeMap::new(),
         source: None,
         pending_calls: BTreeMap::new(),
+        budgets: PerKey::default(),
         next_call: 1,
         timeline: Timeline::start(),
         is_short_of_memory: false,
         failed: None,
     };
-    let listener = Listener::from_tcp(listener, Service::OF_NODE, shell.cluster.clone(), disk_id);
+    let listener = Listener::from_tcp(listener, Service::OF_NODE, shell.cluster.clone(), disk_id)
+        .with_users(shell.inbox.users());
     let sentinel = shell.inbox.sentinel("the task that accepts connections");
     let accepting = serve::accept(listener, shell.inbox.clone(), {
         let (runtime, beats) = (shell.heartbeats.runtime.clone(), shell.heartbeats.beats.clone());
@@ -218,8 +228,7 @@ async fn run_once(
 enum PendingCall {
     Replica(Responder<ReplicaResponse>),
     Appoint(Responder<AppointeeResponse>),
-    /// The flag says whether the client is a machine of the cluster.
-    Kv(Responder<KvResponse>, PendingRequest, bool),
+    Kv(ClientCall),
     Bulk(Responder<BulkResponse>),
 }
 
@@ -242,6 +251,8 @@ struct Shell {
     source: Option<Link<BulkRequest, BulkResponse>>,
     /// Bounded, because each connection has a bound on its unanswered requests.
     pending_calls: BTreeMap<CallId, PendingCall>,
+    /// What the pending calls of each user take.
+    budgets: PerKey<Option<Name>, Budget>,
     next_call: u64,
     timeline: Timeline,
     /// The state takes more memory than this machine has for it.
@@ -328,18 +339,11 @@ impl Shell {
     fn take(&mut self, input: Input) {
         match input {
             Input::Call(request, deadline, caller) => self.request(request, deadline, caller),
-            Input::Kv(who, request, responder) => {
-                let asked = PendingRequest::new(&request);
-                if let Some(refusal) = self.guard(&who, &request) {
-                    self.timeline.meter.answered(asked, &refusal);
-                    return responder.send(refusal);
-                }
-                // Answers may be long. Drop the request if the client does not read its earlier ones.
-                let is_long = matches!(request, KvRequest::Read { .. } | KvRequest::Watch { .. });
-                if !is_long || responder.has_room() {
-                    let deadline = responder.deadline();
-                    let caller = PendingCall::Kv(responder, asked, *who == Principal::Machine);
-                    self.request(Request::Kv(request), deadline, caller);
+            Input::Kv(peer, request, responder) => self.client_call(&peer, request, responder),
+            Input::Login(name, found) => {
+                // Without an answer, the client is told to come back later.
+                if let Some(store) = self.driver.caught_up_store() {
+                    let _ = found.send(store.user(&name));
                 }
             }
             Input::Driver(input) => self.drive(input),
@@ -359,23 +363,8 @@ impl Shell {
         match (self.pending_calls.remove(&call), response) {
             (Some(PendingCall::Replica(to)), Response::Replica(response)) => to.send(response),
             (Some(PendingCall::Appoint(to)), Response::Appoint(response)) => to.send(response),
-            (Some(PendingCall::Kv(to, asked, is_machine)), Response::Kv(mut response)) => {
-                if !is_machine {
-                    response.use_public_addresses(self.driver.node().nodes());
-                }
-                match &mut response {
-                    KvResponse::Status(status) => {
-                        let tls = self.cluster.credentials().tls.as_ref();
-                        status.certificate_valid_s = tls.and_then(|tls| tls.valid_s());
-                        status.etcd_port = self.etcd_port;
-                    }
-                    KvResponse::Metrics(meters) => {
-                        **meters = self.timeline.meter.results(&self.driver, self.directory.path());
-                    }
-                    _ => {}
-                }
-                self.timeline.meter.answered(asked, &response);
-                to.send(response);
+            (Some(PendingCall::Kv(call)), Response::Kv(response)) => {
+                self.answer_client(call, response);
             }
             (Some(PendingCall::Bulk(to)), Response::Bulk(response)) => to.send(response),
             (_, response) => tracing::error!(?response, "an answer without a call"),
@@ -501,8 +490,26 @@ impl Shell {
         if let Some(view) = node.view() {
             self.timeline.meter.follows(view.coordinator);
         }
+        self.driver.set_clock(self.now(), Timestamp(now_ms()));
         self.drive(driver::Input::Tick);
         self.watch_memory();
+        if let Err(why) = self.follow_revocations() {
+            self.failed.get_or_insert(Error::Failed(why));
+        }
+    }
+
+    /// Keeps the revoked certificates on disk: they must outlive the registry. Fails if our own is among them.
+    fn follow_revocations(&mut self) -> Result<(), String> {
+        let Some(tls) = &self.cluster.credentials().tls else { return Ok(()) };
+        if tls.revoked_count() != self.directory.revoked.len() {
+            self.directory.save_revoked(tls.revoked()).map_err(|error| error.to_string())?;
+        }
+        match self.driver.node().myself().certificate {
+            Some(ours) if self.directory.revoked.contains(&ours) && tls.serial() == Some(ours) => {
+                Err(quorate_transport::tls::OURS_IS_REVOKED.to_owned())
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Logs an error once the state outgrows this machine, before it begins to swap.

@@ -1,7 +1,5 @@
 //! Incoming connections.
 
-use std::sync::Arc;
-
 use quorate_transport::{Accepted, Listener, Message, Responder, Service, serve_channel};
 use tokio::task::JoinSet;
 
@@ -40,7 +38,7 @@ fn route(
             serve(accepted, inbox, connections, call(request, PendingCall::Appoint));
         }
         Service::Kv => {
-            let who = Arc::new(accepted.peer().clone());
+            let who = accepted.peer().clone();
             let input = move |request, responder| Input::Kv(who.clone(), request, responder);
             serve(accepted, inbox, connections, input);
         }

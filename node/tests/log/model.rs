@@ -206,9 +206,8 @@ pub(crate) fn entry(entry_id: EntryId, bytes: usize) -> Entry {
         (0..bytes).map(|nth| (seed.wrapping_add(nth as u64) % 251) as u8).collect();
     let (client, request, born) = (ClientId(9), RequestNumber(seed), Index(0));
     Entry {
-        id: entry_id,
         token: Some(Token { client, request, done: request, born }),
-        command: Command::Txn(Txn::put("key", value)),
+        ..Entry::of(entry_id, Command::Txn(Txn::put("key", value)))
     }
 }
 

@@ -3,9 +3,11 @@
 use serde::{Deserialize, Serialize};
 
 use super::nesting::bounded;
+use crate::access::{AccessError, Name};
 use crate::ids::{LeaseId, Revision};
 use crate::list;
 use crate::record::{Key, Value};
+use crate::time::Timestamp;
 
 /// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
 /// nothing.
@@ -14,6 +16,9 @@ pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// About how many bytes of records the conditions and reads of one transaction may look at, returned or not. Finding a
 /// record counts as well: see `docs/guarantees.md`.
 pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
+
+/// The most leases of one user. Root has no limit.
+pub const LEASES_OF_USER_MAX: usize = 100_000;
 
 /// A stored key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,6 +33,8 @@ pub struct Item {
     /// How many changes it has had since it was created, the first one included.
     pub changes: u64,
     pub lease: LeaseId,
+    /// The time of its last change, by the clock of the coordinator.
+    pub time: Timestamp,
 }
 
 impl Item {
@@ -130,6 +137,10 @@ pub struct GetResult {
 pub struct KeyChange {
     /// The revision that made it.
     pub revision: Revision,
+    /// When it was made, by the clock of the coordinator.
+    pub time: Timestamp,
+    /// Who made it. `None` if that was no user: a client without a login, a machine, or the end of a lease.
+    pub user: Option<Name>,
     pub key: Key,
     /// The new state; `None` if the key was deleted.
     pub item: Option<Item>,
@@ -172,6 +183,12 @@ pub enum CommandError {
     NoKey { key: Key },
     #[error("the transaction changes {key} twice; a key changes once in a transaction")]
     ChangedTwice { key: Key },
+    #[error(
+        "the user has {LEASES_OF_USER_MAX} leases, which is the limit; revoke some, or share one among many keys"
+    )]
+    TooManyLeases,
+    #[error(transparent)]
+    Access(AccessError),
 }
 
 impl CommandError {
@@ -180,11 +197,7 @@ impl CommandError {
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::NoKey { key } | Self::ChangedTwice { key } => Some(key),
-            Self::TooLarge
-            | Self::Compacted { .. }
-            | Self::Future { .. }
-            | Self::NoLease { .. }
-            | Self::LeaseExists { .. } => None,
+            _ => None,
         }
     }
 }

@@ -1,39 +1,46 @@
 //! Commands: the requests that log entries make to the state machine, and their answers.
 //!
 //! A client sends a [`Txn`]; a plain write is one [`Put`] in it. The other commands grant and
-//! revoke leases, drop old history, and open an epoch. This module has the messages only; the state
+//! revoke leases, drop old history, change users, and open an epoch. This module has the messages only; the state
 //! machine is in the crate `store`.
 //!
 //! * `txn`: transactions, and what each operation does with which keys.
-//! * `operations`: the parameters of each operation; `range`: its keys.
+//! * `operations`: the parameters of each operation.
 //! * `answer`: what comes back.
 //! * `nesting`: the bounds on what a decoder accepts.
 
 mod txn;
 mod operations;
-mod range;
 mod answer;
 mod nesting;
 
+use postcard::ser_flavors::Size;
 use serde::{Deserialize, Serialize};
 
+pub use crate::range::Range;
 pub use answer::{
-    ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange, OperationResult,
-    SCANNED_BYTES_MAX, TxnResult, WatchPosition,
+    ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange,
+    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, TxnResult, WatchPosition,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
 pub use operations::{Delete, Get, Put};
-pub use range::Range;
-pub use txn::{Compare, Description, Footprint, Operation, Relation, Target, Txn};
+pub use txn::{
+    Compare, Description, Footprint, Operation, Relation, SYSTEM_KEYS_ARE_RESERVED, Target, Txn,
+};
 
+use crate::access::{ACCESS_CHANGES_MAX, AccessChange};
 use crate::ids::{Index, LeaseId, Revision};
+use crate::list;
 use crate::record::Key;
 use crate::time::Millis;
 use crate::view::{Members, View};
 
-/// The version of the state machine's rules. Every member must support the one that a [`Barrier`]
-/// names.
+/// The newest version of the state machine's rules that this program knows. A state begins with version 1, and only
+/// [`Command::RaiseRules`] changes that.
 pub const RULES: u32 = 1;
+
+/// How many bytes the keys and values of one command may have together.
+pub const COMMAND_BYTES_MAX: usize = 16 << 20;
 
 /// A request to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,17 +60,56 @@ pub enum Command {
     },
     /// Drops the history before a revision.
     Compact { revision: Revision },
+    /// Changes users and roles, all or nothing.
+    Access(
+        #[serde(deserialize_with = "list::at_most::<_, _, ACCESS_CHANGES_MAX>")] Vec<AccessChange>,
+    ),
+    /// All later entries follow this version of the rules, unless the state has a newer one. A node that does not know
+    /// it stops here.
+    RaiseRules { to: u32 },
 }
 
 impl Command {
     /// The key of the first operation, for traces.
     #[must_use]
     pub fn first_key(&self) -> Option<Key> {
+        if let Self::Txn(txn) = self { txn.first_key() } else { None }
+    }
+
+    /// About how many bytes its keys and values have.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         match self {
-            Self::Txn(txn) => txn.first_key(),
-            Self::Barrier(_) | Self::Grant { .. } | Self::Revoke { .. } | Self::Compact { .. } => {
-                None
+            Self::Txn(txn) => txn.bytes(),
+            Self::Access(changes) => {
+                postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
             }
+            _ => 0,
+        }
+    }
+
+    /// About how much memory it takes when it is decoded, besides its keys and values.
+    #[must_use]
+    pub fn overhead(&self) -> usize {
+        match self {
+            Self::Txn(txn) => txn.overhead(),
+            Self::Access(changes) => changes.len() * size_of::<AccessChange>(),
+            _ => 0,
+        }
+    }
+
+    /// Whether a full store refuses it.
+    #[must_use]
+    pub fn grows(&self) -> bool {
+        match self {
+            Self::Txn(txn) => txn.grows(),
+            Self::Grant { .. } => true,
+            Self::Access(changes) => changes.iter().any(|change| match change {
+                // Access control can always be turned on.
+                AccessChange::AddUser { user, .. } => !user.is_root(),
+                _ => matches!(change, AccessChange::Restore { .. }),
+            }),
+            _ => false,
         }
     }
 }
@@ -74,8 +120,6 @@ pub struct Barrier {
     pub view: View,
     /// The members of the view that was active when it was proposed.
     pub before: Members,
-    /// The version of the rules for the entries that follow: see [`RULES`].
-    pub rules: u32,
 }
 
 #[cfg(test)]

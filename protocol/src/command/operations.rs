@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::range::Range;
 use crate::ids::{LeaseId, Revision};
+use crate::range::Range;
 use crate::record::{Key, Value};
 
 /// Reads the keys of a range.
@@ -22,6 +22,8 @@ pub struct Get {
     pub keys_only: bool,
     /// Also count all keys of the range, beyond `limit`. The cost grows with their number.
     pub count: bool,
+    /// Read [system keys](crate::access::SystemKey). Otherwise the range ends before them. For administrators only.
+    pub system: bool,
 }
 
 impl Get {
@@ -36,7 +38,14 @@ impl Get {
             reverse: false,
             keys_only: false,
             count: false,
+            system: false,
         }
+    }
+
+    /// Reads a range of system keys.
+    #[must_use]
+    pub fn system(range: Range) -> Self {
+        Self { system: true, ..Self::of(range) }
     }
 }
 

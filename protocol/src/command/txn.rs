@@ -7,9 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use super::nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX, bounded};
 use super::operations::{Delete, Get, Put};
-use super::range::Range;
 use crate::ids::{LeaseId, Revision};
+use crate::range::Range;
 use crate::record::{Key, Value};
+
+/// The error for a request that names a system key.
+pub const SYSTEM_KEYS_ARE_RESERVED: &str =
+    "keys that begin with \\xff\\xff belong to the store itself; use another key";
 
 /// Reads and changes that take effect atomically.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,14 +127,20 @@ impl Txn {
         compares.chain(operations).sum()
     }
 
+    /// About how much memory it takes when it is decoded, besides its keys and values.
+    #[must_use]
+    pub fn overhead(&self) -> usize {
+        self.count() * size_of::<Operation>()
+    }
+
     /// How deep transactions nest in it.
     fn depth(&self) -> u32 {
         self.nested().map(|nested| 1 + nested.depth()).max().unwrap_or(0)
     }
 
-    /// What is wrong, if it has too many operations or nests too deep.
+    /// What is wrong with it in any state: it has too many operations, nests too deep, or names a system key.
     #[must_use]
-    pub fn excess(&self) -> Option<String> {
+    pub fn flaw(&self) -> Option<String> {
         let count = self.count();
         if count > OPERATIONS_MAX {
             return Some(format!(
@@ -141,7 +151,9 @@ impl Txn {
         if depth > TXN_DEPTH_MAX {
             return Some(format!("transactions nest {depth} deep; the limit is {TXN_DEPTH_MAX}"));
         }
-        None
+        let compares_one = self.all_compares().iter().any(|it| it.range.first().is_system());
+        let uses_one = self.footprints().any(|it| it.range.first().is_system() && !it.is_system);
+        (compares_one || uses_one).then(|| SYSTEM_KEYS_ARE_RESERVED.to_owned())
     }
 }
 
@@ -209,6 +221,12 @@ pub struct Footprint<'a> {
     pub grows: bool,
     /// The value that it stores.
     pub value: Option<&'a Value>,
+    /// The lease that it attaches a key to.
+    pub lease: LeaseId,
+    /// It reads system keys, as only an administrator may.
+    pub is_system: bool,
+    /// It reads as of an earlier revision.
+    pub is_past: bool,
 }
 
 impl Operation {
@@ -223,6 +241,9 @@ impl Operation {
                 writes: false,
                 grows: false,
                 value: None,
+                lease: LeaseId::NONE,
+                is_system: get.system,
+                is_past: get.at.is_some(),
             },
             Self::Put(put) => Footprint {
                 traced_as: "store.write",
@@ -231,6 +252,9 @@ impl Operation {
                 writes: true,
                 grows: true,
                 value: put.value.as_ref(),
+                lease: put.lease.unwrap_or(LeaseId::NONE),
+                is_system: false,
+                is_past: false,
             },
             Self::Delete(delete) => Footprint {
                 traced_as: "store.delete",
@@ -239,6 +263,9 @@ impl Operation {
                 writes: true,
                 grows: false,
                 value: None,
+                lease: LeaseId::NONE,
+                is_system: false,
+                is_past: false,
             },
             Self::Txn(nested) => return Description::Nested(nested),
         })

@@ -3,6 +3,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::iter;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,6 +27,25 @@ enum Repr {
 }
 
 impl Key {
+    /// The keys that begin with this belong to the store itself: see [`SystemKey`](crate::access::SystemKey).
+    pub const SYSTEM_PREFIX: &[u8] = b"\xff\xff";
+
+    /// The system key with these parts after the prefix.
+    pub(crate) fn system(parts: &[&str]) -> Self {
+        let mut bytes = [0; 64];
+        let mut length = 0;
+        for part in iter::once(Self::SYSTEM_PREFIX).chain(parts.iter().map(|it| it.as_bytes())) {
+            bytes[length..length + part.len()].copy_from_slice(part);
+            length += part.len();
+        }
+        bytes[..length].into()
+    }
+
+    #[must_use]
+    pub fn is_system(&self) -> bool {
+        self.as_bytes().starts_with(Self::SYSTEM_PREFIX)
+    }
+
     /// An inline key; `None` if the bytes do not fit.
     fn short(from: &[u8]) -> Option<Self> {
         let mut bytes = [0; SHORT_BYTES_MAX];

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Answer, Command, KeyChange, Range, Txn, WatchPosition};
+use crate::access::{Denial, Principal, Serial};
+use crate::command::{Answer, Command, CommandError, KeyChange, Range, Txn, WatchPosition};
 use crate::entry::Token;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision};
@@ -10,30 +11,35 @@ use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
-use crate::time::Millis;
+use crate::settings::REVOKED_MAX;
+use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, NODES_MAX, View};
 
 /// The calls that nodes answer for clients.
+///
+/// A gateway names in `user` on whose behalf it calls. From anybody but a machine that is ignored.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
 pub trait Kv {
     /// Reads keys, on any node. For a majority read, the node calls the coordinator.
-    async fn read(read: Read) -> ReadReply;
+    async fn read(read: Read, user: Option<Principal>) -> ReadReply;
     /// Changes the state. Coordinator only.
-    async fn change(change: Change) -> ChangeReply;
+    async fn change(change: Change, user: Option<Principal>) -> ChangeReply;
     /// Waits for changes in a range, on any node.
-    async fn watch(watch: Watch) -> WatchReply;
+    async fn watch(watch: Watch, user: Option<Principal>) -> WatchReply;
     /// Returns the remaining time of a lease, and restarts it if `renew`. Coordinator only.
-    async fn keep_alive(lease: LeaseId, renew: bool) -> KeepAliveReply;
-    /// Lists one lease or all. Coordinator only.
-    async fn leases(lease: Option<LeaseId>) -> LeasesReply;
+    async fn keep_alive(lease: LeaseId, renew: bool, user: Option<Principal>) -> KeepAliveReply;
+    /// Lists one lease, or all of the user's. Coordinator only.
+    async fn leases(lease: Option<LeaseId>, user: Option<Principal>) -> LeasesReply;
+    /// Returns the revision that the state had at a time, on any node. It fails if the history does not reach that far.
+    async fn revision_at(time: Timestamp) -> Result<Result<Revision, CommandError>, Refused>;
     /// Returns the newest committed index, which new tokens need as `born`. Coordinator only.
     async fn committed() -> Result<Index, Refused>;
     /// Returns the coordinator as far as this node knows, for clients that cannot reach the server.
     async fn coordinator() -> CoordinatorInfo;
-    /// Returns the node's status.
+    /// Returns the node's status. Like `coordinator`, it needs neither a login nor a state.
     async fn status() -> Box<NodeStatus>;
-    /// Returns the node's measurements. Administrator only, because they contain keys.
-    async fn metrics() -> Box<Metrics>;
+    /// Returns the node's measurements. They contain keys, so all but administrators get empty ones.
+    async fn metrics(user: Option<Principal>) -> Box<Metrics>;
 }
 
 /// The consistency of a read.
@@ -105,7 +111,7 @@ pub enum ChangeReply {
     Refused(Refused),
     /// The outcome is unknown. Retrying with the same token is safe.
     Unknown,
-    /// The session was dropped, so the outcome can no longer be found out. A new token needs the current
+    /// The session or its answer was dropped, so the outcome can no longer be found out. A new token needs the current
     /// index as `born`.
     Expired { now: Index },
 }
@@ -166,9 +172,49 @@ pub struct LeaseInfo {
     pub lease: LeaseId,
     /// How long it lives without a keepalive.
     pub ttl: Millis,
-    /// Its keys, if only this lease was asked for.
+    /// Those of its keys that the caller may read, if only this lease was asked for.
     #[serde(deserialize_with = "list::at_most::<_, _, LEASE_KEYS_MAX>")]
     pub keys: Vec<Key>,
+}
+
+impl KvRequest {
+    /// Takes out on whose behalf it is made.
+    pub fn take_user(&mut self) -> Option<Principal> {
+        match self {
+            Self::Read { user, .. }
+            | Self::Change { user, .. }
+            | Self::Watch { user, .. }
+            | Self::KeepAlive { user, .. }
+            | Self::Leases { user, .. }
+            | Self::Metrics { user } => user.take(),
+            _ => None,
+        }
+    }
+
+    /// About how much memory it takes when it is decoded, besides its keys and values.
+    #[must_use]
+    pub fn overhead(&self) -> usize {
+        match self {
+            Self::Read { read, .. } => read.txn.overhead(),
+            Self::Change { change, .. } => change.command.overhead(),
+            _ => 0,
+        }
+    }
+
+    /// Builds the refusal of this call. `None` for calls that are always answered.
+    #[must_use]
+    pub fn refusal(&self, why: Refused) -> Option<KvResponse> {
+        Some(match self {
+            Self::Read { .. } => KvResponse::Read(ReadReply::Refused(why)),
+            Self::Change { .. } => KvResponse::Change(ChangeReply::Refused(why)),
+            Self::Watch { .. } => KvResponse::Watch(WatchReply::Refused(why)),
+            Self::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(why)),
+            Self::Leases { .. } => KvResponse::Leases(LeasesReply::Refused(why)),
+            Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
+            Self::Committed {} => KvResponse::Committed(Err(why)),
+            Self::Coordinator {} | Self::Status {} | Self::Metrics { .. } => return None,
+        })
+    }
 }
 
 impl KvResponse {
@@ -181,6 +227,7 @@ impl KvResponse {
             | Self::Watch(WatchReply::Refused(why))
             | Self::KeepAlive(KeepAliveReply::Refused(why))
             | Self::Leases(LeasesReply::Refused(why))
+            | Self::RevisionAt(Err(why))
             | Self::Committed(Err(why)) => Some(why),
             _ => None,
         }
@@ -220,20 +267,14 @@ pub enum Refused {
     /// The request is invalid; retrying does not help.
     #[error("{why}")]
     Invalid { why: String },
-    #[error(
-        "{who} may not {what}; log in as a user who may, with --user NAME (for a prompt: \
-         `quorate shell --user NAME`), or let the administrator allow it with `quorate role allow`"
-    )]
-    Denied { who: String, what: String },
+    #[error(transparent)]
+    Denied(#[from] Denial),
     /// The state has reached its memory limit. Deletes still work.
     #[error(
         "the state takes {bytes} MiB, and the limit is {max} MiB; delete something, or raise \
          state_bytes_max if every machine has the memory"
     )]
     Full { bytes: u64, max: u64 },
-    /// The client has too many stored answers: it must raise `done` in its tokens.
-    #[error("too many answers are kept for this client; it must say which it no longer needs")]
-    TooManyAnswers,
     /// No majority of the members holds the same state.
     #[error("no majority of the nodes holds the same state: {}", list_holders(.holders))]
     NoMajority {
@@ -303,8 +344,16 @@ pub struct NodeStatus {
     pub keys: u64,
     /// About how many bytes of memory its state takes.
     pub state_bytes: u64,
-    /// The same without the history, which is dropped to make room.
+    /// The part of that for keys and leases. The history is dropped to make room, and sessions have a limit of their own.
     pub live_bytes: u64,
+    /// What takes that memory.
+    pub memory: StateMemory,
+    /// Whether access control is on in its state.
+    pub access_is_on: bool,
+    /// The version of the rules in its state; zero without a state.
+    pub rules: u32,
+    /// The newest version that its program knows.
+    pub rules_known: u32,
     /// The limit of the state. While `live_bytes` exceeds it, writes are refused.
     pub state_bytes_max: u64,
     /// How many bytes its log takes.
@@ -312,8 +361,33 @@ pub struct NodeStatus {
     pub pid: u32,
     /// How many seconds its certificate is still valid, if it has one.
     pub certificate_valid_s: Option<u64>,
+    /// The serial of that certificate.
+    pub certificate: Option<Serial>,
+    /// The revoked certificates that it knows of.
+    #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
+    pub revoked: Vec<Serial>,
     /// The port of its etcd API, if it serves one.
     pub etcd_port: Option<u16>,
+}
+
+/// About how many bytes each part of a state takes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StateMemory {
+    /// With users and roles.
+    pub keys: u64,
+    pub history: u64,
+    /// With the answers that are kept for retries.
+    pub sessions: u64,
+    pub leases: u64,
+}
+
+impl StateMemory {
+    /// Each part with its name.
+    #[must_use]
+    pub fn parts(self) -> [(&'static str, u64); 4] {
+        let Self { keys, history, sessions, leases } = self;
+        [("keys", keys), ("history", history), ("sessions", sessions), ("leases", leases)]
+    }
 }
 
 impl NodeStatus {

@@ -1,13 +1,15 @@
 //! Calls to the server, the registry of the cluster.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
-use crate::access::AccessChange;
+use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
-use crate::settings::Settings;
+use crate::settings::{REVOKED_MAX, Settings};
 use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
 
 /// The calls that the server answers.
@@ -60,6 +62,8 @@ pub struct RegisterRequest {
     pub identity: Option<Identity>,
     /// The number from [`RegistryError::Prove`]; zero in the first attempt.
     pub proof: u64,
+    /// The certificate of its machine.
+    pub certificate: Option<Serial>,
 }
 
 /// What a returning node still has.
@@ -187,21 +191,44 @@ pub enum AdminCommand {
         epoch: Epoch,
         #[serde(deserialize_with = "list::at_most::<_, _, NODES_MAX>")]
         nodes: Vec<(NodeId, Registration)>,
+        /// The revoked certificates that any node knows of.
+        #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
+        revoked: Vec<Serial>,
     },
     /// Let another node coordinate, because this one is about to be stopped.
     DrainNode { node: NodeId },
-    /// Change the access rules.
-    ChangeAccess { change: AccessChange },
+    /// Revoke a certificate of a machine, or of root.
+    Revoke { serial: Serial },
     /// Give a seat to the server at this address, which runs and asks for one.
     AddServer { address: String },
     /// Remove a machine for good: the seat of its server, if it has one, and its nodes.
     RemoveMachine { server: Option<String>, nodes: Members },
 }
 
+/// For the audit log.
+impl fmt::Display for AdminCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::AbandonData { .. } => f.write_str("abandon data"),
+            Self::ReplaceServer { old, new } => write!(f, "replace machine {old:?} by {new:?}"),
+            Self::Rebuild { .. } => f.write_str("rebuild the registry"),
+            Self::DrainNode { node } => write!(f, "drain {node}"),
+            Self::Revoke { serial } => write!(f, "revoke certificate {serial}"),
+            Self::AddServer { address } => write!(f, "add machine {address:?}"),
+            Self::RemoveMachine { server: Some(at), nodes } => {
+                write!(f, "remove machine {at:?}, {nodes}")
+            }
+            Self::RemoveMachine { server: None, nodes } => write!(f, "remove {nodes}"),
+        }
+    }
+}
+
 fn how_to_get_access(for_machines: bool) -> &'static str {
     match for_machines {
         true => "only a process with a machine certificate may",
-        false => "log in with --user root, or use a machine's certificate: --tls DIR",
+        false => {
+            "the servers know no passwords: give the certificate of root or of a machine with --tls DIR"
+        }
     }
 }
 
@@ -319,6 +346,7 @@ pub enum Authority {
     Anyone,
     /// Processes of the cluster.
     Machine,
+    /// With TLS: those, and root by its certificate. The registry knows no users.
     Administrator,
 }
 

@@ -1,5 +1,6 @@
 //! The operator's commands.
 
+use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, RegistryError, Resignation};
 use quorate_protocol::view::{Members, Registration, node_beside};
@@ -36,14 +37,9 @@ impl Core {
                 self.remove_machine(server.as_ref(), &nodes);
                 Ok(())
             }
-            AdminCommand::ChangeAccess { change } => {
-                let mut settings = self.state.settings.clone();
-                settings.change_access(change).map_err(|why| RegistryError::BadCommand { why })?;
-                self.change().settings = settings;
-                Ok(())
-            }
+            AdminCommand::Revoke { serial } => self.revoke(serial),
             AdminCommand::DrainNode { node } => self.drain_node(node),
-            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes } => {
+            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } => {
                 // The command goes to every server, so it may arrive when the new registry is there.
                 if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
                     return Ok(());
@@ -52,6 +48,23 @@ impl Core {
                 Err(RegistryError::BadCommand { why: why.to_owned() })
             }
         }
+    }
+
+    /// Refuses to revoke the certificate of so many machines that the others could not go on: it cannot be undone.
+    fn revoke(&mut self, serial: Serial) -> Result<(), RegistryError> {
+        let directory = &self.state.directory;
+        let machines = directory.iter().filter(|(_, known)| known.counted && !known.removed);
+        let (using, others): (Vec<_>, Vec<_>) =
+            machines.partition(|(_, it)| it.certificate == Some(serial));
+        if !using.is_empty() && using.len() >= others.len() {
+            let using: Members = using.into_iter().map(|(node, _)| *node).collect();
+            let why = format!(
+                "the cluster cannot do without {using}, which have this certificate; give them new ones from \
+                 `quorate certs issue`, and restart them one by one first"
+            );
+            return Err(RegistryError::BadCommand { why });
+        }
+        self.change().settings.revoke(serial).map_err(|why| RegistryError::BadCommand { why })
     }
 
     /// If `node` coordinates, makes another member take over. `node` stays a member.

@@ -146,9 +146,15 @@ impl Core {
         for (_, known) in state.directory.iter_mut().filter(|(node, _)| before.contains(**node)) {
             counted |= std::mem::take(&mut known.counted);
         }
-        let RegisterRequest { address, public_address, disk_id, .. } = registering;
-        let registration =
-            Registration { address, public_address, disk_id, counted, ..Registration::default() };
+        let RegisterRequest { address, public_address, disk_id, certificate, .. } = registering;
+        let registration = Registration {
+            address,
+            public_address,
+            disk_id,
+            counted,
+            certificate,
+            ..Registration::default()
+        };
         let node = match expected {
             Some(node) => {
                 state.directory.insert(node, registration);
@@ -199,7 +205,14 @@ impl Core {
         self.challenges.remove(&node);
         let state = self.change();
         state.processes.remove(&node);
-        state.directory.remove(&node);
+        let removed = state.directory.remove(&node).filter(|known| known.removed);
+        // Not before now: its data may have been needed. And not if another machine has the same certificate.
+        if let Some(serial) = removed.and_then(|known| known.certificate)
+            && state.directory.values().all(|known| known.certificate != Some(serial))
+        {
+            // If the list is full, `quorate certs revoke` says what to do.
+            let _ = state.settings.revoke(serial);
+        }
     }
 
     /// Stores the current addresses of a returning node.
@@ -208,6 +221,7 @@ impl Core {
         let known = state.directory.get_mut(&node).expect("recognised above");
         known.address.clone_from(&registering.address);
         known.public_address.clone_from(&registering.public_address);
+        known.certificate = registering.certificate;
         state.processes.insert(node, registering.process);
     }
 

@@ -50,11 +50,7 @@ pub struct State {
     pub proposed: Option<Proposed>,
 }
 
-/// How many epochs a rebuilt registry skips above the highest known one: the lost registry may have
-/// issued more.
-const EPOCHS_SKIPPED: u64 = 1 << 20;
-
-/// The same for node ids.
+/// How many node ids a rebuilt registry skips above the highest known one: the lost registry may have issued more.
 const NODES_SKIPPED: u32 = 1_000;
 
 /// Why a coordinator may not continue. Durable, so that the election follows even if the server
@@ -139,7 +135,7 @@ impl State {
     ) -> Self {
         let next = nodes.iter().map(|(node, _)| node.0).max().unwrap_or(0);
         let best = nodes.iter().max_by_key(|(_, known)| known.floor).map(|(node, _)| *node);
-        let epoch = Epoch(epoch.0.saturating_add(EPOCHS_SKIPPED));
+        let epoch = Epoch(epoch.0.saturating_add(Epoch::SKIPPED_BY_REBUILD));
         let takes_part = |(node, known): (NodeId, Registration)| {
             (node, Registration { counted: !known.lost_data, ..known })
         };
@@ -163,7 +159,7 @@ impl State {
             self.directory.get(node).is_some_and(|known| known.disk_id == old.disk_id)
         };
         (self.cluster, self.incarnation) == (cluster, incarnation)
-            && self.newest.epoch.0 >= epoch.0.saturating_add(EPOCHS_SKIPPED)
+            && self.newest.epoch.0 >= epoch.0.saturating_add(Epoch::SKIPPED_BY_REBUILD)
             && nodes.iter().all(is_known)
     }
 

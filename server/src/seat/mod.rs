@@ -316,10 +316,11 @@ impl Seat {
         };
         if self.start.record.accepted.is_none()
             && let RegistryRequest::Admin {
-                command: AdminCommand::Rebuild { cluster, incarnation, epoch, nodes },
+                command: AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked },
             } = request
         {
             self.start.new = self.start.new.rebuilt((cluster, incarnation), epoch, nodes);
+            self.start.new.settings.revoked = revoked;
             self.start.node_cluster = None;
             // All seats must be asked again for their disks.
             self.peers.clear();

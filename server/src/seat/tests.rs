@@ -170,7 +170,8 @@ fn a_repeated_rebuild_is_done_already() {
     let rebuild = |epoch| {
         let (cluster, incarnation, epoch) = (ClusterId(7), Incarnation(0), Epoch(epoch));
         let nodes = vec![(NodeId(1), Registration::default())];
-        let command = AdminCommand::Rebuild { cluster, incarnation, epoch, nodes };
+        let command =
+            AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, revoked: Vec::new() };
         RegistryRequest::Admin { command }
     };
     let is_done = |answer| matches!(answer, Some(RegistryResponse::Admin(Ok(()))));

@@ -24,17 +24,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Access, Principal, ROOT};
+use quorate_protocol::access::{AUDIT, Name, Principal};
 use quorate_protocol::ids::{ClusterId, DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::registry::{
-    AdminCommand, Authority, RegistryError, RegistryRequest, RegistryResponse,
+    Authority, RegistryError, RegistryRequest, RegistryResponse,
 };
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_transport::{
-    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, serve_channel,
+    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit,
+    serve_channel,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -222,10 +223,10 @@ async fn run(
 
 /// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
 /// this queue needs no bound.
-type Inbox<Req, Resp> = mpsc::UnboundedSender<(Arc<Principal>, Req, Responder<Resp>)>;
+type Inbox<Req, Resp> = mpsc::UnboundedSender<(Principal, Req, Responder<Resp>)>;
 
 async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req, Resp>) {
-    let (address, who) = (accepted.address(), Arc::new(accepted.peer().clone()));
+    let (address, who) = (accepted.address(), accepted.peer().clone());
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
         // Fails only when the server stops. The caller then learns that no answer will come.
@@ -239,8 +240,8 @@ async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req
 /// A call that has no answer yet.
 struct PendingCall {
     responder: Responder<RegistryResponse>,
-    /// Whether the caller may see the users.
-    sees_users: bool,
+    /// Who makes which change, for the audit log.
+    audited: Option<(Principal, String)>,
     /// Whether the caller is a machine of the cluster.
     is_machine: bool,
     /// Whether this is an operator's command that came while this server led. It may be carried out.
@@ -250,16 +251,13 @@ struct PendingCall {
 impl PendingCall {
     /// Sends the answer, with the addresses that the caller can reach.
     fn send(self, mut answer: RegistryResponse, nodes: Option<&Directory>) {
-        match (&mut answer, nodes) {
-            (RegistryResponse::Coordinator(found), Some(nodes)) if !self.is_machine => {
-                found.use_public_addresses(nodes);
-            }
-            (RegistryResponse::Settings(Ok(settings)) | RegistryResponse::Set(Ok(settings)), _)
-                if !self.sees_users =>
-            {
-                settings.access = Access::default();
-            }
-            _ => {}
+        if let (RegistryResponse::Coordinator(found), Some(nodes)) = (&mut answer, nodes)
+            && !self.is_machine
+        {
+            found.use_public_addresses(nodes);
+        }
+        if let Some((who, what)) = self.audited.filter(|_| answer.error().is_none()) {
+            info!(target: AUDIT, %who, what, "changed");
         }
         self.responder.send(answer);
     }
@@ -294,50 +292,39 @@ enum Logged {
 impl Shell {
     fn call(
         &mut self,
-        who: &Arc<Principal>,
+        who: &Principal,
         request: RegistryRequest,
         responder: Responder<RegistryResponse>,
     ) {
-        let is_machine = self.known.is_machine(who);
-        let is_operator = is_operator(self.known.access().as_deref(), who, is_machine);
         let needed = request.required_authority();
-        let has_authority = match needed {
-            Authority::Anyone => true,
-            Authority::Machine => is_machine,
-            Authority::Administrator => is_operator,
-        };
-        if !has_authority && let Some(refusal) = request.refusal() {
-            return responder.send(refusal(self.deny(who, &request)));
+        if !has_authority(needed, who, self.known.is_machine(who))
+            && let Some(refusal) = request.refusal()
+        {
+            audit::refusal(
+                who,
+                format_args!("denied a call to the registry: {who} lacks the authority {needed:?}"),
+            );
+            let for_machines = needed == Authority::Machine;
+            return responder
+                .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
         }
+        let what = match &request {
+            RegistryRequest::Set { change } => {
+                Some(format!("set {} to {:?}", change.name, change.value))
+            }
+            RegistryRequest::Admin { command } => Some(command.to_string()),
+            _ => None,
+        };
         let leads = self.seat.follows().is_none();
         let waiting = PendingCall {
             responder,
-            sees_users: is_machine || is_operator,
-            is_machine: **who == Principal::Machine,
+            audited: what.map(|what| (who.clone(), what)),
+            is_machine: *who == Principal::Machine,
             is_command_at_leader: needed == Authority::Administrator && leads,
         };
         let call = self.next_call();
         self.calls.insert(call, waiting);
         self.step(Event::Call(call, request));
-    }
-
-    /// The error for a caller who lacks the authority by our rules. Those may be out of date: then the caller is told to
-    /// ask again.
-    fn deny(&self, who: &Principal, request: &RegistryRequest) -> RegistryError {
-        // A server without a registry has no leader to refer to, and decides by itself who may rebuild one.
-        let is_rebuild =
-            matches!(request, RegistryRequest::Admin { command: AdminCommand::Rebuild { .. } });
-        let decides_alone = is_rebuild && self.known.access().is_none();
-        if !decides_alone && let Some(ask_the_leader) = self.seat.follows() {
-            return ask_the_leader;
-        }
-        // An unanswered command may have changed the rules already.
-        if self.calls.values().any(|call| call.is_command_at_leader) {
-            return RegistryError::NotLeading { leader: None };
-        }
-        let needed = request.required_authority();
-        warn!(target: AUDIT, %who, wants = ?needed, "denied a call to the registry");
-        RegistryError::Denied { who: who.to_string(), for_machines: needed == Authority::Machine }
     }
 
     fn peer_call(&mut self, incoming: SeatRequest, responder: Responder<SeatResponse>) {
@@ -474,12 +461,12 @@ impl Shell {
     }
 }
 
-/// Whether the caller may act as operator. Without a registry there are no access rules, and nobody can log in with a
-/// password. So a caller named root has a certificate for that name, and may rebuild the registry.
-fn is_operator(access: Option<&Access>, who: &Principal, is_machine: bool) -> bool {
-    match access {
-        Some(access) => access.is_administrator(who),
-        None => is_machine || matches!(who, Principal::User(name) if name == ROOT),
+/// The registry knows no users, so it goes by certificates alone. Only nodes take passwords.
+fn has_authority(needed: Authority, who: &Principal, is_machine: bool) -> bool {
+    match needed {
+        Authority::Anyone => true,
+        Authority::Machine => is_machine,
+        Authority::Administrator => is_machine || who.name().is_some_and(Name::is_root),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The shell over loopback.
 
+use quorate_protocol::access::{Proof, Serial};
 use quorate_protocol::entry_id::Promise;
 use quorate_transport::Link;
 
@@ -49,11 +50,12 @@ async fn a_server_with_lost_state_says_so_and_stops() {
 }
 
 #[test]
-fn without_a_registry_only_root_and_machines_give_orders() {
-    let user = |name: &str| Principal::User(name.to_owned());
-    assert!(is_operator(None, &user(ROOT), false) && is_operator(None, &Principal::Machine, true));
-    assert!(
-        !is_operator(None, &user("alice"), false) && !is_operator(None, &Principal::Unknown, false)
-    );
-    assert!(is_operator(Some(&Access::default()), &user("alice"), false), "there are no users");
+fn with_tls_only_root_and_machines_give_orders() {
+    let certificate = Proof::Certificate(Serial([1; 16]));
+    let user = |name: &str| Principal::user(name.parse().unwrap(), certificate);
+    let may =
+        |who: &Principal| has_authority(Authority::Administrator, who, *who == Principal::Machine);
+    assert!(may(&user("root")) && may(&Principal::Machine));
+    assert!(!may(&user("alice")) && !may(&Principal::Stranger));
+    assert!(!has_authority(Authority::Machine, &user("root"), false));
 }

@@ -5,11 +5,11 @@ use quorate_protocol::command::{
     Answer, Command, CommandError, Compare, Delete, Get, GetResult, Item, Operation,
     OperationResult, Put, Range, Relation, Target, Txn, TxnResult, WatchPosition,
 };
-use quorate_protocol::entry::Token;
+use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
 use quorate_protocol::record::{Key, Value};
-use quorate_protocol::time::Millis;
+use quorate_protocol::time::{Millis, Timestamp};
 
 use crate::{ApplyResult, Loading, Store};
 
@@ -29,6 +29,8 @@ struct Model {
     revision: Revision,
     oldest: Revision,
     leases: Vec<LeaseId>,
+    /// The time of the command that is applied.
+    time: Timestamp,
 }
 
 impl Model {
@@ -145,10 +147,9 @@ impl Model {
         }
         let created = before.as_ref().map_or(now, |it| it.created);
         let changes = before.as_ref().map_or(0, |it| it.changes) + 1;
-        self.change(
-            key,
-            Some(Item { key: key.clone(), value, created, modified: now, changes, lease }),
-        )?;
+        let time = self.time;
+        let item = Item { key: key.clone(), value, created, modified: now, changes, lease, time };
+        self.change(key, Some(item))?;
         Ok(OperationResult::Put { previous: before.filter(|_| put.previous).map(Box::new) })
     }
 
@@ -191,7 +192,9 @@ impl Model {
                 self.oldest = self.oldest.max(*revision).min(self.revision);
                 return Answer::Done;
             }
-            Command::Barrier(_) => return Answer::Done,
+            Command::Barrier(_) | Command::Access(_) | Command::RaiseRules { .. } => {
+                unreachable!("the scripts test these")
+            }
         };
         if self.entry_ids.len() > before.entry_ids.len() {
             self.revision = self.revision.next();
@@ -251,6 +254,7 @@ fn get() -> impl Strategy<Value = Get> {
             reverse,
             keys_only,
             count,
+            system: false,
         })
 }
 
@@ -316,8 +320,9 @@ proptest! {
         snapshot_at in 0..12usize,
     ) {
         let revision = Revision(1);
+        let time = Timestamp(0);
         let mut model =
-            Model { entry_ids: Vec::new(), revision, oldest: revision, leases: Vec::new() };
+            Model { entry_ids: Vec::new(), revision, oldest: revision, leases: Vec::new(), time };
         let mut store = Store::new();
         // A snapshot that is read between the commands, and the same one read at once.
         let mut slow = None;
@@ -327,7 +332,9 @@ proptest! {
                 slow = Some((id, Vec::new(), dump(&mut store)));
             }
             let entry_id = EntryId::new(1, at as u64 + 1);
-            let result = store.apply(entry_id, None, command.clone()).unwrap();
+            model.time = Timestamp(at as u64);
+            let entry = Entry { time: model.time, ..Entry::of(entry_id, command.clone()) };
+            let result = store.apply(entry).unwrap();
             let ApplyResult::Answer(answered) = result else { panic!("{result:?}") };
             prop_assert_eq!(&answered.answer, &model.apply(&command), "{:?}", command);
             if let Some((id, bytes, _)) = &mut slow {
@@ -378,7 +385,8 @@ proptest! {
             let token = Token { client, request, done, born };
             let txn = Txn::put("count", at.to_string());
             let entry_id = EntryId::new(1, at as u64 + 1);
-            match store.apply(entry_id, Some(token), Command::Txn(txn)).unwrap() {
+            let entry = Entry { token: Some(token), ..Entry::of(entry_id, Command::Txn(txn)) };
+            match store.apply(entry).unwrap() {
                 ApplyResult::Answer(answered) => {
                     let first = seen.entry((client, request)).or_insert_with(|| answered.clone());
                     prop_assert_eq!(first, &answered);

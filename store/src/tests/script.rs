@@ -5,23 +5,35 @@ use std::fmt::Write as _;
 
 use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
+use quorate_protocol::access::{AccessChange, Author};
 use quorate_protocol::command::{
-    Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
-    Target, Txn, WatchPosition,
+    Answer, Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation,
+    SCANNED_BYTES_MAX, Target, Txn, WatchPosition,
 };
-use quorate_protocol::entry::Token;
+use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, Incarnation, Index, LeaseId, RequestNumber};
-use quorate_protocol::record::Value;
-use quorate_protocol::time::Millis;
+use quorate_protocol::ids::{ClientId, Epoch, Incarnation, Index, LeaseId, RequestNumber};
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::rpc::kv::StateMemory;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::View;
 
-use crate::{ApplyResult, Loading, SnapshotId, Store};
+use super::access;
+use crate::{Action, ApplyResult, Loading, SessionLimits, SnapshotId, Store};
 
 #[derive(Default)]
 pub(super) struct Runner {
-    store: Store,
+    pub(super) store: Store,
+    /// All entries so far.
+    pub(super) log: Vec<Entry>,
+    /// The epoch of the next entry, if it is not 1.
+    epoch: Option<Epoch>,
+    time: Timestamp,
+    /// `None`: a machine.
+    author: Option<Author>,
     token: Option<Token>,
+    /// The changes that the next `access` begins with.
+    access: Vec<AccessChange>,
     /// The transaction that `commit` will apply.
     txn: Txn,
     /// The transactions that `txn` is nested in. `true`: in their `then` branch.
@@ -34,15 +46,20 @@ fn show(result: &ApplyResult) -> String {
         ApplyResult::Answer(it) => format!("{} {}", it.entry_id, print::answer(&it.answer)),
         ApplyResult::Expired { now } => format!("expired at {now}"),
         ApplyResult::Outdated => "outdated".to_owned(),
-        ApplyResult::Full => "full".to_owned(),
+        ApplyResult::Denied(denial) => format!("denied: {}", denial.brief()),
     }
+}
+
+fn key(text: &str) -> Key {
+    text.strip_prefix("system/")
+        .map_or_else(|| text.into(), |path| [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into())
 }
 
 fn range(text: &str) -> Range {
     match text.split_once("..") {
-        None => Range::Key(text.into()),
-        Some((from, "")) => Range::Span(from.into(), None),
-        Some((from, to)) => Range::Span(from.into(), Some(to.into())),
+        None => Range::Key(key(text)),
+        Some((from, "")) => Range::Span(key(from), None),
+        Some((from, to)) => Range::Span(key(from), Some(key(to))),
     }
 }
 
@@ -54,6 +71,7 @@ fn get(args: &mut Args<'_>) -> ScriptResult<Get> {
         reverse: args.flag("reverse"),
         keys_only: args.flag("keys"),
         count: args.flag("count"),
+        system: args.flag("system"),
         ..Get::of(range(args.word().ok_or("no key")?))
     })
 }
@@ -62,15 +80,15 @@ fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
     Ok(match name {
         "get" => Operation::Get(get(args)?),
         "put" => {
-            let (key, value) = (args.take()?, args.word().ok_or("no value")?);
+            let key = key(args.word().ok_or("no key")?);
+            let value = args.word().ok_or("no value")?.repeat(args.key("times")?.unwrap_or(1));
             let lease = match args.text("lease") {
                 None => Some(LeaseId::NONE),
                 Some("keep") => None,
                 Some(lease) => Some(parse(lease)?),
             };
             let value = (value != "keep").then(|| Value::from(value));
-            let key: String = key;
-            Operation::Put(Put { key: key.into(), value, lease, previous: args.flag("prev") })
+            Operation::Put(Put { key, value, lease, previous: args.flag("prev") })
         }
         "delete" => {
             let range = range(args.word().ok_or("no key")?);
@@ -105,8 +123,18 @@ fn compare(args: &mut Args<'_>) -> ScriptResult<Compare> {
 impl Runner {
     /// Applies one entry, in as many slices as it takes.
     fn apply(&mut self, command: Command) -> String {
-        let entry_id = EntryId::new(1, self.store.applied().index.0 + 1);
-        let mut result = self.store.apply(entry_id, self.token.take(), command);
+        let entry = Entry {
+            id: EntryId {
+                epoch: self.epoch.unwrap_or(Epoch(1)),
+                index: self.store.applied().index.next(),
+            },
+            time: self.time,
+            author: self.author(),
+            token: self.token.take(),
+            command,
+        };
+        self.log.push(entry.clone());
+        let mut result = self.store.apply(entry);
         let mut slices = 0;
         while result.is_none() {
             slices += 1;
@@ -114,6 +142,16 @@ impl Runner {
         }
         let slices = if slices > 0 { format!(" in {} slices", slices + 1) } else { String::new() };
         format!("{}{slices}\n", show(&result.unwrap()))
+    }
+
+    fn author(&self) -> Author {
+        self.author.clone().unwrap_or(Author::MACHINE)
+    }
+
+    /// The denial, if the author lacks the right.
+    fn denial(&self, action: Action<'_>) -> Option<String> {
+        let denial = self.store.authorize(&self.author().who, action).err()?;
+        Some(format!("denied: {}\n", denial.brief()))
     }
 
     fn add_operation(&mut self, is_then: bool, args: &mut Args<'_>) -> ScriptResult<()> {
@@ -160,7 +198,14 @@ impl Runner {
         match self.store.changes_after(position, &range, bytes_max) {
             Ok((changes, WatchPosition { revision, changes: part })) => {
                 for changed in &changes {
-                    writeln!(output, "{}", print::changed(changed))?;
+                    write!(output, "{}", print::changed(changed))?;
+                    if changed.time > Timestamp(0) {
+                        write!(output, " at {}", changed.time.0)?;
+                    }
+                    match &changed.user {
+                        Some(user) => writeln!(output, " by {user}")?,
+                        None => writeln!(output)?,
+                    }
                 }
                 let part =
                     if part > 0 { format!(" and {part} more changes") } else { String::new() };
@@ -179,7 +224,8 @@ impl Runner {
             }
             "read" => {
                 let (txn, begun) = (Txn::of([Operation::Get(get(args)?)]), self.store.cost());
-                output = format!("{}\n", print::answer(&self.store.read(&txn)));
+                let read = || format!("{}\n", print::answer(&self.store.read(&txn)));
+                output = self.denial(Action::Txn(&txn)).unwrap_or_else(read);
                 assert!(self.store.cost() - begun < SCANNED_BYTES_MAX + (1 << 20), "no stop");
             }
             "if" => self.txn.compares.push(compare(args)?),
@@ -202,7 +248,19 @@ impl Runner {
                 output = self.apply(Command::Revoke { lease, granted_at });
             }
             "compact" => output = self.apply(Command::Compact { revision: args.take()? }),
+            "access" => {
+                let is_last = !args.flag("more");
+                self.access.push(access::change(args, self.time)?);
+                if is_last {
+                    let changes = std::mem::take(&mut self.access);
+                    output = self.apply(Command::Access(changes));
+                }
+            }
+            "raise" => output = self.apply(Command::RaiseRules { to: args.take()? }),
+            "by" => self.author = Some(access::author(args, &self.store)?),
+            "time" => self.time = Timestamp(args.take()?),
             "barrier" => {
+                self.epoch = args.key("epoch")?.or(self.epoch);
                 let incarnation: Option<Incarnation> = args.key("incarnation")?;
                 let view = View { incarnation: incarnation.unwrap_or_default(), ..View::default() };
                 let barrier = Barrier { view, ..Barrier::default() };
@@ -213,11 +271,48 @@ impl Runner {
                 let (done, born) = (args.key("done")?, args.key("born")?);
                 self.token = Some(token(client, request, done.unwrap_or(0), born.unwrap_or(0)));
             }
-            "changes" => output = self.changes(args)?,
-            "state" => output = self.state(),
-            other => return self.prepare(other, args),
+            other => return self.inspect(other, args),
         }
         Ok(output)
+    }
+
+    /// Commands that only look at the store.
+    fn inspect(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
+        Ok(match name {
+            "changes" => self.changes(args)?,
+            "state" => self.state(),
+            "may" => {
+                let denial = match args.word().ok_or("do what?")? {
+                    "inquire" => self.denial(Action::Inquire),
+                    "administer" => self.denial(Action::Administer),
+                    "watch" => self.denial(Action::Read(&range(args.word().ok_or("no key")?))),
+                    "renew" => self.denial(Action::UseLease(args.take()?)),
+                    other => return Err(format!("no action {other}").into()),
+                };
+                denial.unwrap_or("yes\n".to_owned())
+            }
+            "when" => match self.store.read(&Txn::get(args.word().ok_or("no key")?)) {
+                Answer::Txn(result) => format!("at {}\n", result.item().ok_or("no item")?.time.0),
+                other => return Err(print::answer(&other).into()),
+            },
+            "revision-at" => match self.store.revision_at(Timestamp(args.take()?)) {
+                Ok(revision) => format!("r{revision}\n"),
+                Err(why) => format!("failed: {why}\n"),
+            },
+            "leases" => {
+                let leases = self.store.leases_of(&access::name(args)?);
+                let leases: Vec<_> = leases.map(|(id, _)| id.to_string()).collect();
+                format!("[{}]\n", leases.join(", "))
+            }
+            "memory" => {
+                let StateMemory { keys, history, sessions, leases } = self.store.memory();
+                format!(
+                    "keys {keys} history {history} sessions {sessions} leases {leases}, of which {} can make it full\n",
+                    self.store.live_bytes()
+                )
+            }
+            other => self.prepare(other, args)?,
+        })
     }
 
     /// Commands that apply many entries, snapshots, and damage.
@@ -237,11 +332,17 @@ impl Runner {
                     let _ = self.apply(Command::Txn(Txn::default()));
                 }
             }
-            "many" => {
-                for request in 0..args.take()? {
-                    self.token = Some(token(1, request, 0, 0));
-                    let _ = self.apply(Command::Txn(Txn::default()));
+            "grants" => {
+                for lease in (1_000..).map(LeaseId).take(args.take()?) {
+                    output = self.apply(Command::Grant { lease, ttl: Millis(1_000) });
                 }
+            }
+            "limits" => {
+                let default = SessionLimits::default();
+                self.store = Store::with_limits(SessionLimits {
+                    sessions: args.key("sessions")?.unwrap_or(default.sessions),
+                    answer_bytes: args.key("bytes")?.unwrap_or(default.answer_bytes),
+                });
             }
             "snapshot" => {
                 let id = self.store.snapshot().ok_or("not now")?;

@@ -49,7 +49,7 @@ fn items(list: &[Item]) -> String {
 
 /// `key=value @created..modified x changes`, and its lease.
 fn item(item: &Item) -> String {
-    let Item { key, value, created, modified, changes, lease } = item;
+    let Item { key, value, created, modified, changes, lease, .. } = item;
     let lease = if lease.0 > 0 { format!(" {lease}") } else { String::new() };
     format!("{key}={value} @{created}..{modified} x{changes}{lease}")
 }

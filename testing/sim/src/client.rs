@@ -2,6 +2,7 @@
 //! time out.
 
 use quorate_node::driver;
+use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
     Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation,
     Target, Txn, TxnResult, WatchPosition,
@@ -22,12 +23,16 @@ use crate::check::Checks;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
 use crate::message::Response;
+use crate::plan::Plan;
 use crate::rng::RngExt;
+use crate::users::Actor;
 
 /// The time to live of the lease keeper's lease. It is short, so that it ends while a partition lasts.
 const KEEPER_TTL: Millis = Millis(400);
 /// The lease keeper's pause between two requests.
 const KEEPER_PAUSE_MS: u64 = 100;
+/// The administrator's longest pause between two changes.
+const ADMINISTRATOR_PAUSE_MS: u64 = 120;
 
 #[derive(Clone, Debug)]
 enum Task {
@@ -47,6 +52,8 @@ struct Pending {
     begun_at: Moment,
     /// When the current attempt was sent.
     sent_at: Moment,
+    /// Who sent the current attempt.
+    author: Author,
     deadline: Moment,
     /// The number of the current attempt. Answers to earlier ones are ignored.
     attempt: u64,
@@ -65,6 +72,7 @@ impl Pending {
 
 pub(crate) struct Client {
     id: ClientId,
+    pub(crate) actor: Actor,
     /// The number of the next change.
     next: u64,
     born: Option<Index>,
@@ -78,6 +86,8 @@ pub(crate) struct Client {
     seen: Vec<Item>,
     /// Where the next watch continues.
     watched: WatchPosition,
+    /// The last operation was a watch.
+    has_watched: bool,
     lease: Option<LeaseId>,
     /// The client finishes its operation, reads everything once, and stops.
     is_finishing: bool,
@@ -101,14 +111,16 @@ pub(crate) struct Env<'a> {
 pub(crate) struct Ask {
     /// The host of a node. `None` is the server, which is only asked for the coordinator.
     pub(crate) to: Option<u32>,
+    pub(crate) author: Author,
     pub(crate) request: KvRequest,
     pub(crate) attempt: u64,
 }
 
 impl Client {
-    pub(crate) fn new(number: usize) -> Self {
+    pub(crate) fn new(number: usize, plan: &Plan) -> Self {
         Self {
             id: ClientId(number as u128 + 1),
+            actor: Actor::new(number, plan),
             next: 1,
             born: None,
             pending: None,
@@ -117,6 +129,7 @@ impl Client {
             revision: Revision(0),
             seen: Vec::new(),
             watched: WatchPosition::default(),
+            has_watched: false,
             lease: None,
             is_finishing: false,
             reads_everything: false,
@@ -133,10 +146,17 @@ impl Client {
         self.id == ClientId(1)
     }
 
+    fn is_administrator(&self) -> bool {
+        matches!(self.actor, Actor::Administrator(_))
+    }
+
     /// How long the client waits after an answer.
     pub(crate) fn pause_ms(&self, think_ms: u64, rng: &mut SeededRng) -> u64 {
-        let is_resting = self.is_lease_keeper() && self.lease.is_some() && self.pending.is_none();
-        if is_resting { KEEPER_PAUSE_MS } else { rng.below(think_ms + 1) }
+        match self.pending {
+            None if self.is_lease_keeper() && self.lease.is_some() => KEEPER_PAUSE_MS,
+            None if self.is_administrator() => rng.below(ADMINISTRATOR_PAUSE_MS + 1),
+            _ => rng.below(think_ms + 1),
+        }
     }
 
     /// Ends the client's load with a final read of everything.
@@ -159,12 +179,14 @@ impl Client {
         }
         if self.pending.is_none() {
             let task = self.next_task(env)?;
+            self.has_watched = matches!(task, Task::Watch(_));
             let timeout_ms = env.rng.one_of(&[400, 3_000, 9_000]);
             self.pending = Some(Pending {
                 task,
                 begun: env.stamp,
                 begun_at: now,
                 sent_at: now,
+                author: Author::default(),
                 deadline: now + Millis(if self.is_finishing { 60_000 } else { timeout_ms }),
                 attempt: 0,
                 is_unanswered: false,
@@ -174,7 +196,8 @@ impl Client {
         self.attempts += 1;
         let attempt = self.attempts;
         let pending = self.pending.as_mut()?;
-        (pending.attempt, pending.sent_at) = (attempt, now);
+        let author = self.actor.author();
+        (pending.attempt, pending.sent_at, pending.author) = (attempt, now, author.clone());
         let any_host = 1 + u32::try_from(env.rng.below(u64::from(env.hosts))).unwrap_or(0);
         let needs_coordinator = match &pending.task {
             Task::Read(read) => read.level == Level::Majority,
@@ -185,21 +208,23 @@ impl Client {
         if to.is_none() {
             // Ask the server for the coordinator, and sometimes a node, in case the server is down.
             let to = attempt.is_multiple_of(3).then_some(any_host);
-            return Some(Ask { to, request: KvRequest::Coordinator {}, attempt });
+            return Some(Ask { to, author, request: KvRequest::Coordinator {}, attempt });
         }
         pending.is_unanswered = matches!(pending.task, Task::Change(_));
         let request = match pending.task.clone() {
             Task::Born => KvRequest::Committed {},
-            Task::Change(change) => KvRequest::Change { change },
-            Task::Read(read) => KvRequest::Read { read },
-            Task::Watch(watch) => KvRequest::Watch { watch },
-            Task::KeepAlive(lease) => KvRequest::KeepAlive { lease, renew: true },
+            Task::Change(change) => KvRequest::Change { change, user: None },
+            Task::Read(read) => KvRequest::Read { read, user: None },
+            Task::Watch(watch) => KvRequest::Watch { watch, user: None },
+            Task::KeepAlive(lease) => KvRequest::KeepAlive { lease, renew: true, user: None },
         };
-        Some(Ask { to, request, attempt })
+        Some(Ask { to, author, request, attempt })
     }
 
     fn next_task(&mut self, env: &mut Env<'_>) -> Option<Task> {
         if self.is_finishing {
+            // No user may read everything.
+            self.actor = Actor::Machine;
             let everything = Txn::of([Operation::Get(Get::of(Range::all()))]);
             let reads_everything = std::mem::take(&mut self.reads_everything);
             return reads_everything.then(|| Task::Read(Read::majority(everything)));
@@ -209,10 +234,14 @@ impl Client {
         if let Some(lease) = self.lease.filter(|_| is_keeper || rng.percent(25)) {
             return Some(Task::KeepAlive(lease));
         }
-        if !is_keeper && rng.percent(40) {
+        let reads = !is_keeper && !self.is_administrator();
+        // Only a watch that follows another one is likely to wait, so that its right can end meanwhile.
+        let watches_on =
+            self.has_watched && matches!(self.actor, Actor::User { .. }) && rng.percent(50);
+        if reads && !watches_on && rng.percent(40) {
             return Some(Task::Read(self.random_read(env.keys, rng)));
         }
-        if !is_keeper && rng.percent(15) {
+        if reads && (watches_on || rng.percent(15)) {
             let range = random_range(env.keys, rng);
             return Some(Task::Watch(Watch { range, after: self.watched, previous: true }));
         }
@@ -220,7 +249,10 @@ impl Client {
         let request = RequestNumber(self.next);
         self.next += 1;
         let token = Token { client: self.id, request, done: request, born };
-        let command = self.random_command(token, env);
+        let command = match &mut self.actor {
+            Actor::Administrator(administrator) => administrator.next_command(rng),
+            _ => self.random_command(token, env),
+        };
         Some(Task::Change(Change { token, command }))
     }
 
@@ -311,6 +343,13 @@ impl Client {
         if response.is_some() {
             pending.is_unanswered = false;
         }
+        if let Some(Refused::Denied(denial)) = response.as_ref().and_then(KvResponse::refused) {
+            env.figures.count("denied");
+            if matches!(denial, Denial::LoginEnded { .. }) {
+                self.actor.log_out();
+            }
+            return self.give_up(env);
+        }
         match (response, pending.task.clone()) {
             (Some(KvResponse::Coordinator(known)), _) => self.set_coordinator(known),
             (Some(KvResponse::Committed(Ok(index))), Task::Born) => {
@@ -374,6 +413,7 @@ impl Client {
             let span = Span { begun: pending.begun, ended: env.stamp };
             env.checks.order.read_at(span, applied);
         }
+        env.checks.rights.read(pending.author.who, &read.txn, applied.index);
         env.checks.order.read(applied, read.txn, answer);
     }
 
@@ -385,8 +425,13 @@ impl Client {
     }
 
     fn receive_watch(&mut self, watch: Watch, reply: WatchReply, env: &mut Env<'_>) {
+        let Some(pending) = &self.pending else { return };
         match reply {
             WatchReply::Changes { changes, up_to } => {
+                if let Some(last) = changes.last() {
+                    let (who, newest) = (pending.author.who.clone(), env.checks.applied.newest());
+                    env.checks.rights.watched(who, watch.range.clone(), last.revision, newest);
+                }
                 env.figures.count(if changes.is_empty() { "heard nothing" } else { "heard" });
                 self.watched = up_to;
                 env.checks.order.watched(Watched { watch, changes, up_to });
@@ -424,6 +469,11 @@ impl Client {
                     (Command::Grant { lease, ttl }, Answer::Done) => {
                         self.lease = Some(*lease);
                         env.checks.leases.alive(*lease, begun_at + *ttl);
+                    }
+                    (Command::Access(changes), _) => {
+                        if let Actor::Administrator(administrator) = &mut self.actor {
+                            administrator.answered(changes);
+                        }
                     }
                     (Command::Txn(txn), Answer::Txn(result)) => {
                         self.remember(result);

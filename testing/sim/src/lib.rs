@@ -18,6 +18,7 @@
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event queue; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `client`: the processes, with shells as thin as the real ones.
+//! * `users`: who the clients are, and the administrator who changes their rights.
 //! * `fault`: the kinds of faults.
 //! * `check`: what must hold.
 //! * `trace`, `figures`: the trace and the statistics of a run.
@@ -37,6 +38,7 @@ mod message;
 mod plan;
 mod server;
 mod trace;
+mod users;
 mod world;
 
 pub use batch::{Batch, Failed, run_one, run_seeds};

@@ -6,6 +6,7 @@
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
+use quorate_store::SessionLimits;
 
 use crate::fault::Fault;
 use crate::rng::RngExt;
@@ -20,13 +21,15 @@ pub(crate) struct Plan {
     pub(crate) seats: u32,
     /// How many of the first nodes are beside a server, so that they count from the first start.
     pub(crate) founders: u32,
-    /// Clients, with the one that only keeps a lease alive.
+    /// Clients, with the one that only keeps a lease alive, and the administrator.
     pub(crate) clients: usize,
+    /// Clients are users, whose rights and passwords change.
+    pub(crate) has_users: bool,
     pub(crate) keys: u64,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
-    /// How many client sessions the store keeps.
-    pub(crate) sessions_max: usize,
+    /// How many client sessions and answers the store keeps.
+    pub(crate) session_limits: SessionLimits,
     pub(crate) settings: Settings,
     pub(crate) network: Network,
     pub(crate) disk: Disk,
@@ -83,15 +86,20 @@ impl Plan {
             save_ms: rng.one_of(&[1, 5, 60, 400]),
         };
         let seats = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
+        let has_users = rng.percent(35);
         Self {
             nodes,
             nodes_max: nodes + 2,
             seats,
             founders: if rng.percent(70) { nodes.min(seats) } else { 0 },
-            clients: rng.one_of(&[3, 4, 5, 6]),
+            clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
+            has_users,
             keys: rng.one_of(&[1, 2, 4]),
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
-            sessions_max: rng.one_of(&[1, 2, 4, 64, 64, 64]),
+            session_limits: SessionLimits {
+                sessions: rng.one_of(&[1, 2, 4, 64, 64, 64]),
+                answer_bytes: rng.one_of(&[600, 2_000, 1 << 20, 1 << 20, 1 << 20]),
+            },
             settings: settings(rng, disk.segment_bytes),
             network,
             disk,

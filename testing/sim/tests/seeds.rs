@@ -22,4 +22,8 @@ fn a_few_seeds_run_without_a_violation() {
     let figures = &batch.figures;
     assert!(figures.acknowledged > 5_000 && figures.reads > 5_000, "{figures}");
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
+    let seen = |event| figures.events.get(event).copied().unwrap_or(0);
+    assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
+    assert!(seen("rights of a writer checked") > 500, "{figures}");
+    assert!(seen("rights of a reader checked") > 500, "{figures}");
 }

@@ -58,7 +58,7 @@ pub(crate) async fn read(
     timeout: Duration,
 ) -> Result<ReadReply, String> {
     let read = Read { level, ..Read::majority(Txn::get(key)) };
-    match store(address, KvRequest::Read { read }, timeout).await? {
+    match store(address, KvRequest::Read { read, user: None }, timeout).await? {
         KvResponse::Read(reply) => Ok(reply),
         other => Err(format!("{other:?}")),
     }
@@ -70,7 +70,7 @@ pub(crate) async fn change(
     change: Change,
     timeout: Duration,
 ) -> Result<ChangeReply, String> {
-    match store(address, KvRequest::Change { change }, timeout).await? {
+    match store(address, KvRequest::Change { change, user: None }, timeout).await? {
         KvResponse::Change(reply) => Ok(reply),
         other => Err(format!("{other:?}")),
     }

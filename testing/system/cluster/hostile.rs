@@ -18,8 +18,8 @@ use quorate_protocol::record::Value;
 use quorate_protocol::rpc::kv::{KvRequest, Read};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::since::PROTOCOL_VERSION;
+use quorate_transport::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use quorate_transport::hello::HELLO_BYTES;
-use quorate_transport::serve::QUEUED_ANSWER_BYTES_MAX;
 use quorate_transport::{FRAME_BYTES_MAX, Service};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -216,6 +216,7 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         client.write("large", Value::from(vec![b'x'; VALUE_BYTES])).await.unwrap();
         let read = |key: &str, level| KvRequest::Read {
             read: Read { level, ..Read::majority(Txn::get(key)) },
+            user: None,
         };
         let load = Load::start(client, DEFAULT_TIMEOUT);
         load.progress(SOME).await;

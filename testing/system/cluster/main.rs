@@ -9,6 +9,7 @@
 //! * [`load`]: clients that check every answer against a journal.
 //! * [`status_monitor`]: polls `status` during a test, and checks it for contradictions.
 //! * [`small_disk`]: a file system that can be filled.
+//! * [`attacks`]: what strangers and users may try, and how access ends.
 //! * The other modules: the tests, by theme.
 //!
 //! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. No test
@@ -30,6 +31,7 @@ mod small_disk;
 mod status_monitor;
 
 mod abandoned;
+mod attacks;
 mod contents;
 mod damage;
 mod directories;

@@ -33,7 +33,7 @@ fn closed_address() -> String {
 
 #[test]
 fn usage_errors_exit_with_2() {
-    let table: [(&[&str], &str); 36] = [
+    let table: [(&[&str], &str); 39] = [
         (&[], "Usage"),
         (&["open"], "unrecognized"),
         (&["read"], "<KEY>"),
@@ -71,6 +71,9 @@ fn usage_errors_exit_with_2() {
         (&["serve", "--cluster", "127.0.0.1:5001,127.0.0.1:5002,127.0.0.1:5004"], "leave a gap"),
         (&["write", "k", "@/dev/zero"], "too long"),
         (&["certs", "issue", ""], "not a valid name"),
+        (&["certs", "issue", "--client", "Ann"], "a to z"),
+        (&["certs", "revoke"], "SERIAL"),
+        (&["user", "add", "Ann"], "a to z"),
     ];
     for (args, word) in table {
         let ended = run(args);

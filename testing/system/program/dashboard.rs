@@ -47,7 +47,8 @@ impl Machines {
     /// The whole answer of a machine's HTTP port.
     fn get(&self, machine: usize, path: &str) -> String {
         let mut stream = TcpStream::connect(&self.http[machine]).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            .unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         answer

@@ -19,6 +19,11 @@ fn json(cluster: &Detached, args: &[&str]) -> Vec<Json> {
     text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
+/// The lines of `history` or `watch`, without their revisions, times and users.
+fn changes(text: &str) -> Vec<&str> {
+    text.lines().map(|line| line.splitn(4, '\t').last().unwrap()).collect()
+}
+
 #[test]
 fn conditions_lists_history_transactions_and_the_shell() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
@@ -55,8 +60,7 @@ fn conditions_lists_history_transactions_and_the_shell() {
     assert_eq!(deleted, ["a/1", "a/2", "a/3"], "one revision is never divided");
     run_ok(dir, &["delete", "lamp"]);
     let history = run_ok(dir, &["history", "lamp"]);
-    let words: Vec<_> = history.lines().map(|line| line.split_once('\t').unwrap().1).collect();
-    assert_eq!(words, ["write\tlamp\ton", "write\tlamp\toff", "delete\tlamp"]);
+    assert_eq!(changes(&history), ["write\tlamp\ton", "write\tlamp\toff", "delete\tlamp"]);
 
     let lines = ["if lamp absent", "if b = 'x y'", "write lamp on", "read b", "else", "read lamp"];
     let txn = [&["txn"][..], &lines].concat();
@@ -129,19 +133,23 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     // The password of a login never becomes that of a new user.
     let added = login(&["user", "add", "root"], "wrong");
     assert_eq!(added.0, Some(0), "{}", added.1);
-    assert!(added.1.contains("within a second"), "{}", added.1);
-    let refused = (Some(3), "quorate: wrong user or password\n".to_owned());
-    // The servers learn of the user one after the other.
-    wait_until("the password is refused", || {
-        login(&["read", "a", "--user", "root"], "wrong") == refused
-    });
-    for args in [&["status"][..], &["doctor"], &["user", "list"], &["rebuild"]] {
+    assert!(added.1.contains("must log in now"), "{}", added.1);
+    let refused = (Some(3), "quorate: refused: wrong user or password\n".to_owned());
+    for args in [&["read", "a"][..], &["write", "a", "1"], &["doctor"], &["user", "list"]] {
         assert_eq!(login(&[args, &["--user", "root"]].concat(), "wrong"), refused, "{args:?}");
     }
-    wait_until("a client without a user is told to log in", || {
-        let (code, said) = login(&["read", "a"], "");
-        code == Some(3) && said.contains("--user NAME")
+    let (code, said) = login(&["read", "a"], "");
+    assert!(code == Some(3) && said.contains("--user NAME"), "{said}");
+    assert_eq!(login(&["read", "a", "--user", "root"], "right").0, Some(1));
+    // These need no login. They ask the nodes, which may lag.
+    wait_until("status shows it", || {
+        run(&cluster, &["status"]).1.contains("access  control is on")
     });
+    assert_eq!(run_ok(dir, &["auth", "status"]), "on\n");
+    assert_eq!(run(&cluster, &["auth", "disable"]).0, 3);
+    assert_eq!(login(&["auth", "disable", "--user", "root"], "right").0, Some(0));
+    assert_eq!(run_ok(dir, &["auth", "status"]), "off\n");
+    run_ok(dir, &["write", "a", "1"]);
 }
 
 #[test]
@@ -163,7 +171,6 @@ fn keys_expire_and_watches_see_every_change() {
     run_ok(dir, &["write", "more", "again"]);
     let output = watch.wait_with_output().unwrap();
     let said = stdout(&output);
-    let words: Vec<_> = said.lines().map(|line| line.split_once('\t').unwrap().1).collect();
     let expected = [
         "write\tshort\t1",
         "write\tkept\t1",
@@ -172,7 +179,7 @@ fn keys_expire_and_watches_see_every_change() {
         r"write	more	than\nthat",
         "write\tmore\tagain",
     ];
-    assert_eq!(words, expected);
+    assert_eq!(changes(&said), expected);
 
     let exec = "echo $QUORATE_CHANGE $QUORATE_KEY $(cat)";
     let args = ["watch", "more", "--after", "1", "--limit", "2", "--exec", exec];
@@ -188,12 +195,15 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
     let dir = cluster.dir();
     run_ok(dir, &["write", "lamp", "on"]);
     run_ok(dir, &["write", "lamp", "off"]);
-    assert_eq!(run_ok(dir, &["history", "lamp"]).lines().count(), 2);
+    let whole = run_ok(dir, &["history", "lamp"]);
+    assert_eq!(changes(&whole), ["write\tlamp\ton", "write\tlamp\toff"]);
     let revision = json(&cluster, &["read", "lamp"])[0]["revision"].as_u64().unwrap();
     run_ok(dir, &["settings", "set", "history_keep", "0ms"]);
     let gone = format!("revision {revision} is the oldest that is kept");
     wait_until("it was dropped", || run(&cluster, &["history", "lamp"]).2.starts_with(&gone));
-    assert_eq!(run_ok(dir, &["history", "lamp"]), format!("{revision}\twrite\tlamp\toff\n"));
+    assert_eq!(run_ok(dir, &["history", "lamp"]), whole.split_once('\n').unwrap().1);
+    let (code, _, said) = run(&cluster, &["read", "lamp", "--at", "1h ago"]);
+    assert!(code == 3 && said.contains(&gone), "{said}");
 }
 
 #[test]
@@ -305,9 +315,8 @@ fn a_registered_key_exists_while_its_command_runs() {
 
     // Watchers see no renewals.
     let said = run_ok(dir, &["watch", "web", "--after", "1", "--limit", "4"]);
-    let words: Vec<_> = said.lines().map(|line| line.split_once('\t').unwrap().1).collect();
     let written = "write\tweb\thost-a:80";
-    assert_eq!(words, [written, "delete\tweb", written, "delete\tweb"]);
+    assert_eq!(changes(&said), [written, "delete\tweb", written, "delete\tweb"]);
 
     assert_eq!(run(&cluster, &["register", "web", "x", "--", "sh", "-c", "exit 7"]).0, 7);
 }
@@ -330,7 +339,7 @@ fn a_backup_is_verified_and_restored() {
     let other = Detached::start(&["--temporary", "--nodes", "1"]);
     let file = dir.join("all").display().to_string();
     let (code, _, said) = run(&other, &["restore", &file]);
-    assert!(code == 0 && said.contains("settings and users are not part"), "{said}");
+    assert!(code == 0 && said.starts_with("701 keys as of revision"), "{said}");
     assert_eq!(run_ok(other.dir(), &["list"]), {
         let all = run_ok(dir, &["list"]);
         all.lines()
@@ -380,8 +389,6 @@ fn a_list_as_json_is_imported_and_one_bad_line_writes_nothing() {
     assert_eq!((code, run_ok(dir, &["list"])), (0, all.clone()), "{said}");
     let (code, _, said) = import(&lines, &["--merge", "--skip", "9"]);
     assert!(code == 0 && said.starts_with("2 keys are imported"), "{said}");
-    let (code, _, said) = run(&cluster, &["restore", "-"]);
-    assert!(code == 2 && said.contains("regular file"), "{said}");
 
     let (code, _, said) = run(&cluster, &["verify", "lines"]);
     assert!(code == 2 && said.contains("is no backup"), "{said}");
@@ -392,4 +399,100 @@ fn a_list_as_json_is_imported_and_one_bad_line_writes_nothing() {
     assert_eq!(run_ok(dir, &["list"]), all);
     let (code, _, said) = import(&format!("{lines}{written}"), &["--merge"]);
     assert_eq!((code, run_ok(dir, &["read", "lamp"]).as_str()), (0, "off\n"), "{said}");
+}
+
+#[test]
+fn changes_have_a_time_and_keys_are_read_as_of_one() {
+    let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
+    let dir = cluster.dir();
+    let before = jiff::Timestamp::now().as_millisecond();
+    // No two changes in the same millisecond.
+    run_ok(dir, &["run", "T,5", "W,lamp,on", "T,5", "W,lamp,off", "T,5", "D,lamp", "T,5", "W,b,1"]);
+    let after = jiff::Timestamp::now().as_millisecond();
+    let history = json(&cluster, &["history", "lamp"]);
+    let times: Vec<_> = history.iter().map(|change| change["time"].as_str().unwrap()).collect();
+    for (change, time) in history.iter().zip(&times) {
+        let ms = time.parse::<jiff::Timestamp>().unwrap().as_millisecond();
+        assert!((before..=after).contains(&ms) && change["user"].is_null(), "{change}");
+    }
+    assert_eq!(run_ok(dir, &["read", "lamp", "--at", times[0]]), "on\n");
+    assert_eq!(run_ok(dir, &["list", "--at", times[1]]), "lamp\toff\n");
+    assert_eq!(run(&cluster, &["read", "lamp", "--at", times[2]]).0, 1);
+    assert_eq!(run_ok(dir, &["list", "--at", "0s ago"]), "b\t1\n");
+    assert_eq!(json(&cluster, &["read", "lamp", "-v", "--at", times[1]])[0]["time"], times[1]);
+    let (code, _, said) = run(&cluster, &["read", "lamp", "--at", "2999-01-01T00:00:00Z"]);
+    assert!(code == 2 && said.contains("future"), "{said}");
+
+    // Text has the local time, and so has `--at`.
+    let local = |args: &[&str]| quorate(dir, args).env("TZ", "XYZ-2").output().unwrap();
+    let text = stdout(&local(&["history", "lamp"]));
+    let first: Vec<_> = text.lines().next().unwrap().split('\t').collect();
+    assert_eq!(first[2..], ["-", "write", "lamp", "on"]);
+    let clock = first[1].strip_suffix("+02:00").unwrap().split_once('T').unwrap().1;
+    for at in [first[1], clock] {
+        let read = local(&["read", "lamp", "-v", "--at", at]);
+        assert_eq!(stdout(&read), "on\n", "{at}: {}", stderr(&read));
+        assert!(stderr(&read).contains(first[1]), "{}", stderr(&read));
+    }
+
+    let revision = history[0]["revision"].to_string();
+    for (at, value) in [(revision.as_str(), "on"), (times[1], "off")] {
+        run_ok(dir, &["backup", "old", "--at", at]);
+        run_ok(dir, &["delete", "--all"]);
+        run_ok(dir, &["restore", "old"]);
+        assert_eq!(run_ok(dir, &["list"]), format!("lamp\t{value}\n"));
+    }
+}
+
+#[test]
+fn backups_go_through_pipes() {
+    let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
+    let dir = cluster.dir();
+    run_ok(dir, &["txn", "write a 1", "write b 2"]);
+    let (backup, lines) = (run_ok(dir, &["backup", "-"]), run_ok(dir, &["export", "-"]));
+    assert!(stdout(&run_script(dir, &["verify", "-"], &backup)).starts_with("complete: 2 keys"));
+    let ways = [
+        (["restore", "-"], &backup),
+        (["restore", "/dev/stdin"], &backup),
+        (["import", "-"], &lines),
+    ];
+    for (args, text) in ways {
+        run_ok(dir, &["delete", "--all"]);
+        let output = run_script(dir, &args, text);
+        assert_eq!(run_ok(dir, &["list"]), "a\t1\nb\t2\n", "{args:?}: {}", stderr(&output));
+    }
+
+    // A pipe that breaks off, as when the backup at its other end fails, writes nothing.
+    run_ok(dir, &["delete", "--all"]);
+    let most = backup.trim_end().rsplit_once('\n').unwrap().0;
+    for command in ["verify", "restore"] {
+        let output = run_script(dir, &[command, "-"], most);
+        assert_eq!(output.status.code(), Some(3));
+        assert!(stderr(&output).contains("standard input is damaged"), "{}", stderr(&output));
+    }
+    assert_eq!(run_ok(dir, &["list"]), "");
+    let said = stderr(&run_script(dir, &["shell"], "restore -\n"));
+    assert!(said.contains("name a file"), "{said}");
+}
+
+#[test]
+fn a_restore_brings_the_settings_and_the_keys_that_are_older_than_they() {
+    let [old, new] = [0, 1].map(|_| Detached::start(&["--temporary", "--nodes", "1"]));
+    let long = "k".repeat(2_000);
+    run_ok(old.dir(), &["settings", "set", "key_bytes_max", "4KiB"]);
+    wait_until("the limit is raised", || run(&old, &["write", &long, "no digits"]).0 == 0);
+    run_ok(old.dir(), &["settings", "set", "value_pattern", "[0-9]+"]);
+    run_ok(old.dir(), &["settings", "set", "value_bytes_max", "4B"]);
+    let backup = run_ok(old.dir(), &["backup", "-"]);
+    let restore =
+        |args: &[&str]| run_script(new.dir(), &[&["restore", "-"], args].concat(), &backup);
+
+    let defaults = run_ok(new.dir(), &["settings"]);
+    let merged = stderr(&restore(&["--merge", "--skip", "1"]));
+    assert!(merged.contains("--all"), "{merged}");
+    assert_eq!(run_ok(new.dir(), &["settings"]), defaults);
+    let output = restore(&["--merge", "--all"]);
+    assert!(output.status.success(), "{}", stderr(&output));
+    assert_eq!(run_ok(new.dir(), &["read", &long]), "no digits\n");
+    assert_eq!(run_ok(new.dir(), &["settings"]), run_ok(old.dir(), &["settings"]));
 }

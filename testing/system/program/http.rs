@@ -61,7 +61,7 @@ fn many_wrong_passwords_at_once_take_little_memory() {
     let http = start(&mut fleet, &tls);
     let mut add = fleet.command(&[&["user", "add", "root"][..], &tls].concat());
     assert!(add.env("QUORATE_NEW_PASSWORD", "right").status().unwrap().success());
-    wait_until("it asks for a login", || get(&http, "/api/cluster").contains("log in"));
+    assert!(get(&http, "/api/cluster").contains("log in"));
 
     let as_root = "Authorization: Basic cm9vdDpiYWQ=\r\n";
     let attempts: Vec<_> = (0..48).map(|_| request(&http, "/api/cluster", as_root)).collect();

@@ -194,3 +194,29 @@ fn a_full_store_says_so_and_takes_writes_again_after_a_delete() {
         fleet.status()["nodes"][0]["state_bytes"].as_u64().unwrap() <= 4 << 20
     });
 }
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
+    let mut fleet = Fleet::founded(3);
+    let finished = fleet.run(&["upgrade", "finish"]);
+    let said = stderr(&finished);
+    assert!(finished.status.success() && said.starts_with("nothing to finish"), "{said}");
+    fleet.run_ok(&["write", "lamp", "on"]);
+    // The coordinator stays: it has certainly applied the write.
+    let last = fleet.coordinator();
+    fleet.kill((last + 1) % 3);
+    wait_until("the upgrade waits for the missing machine", || {
+        let refused = fleet.run(&["upgrade", "finish"]);
+        refused.status.code() == Some(3) && stderr(&refused).contains("does not answer")
+    });
+
+    fleet.kill((last + 2) % 3);
+    wait_until("there is no majority", || {
+        let failed = fleet.run(&["backup", "all", "--timeout", "500ms"]);
+        failed.status.code() == Some(5) && stderr(&failed).contains("--level weak")
+    });
+    let saved = fleet.run(&["backup", "weak", "--level", "weak"]);
+    assert!(saved.status.success(), "{}", stderr(&saved));
+    assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 keys"));
+}

@@ -6,19 +6,20 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Child;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
 use crate::fleet::Fleet;
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
-use quorate_client::{Client, Credentials, Error, Login, ReadOptions, Refused, Revision, Tls};
-use quorate_protocol::access::Principal;
+use quorate_client::{
+    Client, Credentials, Denial, Error, Login, ReadOptions, Refused, Revision, Tls,
+};
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
-use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{Change, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
-use quorate_transport::port::HANDSHAKES_MAX;
+use quorate_transport::port::{HANDSHAKES_MAX, Visitor};
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
 
@@ -86,9 +87,6 @@ impl Machine {
         ] {
             self.run_ok("machine", args);
         }
-        let exits = |key, code| self.run("alice", &["read", key]).status.code() == Some(code);
-        wait_until("the node knows the users", || exits("k", 3));
-        wait_until("the node knows the grant", || exits("app/missing", 1));
     }
 
     fn credentials(&self, who: &str) -> Credentials {
@@ -164,7 +162,7 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
         "our certificate is of another authority",
         "its certificate is of another authority",
         "its certificate has expired",
-        "it has neither a certificate nor a password",
+        "a client has not logged in",
         "the other end does not use TLS",
     ] {
         machine.wait_for_audit(why, 1);
@@ -241,8 +239,8 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (accepted, mut peers) = tokio::sync::mpsc::unbounded_channel();
-    let serve = move |_, peer| {
-        accepted.send(peer).unwrap();
+    let serve = move |_, visitor: Arc<Visitor>| {
+        accepted.send(visitor.principal.to_string()).unwrap();
         async {}
     };
     tokio::spawn(quorate_transport::port::serve_each(
@@ -256,7 +254,7 @@ async fn silent_connections_lock_nobody_out_of_http_and_etcd() {
     let hello = Hello::new(Service::Kv, ClusterId::default());
     // Nobody answers the hello: only the TLS before it matters.
     let _ = connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await;
-    assert_eq!(peers.try_recv(), Ok(Principal::User("alice".to_owned())));
+    assert_eq!(peers.try_recv(), Ok("user alice".to_owned()));
     let newest = silent.last().unwrap();
     newest.set_nonblocking(true).unwrap();
     assert!(newest.peek(&mut [0]).is_err(), "alice had to wait for the timeout of the others");
@@ -332,19 +330,27 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     let mut wrong = 0;
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap() {
-            Err(ConnectError::LoginRejected(_)) => wrong += 1,
+            Err(ConnectError::WrongPassword) => wrong += 1,
             // With so many at once, some exceed the connection limit.
             Err(_) => {}
             Ok(()) => panic!("a wrong password was accepted"),
         }
     }
     assert!(wrong > 50, "{wrong}");
-    machine.wait_for_audit("wrong password for user \"root\"", wrong);
+    // Not one line for each: the audit log has a limit.
+    machine.wait_for_audit("wrong password for user root", 1);
 
     // A name cannot forge a line of the log.
     let forger = Client::connect_as([&machine.server], with("a\nforged", "wrong")).await;
-    assert!(forger.is_err());
-    machine.wait_for_audit(r#"wrong password for user "a\nforged""#, 1);
+    let forger = forger.unwrap();
+    let is_logged = || machine.log().contains("wrong password for user with an invalid name");
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_logged() {
+        let refused = forger.read("k").await.unwrap_err();
+        assert_eq!(refused, Error::Refused(Denial::WrongPassword.into()));
+        assert!(Instant::now() < deadline, "it is not in the audit log");
+    }
+    assert!(!machine.log().contains("forged"));
 
     let client = Client::connect_as([&machine.server], with("root", "right")).await.unwrap();
     client.write("k", "v").await.unwrap();
@@ -354,15 +360,15 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
 async fn a_user_gets_no_further_than_the_prefix() {
     let machine = Machine::start();
     machine.run_ok("machine", &["write", "secret", "v"]);
-    machine.run_ok("machine", &["write", "held", "v", "--ttl", "1h"]);
     machine.add_users();
+    machine.run_ok("machine", &["write", "held", "v", "--ttl", "1h"]);
     let alice = Client::connect_as([&machine.server], machine.credentials("alice")).await.unwrap();
     alice.write("app/x", "1").await.unwrap();
     assert_eq!(alice.read("app/x").await.unwrap().value.unwrap(), "1".into());
 
     #[track_caller]
     fn denied<T: std::fmt::Debug>(outcome: &Result<T, Error>) {
-        let Err(Error::Refused(Refused::Denied { .. })) = outcome else { panic!("{outcome:?}") };
+        let Err(Error::Refused(Refused::Denied(_))) = outcome else { panic!("{outcome:?}") };
     }
     let read = ReadOptions::default();
     denied(&alice.read("secret").await);
@@ -375,7 +381,7 @@ async fn a_user_gets_no_further_than_the_prefix() {
     denied(&changes.next().await);
     denied(&alice.lock("secret", Duration::from_secs(5)).await);
 
-    // Revoking a lease deletes its keys, so it needs the right to write them.
+    // Revoking a lease deletes its keys, so only its owner may.
     let root = Client::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
     let held = root.query(Txn::get("held"), read).await.unwrap();
     let [OperationResult::Get(got)] = &held.result.results[..] else { panic!("{held:?}") };
@@ -383,17 +389,13 @@ async fn a_user_gets_no_further_than_the_prefix() {
     let change = Change { token: alice.token(TIMEOUT).await.unwrap(), command };
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let link = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known);
-    let answer = link.call(KvRequest::Change { change }, TIMEOUT).await.unwrap();
-    let refused = ChangeReply::Refused(Refused::Denied { who: String::new(), what: String::new() });
-    let (KvResponse::Change(answer), kind) = (answer, std::mem::discriminant(&refused)) else {
-        panic!("no answer to a change")
-    };
-    assert_eq!(std::mem::discriminant(&answer), kind, "{answer:?}");
+    let answer = link.call(KvRequest::Change { change, user: None }, TIMEOUT).await.unwrap();
+    assert!(matches!(answer.refused(), Some(Refused::Denied(_))), "{answer:?}");
     assert_eq!(machine.run_ok("machine", &["read", "secret"]), "v\n");
     let log = machine.log();
     assert!(!log.contains("mine"), "{log}");
     // One line for each of the eight attempts.
-    machine.wait_for_audit("who=user alice", 8);
+    machine.wait_for_audit("denied: user alice may not", 8);
 }
 
 #[test]
@@ -460,11 +462,10 @@ fn the_http_port_speaks_every_version_that_its_tls_offers() {
 #[test]
 fn a_server_without_a_seat_sends_an_operator_to_the_leader() {
     let mut fleet = fleet_with_tls(&[]);
-    run_ok(fleet.dir(), &["certs", "issue", "--client", "ops"]);
+    run_ok(fleet.dir(), &["certs", "issue", "--client", "root"]);
     fleet.start(1, 1, &MACHINE_TLS);
     wait_until("it runs", || fleet.log(1).contains("registered"));
-    // The new server knows no access rules, so it cannot tell that this certificate may do everything.
-    let as_ops = ["--tls", "quorate-certs/ops", "--server", &fleet.addresses[1]];
-    fleet.run_ok(&[&["settings", "set", "client_rate", "9"][..], &as_ops].concat());
-    fleet.run_ok(&[&["machine", "add", &fleet.addresses[1]][..], &as_ops].concat());
+    let as_root = ["--tls", "quorate-certs/root", "--server", &fleet.addresses[1]];
+    fleet.run_ok(&[&["settings", "set", "client_rate", "9"][..], &as_root].concat());
+    fleet.run_ok(&[&["machine", "add", &fleet.addresses[1]][..], &as_root].concat());
 }

@@ -40,6 +40,7 @@
 
 use std::fs::File;
 use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -122,7 +123,7 @@ impl ChromeTrace {
         let dir = recorder.file().parent().map(Path::to_owned).unwrap_or_default();
         let parts = Parts::new(&dir, recorder.host(), SPANS_EXTENSION, options.bounds);
         let path = parts.path();
-        let file = File::options().append(true).create_new(true).open(&path);
+        let file = File::options().append(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(|why| TraceError::Unwritable { path: path.clone(), why })?;
         let shared = Arc::new(Shared::new(path));
         // tracing-chrome counts times from when its layer is built, a moment later.

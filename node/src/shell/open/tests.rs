@@ -31,7 +31,7 @@ fn entry_id(index: u64) -> EntryId {
 
 fn entry(index: u64) -> Entry {
     let put = Txn::put(format!("key-{index:03}"), vec![b'v'; 200]);
-    Entry { id: entry_id(index), token: None, command: Command::Txn(put) }
+    Entry::of(entry_id(index), Command::Txn(put))
 }
 
 fn open_log(dir: &Path) -> DiskLog<RealFiles> {
@@ -43,8 +43,8 @@ fn open_log(dir: &Path) -> DiskLog<RealFiles> {
 /// Writes a checkpoint of all entries up to this one.
 fn save(dir: &Path, disk_id: DiskId, through: u64) {
     let mut state = Store::new();
-    for Entry { id: entry_id, token, command } in (1..=through).map(entry) {
-        state.apply(entry_id, token, command).unwrap();
+    for entry in (1..=through).map(entry) {
+        state.apply(entry).unwrap();
     }
     let snapshot = state.snapshot().unwrap();
     let mut writer = Writer::begin(dir, disk_id).unwrap();

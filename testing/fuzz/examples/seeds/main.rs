@@ -12,6 +12,7 @@ use quorate_fuzz::{directory, snapshot};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::{Keep, LogOp};
 use quorate_node::shell::identity::print;
+use quorate_protocol::access::{AccessChange, Author, Grant, Name, Principal, Proof, Serial};
 use quorate_protocol::command::{
     Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
 };
@@ -23,13 +24,15 @@ use quorate_protocol::ids::{
 };
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::Millis;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_server::core::state::{Ended, Kind, Proposed, State};
 use quorate_server::seat::record::Record;
 use quorate_server::shell::state_file;
 use quorate_store::Store;
 use quorate_transport::{Hello, Service};
+
+const SERIAL: Serial = Serial([7; 16]);
 
 /// The directory of the seeds.
 struct Seeds(PathBuf);
@@ -63,6 +66,10 @@ fn promise() -> Promise {
     Promise { epoch: Epoch(2), coordinator: NodeId(1) }
 }
 
+fn user() -> Principal {
+    Principal::user(Name::root(), Proof::Certificate(SERIAL))
+}
+
 fn view() -> View {
     let members: Members = [1, 2, 3].map(NodeId).into_iter().collect();
     View { incarnation: Incarnation(1), epoch: Epoch(2), coordinator: NodeId(1), members }
@@ -77,6 +84,7 @@ fn nodes() -> Directory {
         lost_data: node == 3,
         counted: true,
         removed: node == 2,
+        certificate: (node == 1).then_some(SERIAL),
     };
     [1, 2, 3].map(|node| (NodeId(node), registration(node))).into_iter().collect()
 }
@@ -106,7 +114,8 @@ fn entry(index: u64) -> Entry {
         done: RequestNumber(1),
         born: Index(1),
     };
-    Entry { id: entry_id(index), token: Some(token), command: Command::Txn(txn()) }
+    let (time, author) = (Timestamp(1_000 + index), Author { who: user(), via_gateway: true });
+    Entry { id: entry_id(index), time, author, token: Some(token), command: Command::Txn(txn()) }
 }
 
 /// An entry for every command, from this index on. Each has an effect, even on an empty store.
@@ -114,6 +123,8 @@ fn entries(first: u64) -> Vec<Entry> {
     let lease = LeaseId(5);
     let barrier = Barrier { view: view(), before: view().members, ..Barrier::default() };
     let leased = Put::of(Key::from("leased"), Value::from("value"));
+    let role: Name = "readers".parse().expect("a name");
+    let grant = Grant { keys: Range::prefix(&Key::from("{user}/")), read: true, write: false };
     let commands = [
         Command::Barrier(Box::new(barrier)),
         Command::Txn(Txn::put("k", "value")),
@@ -122,6 +133,13 @@ fn entries(first: u64) -> Vec<Entry> {
         Command::Compact { revision: Revision(u64::MAX) },
         Command::Txn(txn()),
         Command::Revoke { lease, granted_at: None },
+        Command::Access(vec![
+            AccessChange::AddUser { user: Name::root(), password: None },
+            AccessChange::AddRole { role: role.clone() },
+            AccessChange::Allow { role, grant },
+            AccessChange::Switch { on: true },
+        ]),
+        Command::RaiseRules { to: 2 },
     ];
     let numbered = commands.into_iter().zip(first..);
     numbered.map(|(command, index)| Entry { command, ..entry(index) }).collect()
@@ -218,8 +236,9 @@ fn logs(seeds: &Seeds) {
 /// A snapshot after each entry.
 fn snapshots(seeds: &Seeds) {
     let mut store = Store::new();
-    for Entry { id: entry_id, token, command } in entries(1) {
-        store.apply(entry_id, token, command).expect("it is short");
+    for entry in entries(1) {
+        let entry_id = entry.id;
+        store.apply(entry).expect("it is short");
         let bytes = snapshot(&mut store);
         for mended in [0, 1] {
             let name = format!("{}-{mended}", entry_id.index);

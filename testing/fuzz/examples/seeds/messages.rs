@@ -32,7 +32,7 @@ use quorate_protocol::rpc::replica::{
     ReplicaResponse, RoundReply,
 };
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::Millis;
+use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::Members;
 use quorate_store::Store;
 use quorate_traces::{Host, Stamp, VectorClock};
@@ -41,7 +41,7 @@ use quorate_transport::{Traced, frame};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::{Seeds, batch, entries, entry, entry_id, nodes, promise, view};
+use crate::{SERIAL, Seeds, batch, entries, entry, entry_id, nodes, promise, user, view};
 
 fn stamp() -> Stamp {
     let host = Host::new("node-1.2").expect("a host");
@@ -93,6 +93,7 @@ fn registry_requests(seeds: &Seeds) {
         process: ProcessId(3),
         identity: Some(known),
         proof: 7,
+        certificate: Some(SERIAL),
     };
     let evicted: Members = [NodeId(3)].into_iter().collect();
     let proposal =
@@ -169,15 +170,15 @@ fn kv_requests(seeds: &Seeds) {
     let after = WatchPosition { revision: Revision(3), changes: 1 };
     let watch = Watch { range: Range::prefix(&Key::from("k")), after, previous: true };
     let mut requests = vec![
-        KvRequest::Read { read },
-        KvRequest::Watch { watch },
-        KvRequest::KeepAlive { lease: LeaseId(5), renew: true },
+        KvRequest::Read { read, user: Some(user()) },
+        KvRequest::Watch { watch, user: None },
+        KvRequest::KeepAlive { lease: LeaseId(5), renew: true, user: None },
         KvRequest::Committed {},
         KvRequest::Status {},
     ];
     requests.extend(entries(1).into_iter().map(|entry| {
         let token = entry.token.expect("it has one");
-        KvRequest::Change { change: Change { token, command: entry.command } }
+        KvRequest::Change { change: Change { token, command: entry.command }, user: None }
     }));
     request(seeds, 10, requests);
 }
@@ -346,6 +347,7 @@ fn kv_answers(seeds: &Seeds) {
         value: Value::from("value"),
         created: Revision(2),
         modified: Revision(3),
+        time: Timestamp(1_000),
         changes: 2,
         lease: LeaseId(5),
     };
@@ -371,8 +373,14 @@ fn kv_answers(seeds: &Seeds) {
         heard_ms_ago: Some(20),
     };
     let failed = Answer::Failed(CommandError::NoLease { lease: LeaseId(5) });
-    let changed =
-        KeyChange { revision: Revision(3), key: Key::from("k"), item: Some(item), previous: None };
+    let changed = KeyChange {
+        revision: Revision(3),
+        time: Timestamp(1_000),
+        user: user().account(),
+        key: Key::from("k"),
+        item: Some(item),
+        previous: None,
+    };
     let up_to = WatchPosition { revision: Revision(3), changes: 1 };
     let holders = vec![(NodeId(1), Some(Fingerprint(5))), (NodeId(2), None)];
     answer(

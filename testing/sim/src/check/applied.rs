@@ -78,6 +78,16 @@ impl Applied {
         self.entries.values()
     }
 
+    /// Each entry with what it gave.
+    pub(super) fn results(&self) -> impl Iterator<Item = (&Entry, &ApplyResult)> {
+        self.results.iter().map(|(index, (result, _))| (&self.entries[index], result))
+    }
+
+    /// The newest entry that any node has begun to apply.
+    pub(crate) fn newest(&self) -> Index {
+        self.entries.keys().next_back().copied().unwrap_or_default()
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }

@@ -5,6 +5,7 @@
 //! * [`copies`]: and on those of half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
 //! * [`leases`]: no lease ends early, and a lock has one holder.
+//! * [`rights`]: nobody writes or sees anything after their right to it has ended.
 //! * [`promises`]: a node's promises never go back, even over restarts.
 //! * [`floors`]: the server's floors never go back, and never exceed what the node had on disk.
 //! * [`epochs`]: one node serves in an epoch, and only in a view that the server activated.
@@ -17,6 +18,7 @@ pub(crate) mod floors;
 pub(crate) mod leases;
 pub(crate) mod order;
 pub(crate) mod promises;
+pub(crate) mod rights;
 
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
@@ -32,6 +34,7 @@ use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
 use quorate_protocol::time::Moment;
 use quorate_store::{ApplyResult, Store};
 
+use crate::figures::Figures;
 use crate::trace::Trace;
 
 /// A property that did not hold.
@@ -65,6 +68,7 @@ pub(crate) struct Checks {
     pub(crate) copies: copies::Copies,
     pub(crate) order: order::Order,
     pub(crate) leases: leases::Leases,
+    pub(crate) rights: rights::Rights,
     pub(crate) promises: promises::Promises,
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
@@ -76,12 +80,13 @@ pub(crate) struct Checks {
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 9] = [
+        let found: [(&'static str, &FirstViolation); 10] = [
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
             ("copies", &self.copies.wrong),
             ("order", &self.order.wrong),
             ("leases", &self.leases.wrong),
+            ("rights", &self.rights.wrong),
             ("promises", &self.promises.wrong),
             ("floors", &self.floors.wrong),
             ("epochs", &self.epochs.wrong),
@@ -100,9 +105,10 @@ impl Checks {
     }
 
     /// Checks what can only be checked after the run. `empty` is the initial state of a store.
-    pub(crate) fn end(&mut self, empty: Store) {
+    pub(crate) fn end(&mut self, empty: Store, figures: &mut Figures) {
         self.applied.end();
         self.order.end(self.applied.entries(), empty);
+        self.rights.end(self.applied.results(), figures);
     }
 }
 

@@ -76,9 +76,9 @@ impl Order {
         self.check_real_time();
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
-        for Entry { id: entry_id, token, command } in entries.cloned() {
+        for entry in entries.cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
-            let mut result = store.apply(entry_id, token, command);
+            let mut result = store.apply(entry);
             while result.is_none() {
                 result = store.apply_more();
             }

@@ -8,6 +8,7 @@ use quorate_node::core::{Core, NodeIdentity};
 use quorate_node::driver::InitialState;
 use quorate_node::log::Meta;
 use quorate_node::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
+use quorate_protocol::command::RULES;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId, ProcessId};
 use quorate_protocol::seeded::SeededRng;
@@ -165,7 +166,7 @@ impl Host {
         let (mut log, report) = opened.map_err(|why| why.to_string())?;
         // A damaged checkpoint is ignored.
         let state = self.checkpoint.as_deref().and_then(load);
-        let state = state.unwrap_or_else(|| Store::with_sessions_max(plan.sessions_max));
+        let state = state.unwrap_or_else(|| Store::with_limits(plan.session_limits));
         let recovered =
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
         let (epochs, meta) = (log.epochs(), *log.meta());
@@ -178,7 +179,8 @@ impl Host {
             applied: state.applied(),
         };
         let (address, disk_id, identity) = (self.address(), self.disk_id, self.identity);
-        let myself = NodeIdentity { address, public_address: None, disk_id, identity };
+        let myself =
+            NodeIdentity { address, public_address: None, disk_id, certificate: None, identity };
         let settings = Settings { version: 0, ..plan.settings.clone() };
         let found = InitialState {
             node: Core::new(myself, settings, recovered),
@@ -186,6 +188,7 @@ impl Host {
             state_bytes_max: u64::MAX,
             log_bytes: log.bytes(),
             part_bytes: plan.part_bytes,
+            rules_known: RULES,
         };
         let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         self.process = Some(Process::new(self.clock.now(now), name, found, log));

@@ -18,7 +18,7 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::rpc::replica::ReplicaRequest;
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_store::Loading;
 
 use crate::check::{Checks, NodeObserver};
@@ -114,6 +114,8 @@ impl Process {
             out: Vec::new(),
             failed: false,
         };
+        // Each machine has its own time of day, so the times of entries step back and forth.
+        process.driver.set_clock(now, Timestamp(now.0 / 1_000));
         process.register(0, 0);
         process
     }

@@ -401,7 +401,7 @@ fn appointee_response(response: Response) -> Option<AppointeeResponse> {
 fn is_for_any_disk(request: &Request) -> bool {
     let Request::Node(request) = request else { return false };
     match &**request {
-        driver::Request::Kv(_) => true,
+        driver::Request::Kv(..) => true,
         driver::Request::Appoint(request) => matches!(**request, AppointeeRequest::Survey {}),
         _ => false,
     }

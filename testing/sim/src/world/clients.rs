@@ -34,7 +34,17 @@ impl World {
         act(&mut self.clients[client], &mut env)
     }
 
+    /// Lets a user log in at any node, if it needs to.
+    fn log_in(&mut self, client: usize) {
+        let host = self.rng.between(1, self.hosts.len() as u64) as u32;
+        let process = self.hosts[&host].process.as_ref();
+        if let Some(store) = process.and_then(|it| it.driver.caught_up_store()) {
+            self.clients[client].actor.log_in(store);
+        }
+    }
+
     pub(super) fn client_acts(&mut self, client: usize) {
+        self.log_in(client);
         let Some(ask) = self.with_client(client, Client::act) else {
             return self.wake(client, 50);
         };
@@ -46,7 +56,7 @@ impl World {
         match ask.to {
             Some(host) => {
                 let to = crate::address::address(host);
-                let request = Request::Node(Box::new(driver::Request::Kv(ask.request)));
+                let request = Request::Node(Box::new(driver::Request::Kv(ask.author, ask.request)));
                 self.call_node(caller, &to, NodeId(0), request, then, CLIENT_TIMEOUT_MS);
             }
             None => {

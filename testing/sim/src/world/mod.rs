@@ -244,7 +244,7 @@ impl World {
             removed_seats: 0,
             kept_down: BTreeSet::new(),
             next_beat: BTreeMap::new(),
-            clients: (0..plan.clients).map(Client::new).collect(),
+            clients: (0..plan.clients).map(|number| Client::new(number, &plan)).collect(),
             wakes: vec![0; plan.clients],
             queue: BinaryHeap::new(),
             next_item: 0,
@@ -299,7 +299,7 @@ impl World {
             return Some(Violation { checker: "liveness", what });
         }
         self.compare_states();
-        self.checks.end(Store::with_sessions_max(self.plan.sessions_max));
+        self.checks.end(Store::with_limits(self.plan.session_limits), &mut self.figures);
         self.violation()
     }
 
@@ -494,7 +494,8 @@ impl World {
             let everything = Txn::of([Operation::Get(Get::of(all.clone()))]);
             let oldest = WatchPosition { revision: store.oldest(), changes: 0 };
             let changes = store.changes_after(oldest, &all, usize::MAX);
-            let state = (store.read(&everything), changes, store.leases().collect::<Vec<_>>());
+            let leases: Vec<_> = store.leases().map(|(id, lease)| (id, lease.clone())).collect();
+            let state = (store.read(&everything), changes, leases);
             // These reads may be the first to notice damage. A damaged store answers no client, so skip it.
             (!store.is_damaged()).then_some(state)
         };

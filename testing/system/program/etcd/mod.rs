@@ -16,8 +16,6 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 
 use crate::common::{free_pair, quorate, wait_until};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use futures::{Stream, StreamExt as _};
 use quorate_etcd::pb;
 use serde_json::{Value as Json, json};
@@ -99,7 +97,7 @@ fn post(port: u16, path: &str, token: &str, body: &Json) -> TcpStream {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     write!(
         stream,
-        "POST /v3/{path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\nAuthorization: {token}\r\n\
+        "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nAuthorization: {token}\r\n\
          Content-Length: {}\r\n\r\n{body}",
         body.len(),
     )
@@ -118,7 +116,8 @@ fn the_etcd_port_serves_health_version_and_metrics() {
         ("metrics", "\nquorate_coordinates 1\n"),
     ] {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        write!(stream, "GET /{path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").unwrap();
+        write!(stream, "GET /{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            .unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
         assert!(answer.starts_with("HTTP/1.1 200") && answer.contains(said), "{path}: {answer}");
@@ -142,7 +141,8 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
         |token: &str, key: &str| ask("kv/put", token, json!({ "key": key, "value": "MQ==" })).0;
     assert_eq!(put("", other), 200);
     assert_eq!(ask("auth/user/add", "", json!({ "name": "root", "password": "pw" })).0, 200);
-    wait_until("a login is required", || put("", other) == 401);
+    assert_eq!(ask("auth/enable", "", json!({})).0, 200);
+    assert_eq!(put("", other), 400);
 
     let log_in = |name: &str| {
         let (status, said) =
@@ -161,9 +161,6 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
         let (status, said) = ask(path, &root, body);
         assert_eq!(status, 200, "{path}: {said}");
     }
-    wait_until("the node knows alice", || {
-        ask("auth/authenticate", "", json!({ "name": "alice", "password": "pw" })).0 == 200
-    });
     let alice = log_in("alice");
     assert_eq!((put(&alice, own), put(&alice, other)), (200, 403));
     assert_eq!(ask("kv/range", &alice, json!({ "key": other })).0, 403);
@@ -173,16 +170,12 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
     wait_until("it is audited", || log().contains("quorate::audit: a token is forged"));
     assert!(!log().contains(&alice));
 
-    // Revoking a lease deletes its keys. The one that alice may not write comes after the 1,000 that are listed.
-    let attach = |key: &str| {
-        let key = STANDARD.encode(key);
-        json!({ "request_put": { "key": key, "value": "MQ==", "lease": 7 } })
-    };
-    let hers: Vec<_> = (0..1_000).map(|n| attach(&format!("app/{n}"))).collect();
+    // A lease belongs to the user who asked for it.
     assert_eq!(ask("lease/grant", &alice, json!({ "TTL": 1_000, "ID": 7 })).0, 200);
-    assert_eq!(ask("kv/txn", &alice, json!({ "success": hers })).0, 200);
-    assert_eq!(ask("kv/txn", &root, json!({ "success": [attach("other")] })).0, 200);
-    assert_eq!(ask("lease/revoke", &alice, json!({ "ID": 7 })).0, 403);
+    assert_eq!(ask("lease/grant", &root, json!({ "TTL": 1_000, "ID": 8 })).0, 200);
+    assert_eq!(ask("kv/put", &alice, json!({ "key": own, "lease": 8 })).0, 403);
+    assert_eq!(ask("lease/revoke", &alice, json!({ "ID": 8 })).0, 403);
+    assert_eq!(ask("lease/revoke", &alice, json!({ "ID": 7 })).0, 200);
 
     // After the role is revoked, the next change ends the watch.
     let watch = json!({ "create_request": { "key": from, "range_end": to } });
@@ -190,7 +183,7 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
     lines.find(|line| line.contains("created")).unwrap();
     let revoke = json!({ "name": "alice", "role": "app" });
     assert_eq!(ask("auth/user/revoke", &root, revoke).0, 200);
-    wait_until("the node applies the revocation", || put(&alice, own) == 403);
+    assert_eq!(put(&alice, own), 403);
     assert_eq!(put(&root, own), 200);
     let last = lines.find(|line| line.contains("canceled")).unwrap();
     assert!(last.contains("etcdserver: permission denied"), "{last}");

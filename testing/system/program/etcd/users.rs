@@ -1,14 +1,11 @@
 //! Random changes of users and roles. etcd and Quorate must answer them in the same way, and allow the same requests.
 
-use std::time::Instant;
-
 use quorate_etcd::pb;
 use quorate_protocol::seeded::SeededRng;
 
 use super::both::{Answer, Both, Outcome, Request};
 use super::random::RandomRequests;
 use super::{call, call_with_token};
-use crate::common::TIMEOUT;
 
 const PASSWORD: &str = "secret";
 
@@ -30,9 +27,8 @@ async fn log_in(both: &Both, name: &str, password: &str) -> [Outcome<String>; 2]
 
 /// Creates the user `root`, turns authentication on, and logs in.
 async fn turn_on(both: &mut Both) {
-    let [etcd, quorate] = &both.channels;
     let root = || "root".to_owned();
-    for channel in [etcd, quorate] {
+    for channel in &both.channels {
         let role = pb::AuthRoleAddRequest { name: root() };
         let _: pb::AuthRoleAddResponse =
             call(channel, "/etcdserverpb.Auth/RoleAdd", role).await.unwrap();
@@ -43,53 +39,40 @@ async fn turn_on(both: &mut Both) {
         };
         let _: pb::AuthUserAddResponse =
             call(channel, "/etcdserverpb.Auth/UserAdd", user).await.unwrap();
+        let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
+        let _: pb::AuthUserGrantRoleResponse =
+            call(channel, "/etcdserverpb.Auth/UserGrantRole", grant).await.unwrap();
+        let _: pb::AuthEnableResponse =
+            call(channel, "/etcdserverpb.Auth/AuthEnable", pb::AuthEnableRequest {}).await.unwrap();
     }
-    // Only etcd needs this: Quorate enforces access as soon as there is a user.
-    let grant = pb::AuthUserGrantRoleRequest { user: root(), role: root() };
-    let _: pb::AuthUserGrantRoleResponse =
-        call(etcd, "/etcdserverpb.Auth/UserGrantRole", grant).await.unwrap();
-    let _: pb::AuthEnableResponse =
-        call(etcd, "/etcdserverpb.Auth/AuthEnable", pb::AuthEnableRequest {}).await.unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    both.tokens = loop {
-        if let [Ok(etcd), Ok(quorate)] = log_in(both, "root", PASSWORD).await {
-            break [etcd, quorate];
-        }
-        assert!(Instant::now() < deadline, "root cannot log in");
-    };
+    both.tokens = log_in(both, "root", PASSWORD).await.map(Result::unwrap);
 }
 
-/// Compares what a user may do. Nodes learn new rules a little later, so Quorate is asked until it agrees.
+/// Compares what a user may do.
 async fn compare_access(both: &Both, user: &str, password: &str, random: &mut RandomRequests) {
     let key = [b"a", b"b", b"c"][random.below(3) as usize].to_vec();
-    let deadline = Instant::now() + TIMEOUT / 6;
-    loop {
-        let mut outcomes = Vec::new();
-        for (token, channel) in log_in(both, user, password).await.into_iter().zip(&both.channels) {
-            outcomes.push(match token {
-                Ok(token) => {
-                    let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
-                    let read: Result<pb::RangeResponse, _> =
-                        call_with_token(channel, &token, "/etcdserverpb.KV/Range", range).await;
-                    let put = pb::PutRequest { key: key.clone(), ..Default::default() };
-                    let written: Result<pb::PutResponse, _> =
-                        call_with_token(channel, &token, "/etcdserverpb.KV/Put", put).await;
-                    let [read, written] = [read.err(), written.err()]
-                        .map(|error| error.map(|error| (error.code(), error.message().to_owned())));
-                    Ok((read, written))
-                }
-                Err(error) => Err(error),
-            });
-        }
-        if outcomes[0] == outcomes[1] {
-            return;
-        }
-        assert!(Instant::now() < deadline, "{user} at {key:?}: {outcomes:#?} (seed {})", both.seed);
+    let mut outcomes = Vec::new();
+    for (token, channel) in log_in(both, user, password).await.into_iter().zip(&both.channels) {
+        outcomes.push(match token {
+            Ok(token) => {
+                let range = pb::RangeRequest { key: key.clone(), ..Default::default() };
+                let read: Result<pb::RangeResponse, _> =
+                    call_with_token(channel, &token, "/etcdserverpb.KV/Range", range).await;
+                let put = pb::PutRequest { key: key.clone(), ..Default::default() };
+                let written: Result<pb::PutResponse, _> =
+                    call_with_token(channel, &token, "/etcdserverpb.KV/Put", put).await;
+                let [read, written] = [read.err(), written.err()]
+                    .map(|error| error.map(|error| (error.code(), error.message().to_owned())));
+                Ok((read, written))
+            }
+            Err(error) => Err(error),
+        });
     }
+    assert_eq!(outcomes[0], outcomes[1], "{user} at {key:?} (seed {})", both.seed);
 }
 
-/// Compares the answers to a request about users and roles. Their headers have the revision of the keys, which depends
-/// on how often [`compare_access`] had to write.
+/// Compares the answers to a request about users and roles. Their headers differ: only in Quorate does such a change
+/// take a revision.
 async fn compare<Req: Request, Resp: Answer>(both: &Both, method: &'static str, request: Req) {
     let mut answers = both.ask::<_, Resp>(method, request.clone()).await;
     for answer in answers.iter_mut().flatten() {

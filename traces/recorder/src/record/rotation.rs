@@ -2,6 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use crate::clock::Host;
@@ -61,7 +62,7 @@ pub(crate) fn claim(dir: &Path, name: &str, extension: &str) -> Result<(Host, Fi
         let host = Host::new(&format!("{name}.{run}"))
             .map_err(|_| TraceError::BadName { name: name.to_owned() })?;
         let path = dir.join(file_name(host.as_str(), 1, extension));
-        match File::options().append(true).create_new(true).open(&path) {
+        match File::options().append(true).create_new(true).mode(0o600).open(&path) {
             Ok(file) => return Ok((host, file)),
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => run += 1,
             Err(error) => return Err(unwritable(&path)(error)),
@@ -119,7 +120,7 @@ impl Parts {
     /// Begins the next file, and removes the oldest if there are too many.
     pub(crate) fn rotate(&mut self) -> io::Result<File> {
         let path = self.path_of(self.part + 1);
-        let file = File::options().append(true).create_new(true).open(path)?;
+        let file = File::options().append(true).create_new(true).mode(0o600).open(path)?;
         self.part += 1;
         let kept = self.bounds.parts.max(1);
         if self.part > kept {

@@ -1,5 +1,6 @@
 //! Ranges of keys.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::ops::Bound;
 
@@ -39,7 +40,9 @@ impl Range {
         }
     }
 
-    pub(super) fn bytes(&self) -> usize {
+    /// The length of its bounds.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         match self {
             Self::Key(key) => key.len(),
             Self::Span(from, to) => from.len() + to.as_ref().map_or(0, Key::len),
@@ -56,6 +59,31 @@ impl Range {
                 let to = to.as_ref().map(|to| to.max(from));
                 (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded))
             }
+        }
+    }
+
+    /// Whether it has every key of `other`.
+    #[must_use]
+    pub fn covers(&self, other: &Self) -> bool {
+        match (self, other) {
+            (_, Self::Key(key)) => self.contains(key),
+            (Self::Key(_), Self::Span(..)) => false,
+            (Self::Span(from, to), Self::Span(first, end)) => {
+                let ends_within =
+                    to.as_ref().is_none_or(|to| end.as_ref().is_some_and(|end| end <= to));
+                from <= first && ends_within
+            }
+        }
+    }
+
+    /// The range without the system keys at the end of the key space.
+    #[must_use]
+    pub fn before_system(&self) -> Cow<'_, Self> {
+        match self {
+            Self::Span(from, to) if to.as_ref().is_none_or(Key::is_system) => {
+                Cow::Owned(Self::Span(from.clone(), Some(Key::system(&[]))))
+            }
+            _ => Cow::Borrowed(self),
         }
     }
 

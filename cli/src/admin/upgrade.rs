@@ -1,0 +1,113 @@
+//! `quorate upgrade finish`: raises the version of the rules, after which no machine can go back to an older release.
+
+use quorate_client::command::Command;
+use quorate_client::{ChangeOptions, Health};
+
+use crate::args::OperatorArgs;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::print_message;
+use crate::connect::Target;
+
+pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
+    let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
+    let health = Health::take(&client, args.timeout).await;
+    // Only a server that leads knows all nodes.
+    if health.found.server.clone()?.1.is_leaderless() {
+        return Err(Failure::unavailable(
+            "none of the servers leads: start a majority of the machines",
+        ));
+    }
+    let to = known_to_all(&health)?;
+    let had = health.newest_state().map_or(0, |state| state.rules);
+    // Also if there seems to be nothing to raise: it changes nothing then, and the status may be stale.
+    client
+        .command(Command::RaiseRules { to }, ChangeOptions::default().timeout(args.timeout))
+        .await?;
+    print_message(&match had < to {
+        true => format!("the upgrade is finished: the cluster follows version {to} of the rules"),
+        false => format!(
+            "nothing to finish: the cluster follows version {to} of the rules, the newest that it knows"
+        ),
+    });
+    Ok(Code::Done)
+}
+
+/// The version of the rules that all nodes know. A node that does not know it would stop when it is raised.
+fn known_to_all(health: &Health) -> Result<u32, Failure> {
+    let newest = newest_known(health)
+        .ok_or_else(|| Failure::unavailable("no node answers; see `quorate status`"))?;
+    for node in &health.found.nodes {
+        let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
+        let why = match &node.status {
+            Ok(status) if status.rules_known == newest => continue,
+            Ok(_) => format!("{name} runs an older release; upgrade it first"),
+            Err(_) => format!(
+                "{name} does not answer, and may run an older release; start it first, or take it out \
+                 with `quorate machine remove`"
+            ),
+        };
+        return Err(Failure::refused(why));
+    }
+    Ok(newest)
+}
+
+fn newest_known(health: &Health) -> Option<u32> {
+    health.found.nodes.iter().flat_map(|node| &node.status).map(|status| status.rules_known).max()
+}
+
+/// Says so if a node knows newer rules than the cluster follows.
+pub(crate) fn unfinished(health: &Health) -> Option<String> {
+    let (rules, known) = (health.newest_state()?.rules, newest_known(health)?);
+    (0 < rules && rules < known).then(|| format!("the rules are at version {rules} of {known}"))
+}
+
+/// What to do about an [`unfinished`] upgrade.
+pub(crate) const FINISH: &str =
+    "once every machine runs the new release, run `quorate upgrade finish`";
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::{ClusterStatus, ConnectError, NodeReport};
+    use quorate_protocol::ids::NodeId;
+    use quorate_protocol::rpc::kv::NodeStatus;
+
+    use super::*;
+
+    /// Nodes that follow version 1, and know these. `None` does not answer.
+    fn health_of(known: [Option<u32>; 3]) -> Health {
+        let report = |(id, known): (_, Option<u32>)| {
+            let status = known.map(|rules_known| NodeStatus {
+                rules: 1,
+                rules_known,
+                ..NodeStatus::default()
+            });
+            NodeReport {
+                node: Some(NodeId(id)),
+                address: format!("host-{id}"),
+                status: status.ok_or_else(String::new),
+            }
+        };
+        Health::of(ClusterStatus {
+            cluster: None,
+            server: Err(ConnectError::OnlyNodes),
+            alone_in_list: Vec::new(),
+            nodes: (1..).zip(known).map(report).collect(),
+            silent: Default::default(),
+        })
+    }
+
+    #[test]
+    fn the_rules_are_raised_only_if_every_node_says_that_it_knows_them() {
+        let why = |known| known_to_all(&health_of(known)).unwrap_err().to_string();
+        assert!(why([Some(2), Some(1), Some(2)]).starts_with("n2 runs an older release"));
+        assert!(why([Some(2), Some(2), None]).starts_with("n3 does not answer"));
+        assert_eq!(known_to_all(&health_of([Some(2); 3])).unwrap(), 2);
+    }
+
+    #[test]
+    fn an_upgrade_is_unfinished_from_its_first_node_on() {
+        assert_eq!(unfinished(&health_of([Some(1), Some(1), None])), None);
+        let found = unfinished(&health_of([Some(1), Some(2), Some(1)]));
+        assert_eq!(found.as_deref(), Some("the rules are at version 1 of 2"));
+    }
+}

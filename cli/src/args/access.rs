@@ -1,0 +1,145 @@
+//! Arguments of the commands on certificates, users and roles.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand, value_parser};
+use quorate_protocol::access::Name;
+
+use super::OperatorArgs;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Certs {
+    /// Make a certificate authority for a new cluster
+    Init(AuthorityDir),
+    /// Issue certificates for machines, or for users: a directory each, for --tls
+    Issue(Issue),
+    /// Replace certificates with new ones of the same serial. Running processes reload them automatically
+    Renew(Renew),
+    /// Make the cluster refuse a certificate and all its renewals, for good. Its connections end
+    Revoke(Revoke),
+}
+
+/// Where the certificate authority is.
+#[derive(Debug, Args)]
+pub(crate) struct AuthorityDir {
+    /// The directory of the authority. Its key can issue certificates for anybody: keep it off the
+    /// machines of the cluster
+    #[arg(long, env = "QUORATE_AUTHORITY", value_name = "DIR", default_value = "quorate-certs")]
+    pub(crate) authority: PathBuf,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Issue {
+    /// The machines, or the users. Any name will do for a machine, but browsers and etcd's clients can only
+    /// connect to one that is named after its host name or address
+    #[arg(value_name = "NAME", required = true)]
+    pub(crate) names: Vec<String>,
+    /// For users, who then need no password
+    #[arg(long)]
+    pub(crate) client: bool,
+    /// Days until they expire
+    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
+    pub(crate) days: u32,
+    #[command(flatten)]
+    pub(crate) authority: AuthorityDir,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Renew {
+    /// Directories that `quorate certs issue` made. The certificate of a machine gets the name of its directory
+    #[arg(value_name = "DIR", required = true)]
+    pub(crate) directories: Vec<PathBuf>,
+    /// Days until they expire
+    #[arg(long, value_name = "DAYS", default_value_t = 365)]
+    #[arg(value_parser = value_parser!(u32).range(1..=3_650))]
+    pub(crate) days: u32,
+    #[command(flatten)]
+    pub(crate) authority: AuthorityDir,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Revoke {
+    /// The directory of the certificate, its cert.pem, or the serial that `quorate certs issue` printed
+    #[arg(value_name = "DIR | FILE | SERIAL", required_unless_present = "all_of")]
+    pub(crate) certificate: Option<PathBuf>,
+    /// The user whose certificate has this serial
+    #[arg(long, value_name = "USER", conflicts_with = "all_of")]
+    pub(crate) of: Option<Name>,
+    /// All certificates that were issued for this user so far
+    #[arg(long, value_name = "USER", conflicts_with = "certificate")]
+    pub(crate) all_of: Option<Name>,
+    #[command(flatten)]
+    pub(crate) operator: OperatorArgs,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum UserCommand {
+    /// Add a user, or change its password, which ends its logins. `root` is the administrator: adding it turns
+    /// access control on
+    Add {
+        /// The user
+        name: Name,
+        /// Without a password: the user logs in with a certificate from `quorate certs issue --client`. Needs TLS
+        #[arg(long)]
+        certificate: bool,
+    },
+    /// Remove a user, and revoke its certificates
+    Remove {
+        /// The user
+        name: Name,
+    },
+    /// Give a role to a user
+    Grant(UserRole),
+    /// Take a role away from a user
+    Revoke(UserRole),
+    /// Show all users and roles
+    List,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserRole {
+    /// The user
+    pub(crate) name: Name,
+    /// The role
+    pub(crate) role: Name,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RoleCommand {
+    /// Let the users with a role read or write the keys that begin with a prefix
+    Allow {
+        /// The role; the first prefix creates it
+        role: Name,
+        /// The prefix; '' is every key. `{user}` in it stands for the name of each user, as in 'devices/{user}/'
+        prefix: String,
+        /// Reading and watching only
+        #[arg(long, conflicts_with = "write")]
+        read: bool,
+        /// Writing and deleting only
+        #[arg(long)]
+        write: bool,
+    },
+    /// Take a prefix away from a role
+    Deny {
+        /// The role
+        role: Name,
+        /// The prefix
+        prefix: String,
+    },
+    /// Remove a role, also from its users
+    Remove {
+        /// The role
+        role: Name,
+    },
+}
+
+#[derive(Clone, Copy, Debug, Subcommand)]
+pub(crate) enum AuthCommand {
+    /// Turn access control on: every client must log in. It needs the user `root`
+    Enable,
+    /// Turn access control off: every client may do everything. Users and roles are kept
+    Disable,
+    /// Print `on` or `off`
+    Status,
+}

@@ -1,0 +1,111 @@
+//! The option `--at`: a revision, or a time.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use jiff::civil::{DateTime, Time};
+use jiff::{SignedDuration, Timestamp, Zoned};
+use quorate_protocol::units::{self, TIMES};
+
+/// How far the clock of the cluster may be ahead of ours, so that a time it has printed is not taken for the future.
+const CLOCKS_DIFFER: SignedDuration = SignedDuration::from_secs(60);
+
+/// Which state to read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum At {
+    Revision(u64),
+    Time(When),
+}
+
+/// A time as it was typed. What it means depends on when the command runs, which in a script is later.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum When {
+    Ago(Duration),
+    /// The last time that the local clock showed this.
+    Clock(Time),
+    Local(DateTime),
+    Exact(Timestamp),
+}
+
+impl FromStr for At {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if let Ok(revision) = text.parse() {
+            return Ok(Self::Revision(revision));
+        }
+        let when = if let Some(span) = text.strip_suffix("ago") {
+            units::parse(span.trim_end(), TIMES).map(|ms| When::Ago(Duration::from_millis(ms)))
+        } else if text.contains('-') {
+            text.parse().map(When::Exact).or_else(|_| text.parse().map(When::Local)).ok()
+        } else {
+            // The library wants two digits for the hour.
+            let zero = if text.find(':') == Some(1) { "0" } else { "" };
+            let is_clock = text.contains(':') && !text.contains('+');
+            format!("{zero}{text}").parse().ok().filter(|_| is_clock).map(When::Clock)
+        };
+        when.map(Self::Time).ok_or(
+            "write a revision, such as 17, or a time, such as 14:30, '10m ago' or 2030-01-31T14:30:00Z",
+        )
+    }
+}
+
+impl When {
+    /// In milliseconds since 1970; `None` if it is in the future, or before then.
+    pub(crate) fn ms(self, now: &Zoned) -> Option<u64> {
+        let latest = now.checked_add(CLOCKS_DIFFER).ok()?;
+        let local = |time: DateTime| Some(time.to_zoned(now.time_zone().clone()).ok()?.timestamp());
+        let time = match self {
+            Self::Ago(span) => now.timestamp().checked_sub(span).ok()?,
+            Self::Clock(time) if time <= latest.time() => local(latest.date().to_datetime(time))?,
+            Self::Clock(time) => local(latest.date().yesterday().ok()?.to_datetime(time))?,
+            Self::Local(time) => local(time)?,
+            Self::Exact(time) => time,
+        };
+        u64::try_from(time.as_millisecond()).ok().filter(|_| time <= latest.timestamp())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::tz::{TimeZone, offset};
+
+    use super::*;
+
+    /// What the text means at 15:00 on a clock that is two hours ahead of UTC.
+    fn meaning(text: &str) -> Option<String> {
+        let now: Timestamp = "2030-01-31T13:00:00Z".parse().unwrap();
+        let Ok(At::Time(when)) = text.parse() else { panic!("{text}") };
+        let ms = when.ms(&now.to_zoned(TimeZone::fixed(offset(2))))?;
+        Some(Timestamp::from_millisecond(ms.try_into().unwrap()).unwrap().to_string())
+    }
+
+    #[test]
+    fn a_time_is_local_unless_it_says_otherwise() {
+        let table = [
+            ("14:30", "2030-01-31T12:30:00Z"),
+            ("9:05:07", "2030-01-31T07:05:07Z"),
+            ("15:00:30", "2030-01-31T13:00:30Z"),
+            ("23:00", "2030-01-30T21:00:00Z"),
+            ("10m ago", "2030-01-31T12:50:00Z"),
+            ("1500 ms ago", "2030-01-31T12:59:58.5Z"),
+            ("2030-01-30 14:30", "2030-01-30T12:30:00Z"),
+            ("2030-01-30T14:30:00Z", "2030-01-30T14:30:00Z"),
+            ("2030-01-30T14:30:00.123-05:00", "2030-01-30T19:30:00.123Z"),
+        ];
+        for (text, wanted) in table {
+            assert_eq!(meaning(text).as_deref(), Some(wanted), "{text}");
+        }
+        for text in ["2030-01-31 15:02", "1969-01-01T00:00:00Z", "99999999999d ago"] {
+            assert_eq!(meaning(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_bare_number_is_a_revision() {
+        assert_eq!("1430".parse(), Ok(At::Revision(1430)));
+        for text in ["", "-1", "10m", "10 ago", "ago", "25:00", "14:30+02", "14:30-02", "noon"] {
+            assert!(text.parse::<At>().is_err(), "{text}");
+        }
+    }
+}

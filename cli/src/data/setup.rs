@@ -1,0 +1,183 @@
+//! Restores what a backup has besides keys: settings, revoked certificates, users and roles.
+//!
+//! Limits that the backup raises come before the keys. All other settings come after them, because keys may be older
+//! than a pattern or a limit. Users come last, because they may end the login of the restore itself.
+
+use std::time::Duration;
+
+use quorate_client::{BackupSetup, ChangeOptions, Client};
+use quorate_protocol::access::{ACCESS_CHANGES_MAX, AccessChange, Name, SystemKey};
+use quorate_protocol::command::COMMAND_BYTES_MAX;
+use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::units::{self, SIZES};
+
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+/// The settings that can keep keys out if they are too low.
+const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", "value_bytes_max"];
+
+/// More than a restored record takes in a command, besides its key and value.
+const RECORD_OVERHEAD: usize = 16;
+
+pub(crate) struct Setup<'a> {
+    client: &'a Client,
+    wanted: BackupSetup,
+    timeout: Duration,
+}
+
+impl<'a> Setup<'a> {
+    pub(crate) fn new(client: &'a Client, wanted: BackupSetup, timeout: Duration) -> Self {
+        Self { client, wanted, timeout }
+    }
+
+    /// Before the keys. Returns whether it has raised any. What fails here is tried again, and reported, by
+    /// [`finish`](Self::finish).
+    pub(crate) async fn raise_limits(&self) -> bool {
+        if self.wanted.settings.is_empty() {
+            return false;
+        }
+        let Ok(mut now) = self.client.settings(self.timeout).await else { return false };
+        let version = now.version;
+        for limit in LIMITS {
+            let Some((_, value)) = self.wanted.settings.iter().find(|(name, _)| name == limit)
+            else {
+                continue;
+            };
+            if now.get(limit).is_ok_and(|has| bytes_allowed(value) > bytes_allowed(&has))
+                && let Ok(raised) = self.client.set_setting(limit, value, self.timeout).await
+            {
+                now = raised;
+            }
+        }
+        now.version != version
+    }
+
+    /// After the keys. The users are written even if the settings fail: without them, the keys are open to everybody.
+    pub(crate) async fn finish(self) -> Result<(), Failure> {
+        let settings = self.write_settings().await;
+        let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
+        let has_users = !self.wanted.access.is_empty();
+        for changes in transactions(self.wanted.access) {
+            self.client
+                .change_access(changes, ChangeOptions::default().timeout(self.timeout))
+                .await?;
+        }
+        if has_users {
+            let switch = if has_switch { "; every client must log in now" } else { "" };
+            print_message(&format!("users and roles are restored{switch}"));
+        }
+        settings.map_err(|failure| {
+            failure.hint("not all settings and revoked certificates are restored")
+        })
+    }
+
+    async fn write_settings(&self) -> Result<(), Failure> {
+        if self.wanted.settings.is_empty() {
+            print_message(
+                "the backup has no settings, and no revoked certificates of machines or of root",
+            );
+            return Ok(());
+        }
+        let now = self.client.settings(self.timeout).await?;
+        for (name, value) in steps(now.clone(), &self.wanted.settings) {
+            self.client.set_setting(name, value, self.timeout).await?;
+            print_message(&format!("the setting {name} is now '{value}'"));
+        }
+        for &serial in self.wanted.revoked.iter().filter(|serial| !now.revoked.contains(serial)) {
+            self.client.admin(AdminCommand::Revoke { serial }, self.timeout).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The value of a limit. Zero is none.
+fn bytes_allowed(value: &str) -> u64 {
+    units::parse(value, SIZES).filter(|bytes| *bytes > 0).unwrap_or(u64::MAX)
+}
+
+/// The settings that differ, in an order in which each step keeps the rules between them. Those that fit nowhere come
+/// last, for the server to say why.
+fn steps(mut now: Settings, wanted: &[(String, String)]) -> Vec<&(String, String)> {
+    let mut left: Vec<_> =
+        wanted.iter().filter(|(name, value)| now.get(name).as_ref() != Ok(value)).collect();
+    let mut steps = Vec::new();
+    while let Some(at) = left.iter().position(|(name, value)| now.set(name, value).is_ok()) {
+        steps.push(left.remove(at));
+    }
+    steps.extend(left);
+    steps
+}
+
+fn restores(change: &AccessChange, system: &SystemKey) -> bool {
+    matches!(change, AccessChange::Restore { key, .. } if SystemKey::of(key).as_ref() == Some(system))
+}
+
+/// One transaction, unless the changes do not fit. Then root and the switch are in the last.
+fn transactions(changes: Vec<AccessChange>) -> Vec<Vec<AccessChange>> {
+    let last = [SystemKey::User(Name::root()), SystemKey::Switch];
+    let (mut sorted, others): (Vec<_>, Vec<_>) =
+        changes.into_iter().partition(|change| last.iter().any(|key| restores(change, key)));
+    sorted.extend(others);
+    // They are filled from the last one back, so that those two stay together.
+    let (mut all, mut room): (Vec<Vec<_>>, _) = (Vec::new(), 0);
+    for change in sorted {
+        let bytes = match &change {
+            AccessChange::Restore { key, value } => key.len() + value.len() + RECORD_OVERHEAD,
+            _ => RECORD_OVERHEAD,
+        };
+        match all.last_mut().filter(|it| it.len() < ACCESS_CHANGES_MAX && bytes <= room) {
+            Some(transaction) => transaction.push(change),
+            None => {
+                all.push(vec![change]);
+                room = COMMAND_BYTES_MAX;
+            }
+        }
+        room = room.saturating_sub(bytes);
+    }
+    all.reverse();
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_that_depend_on_each_other_are_set_in_an_order_that_works() {
+        let fast = Settings::default();
+        let mut slow = fast.clone();
+        for name in ["resign_after", "activation_timeout", "voting_window"] {
+            slow.set(name, "20s").unwrap();
+        }
+        slow.set("suspect_after", "9s").unwrap();
+        slow.set("heartbeat", "3s").unwrap();
+        for (mut from, to) in [(fast.clone(), &slow), (slow.clone(), &fast)] {
+            let wanted: Vec<_> = to.iter().map(|(name, value)| (name.to_owned(), value)).collect();
+            let steps = steps(from.clone(), &wanted);
+            assert_eq!(steps.len(), 5);
+            for (name, value) in steps {
+                from.set(name, value).unwrap();
+            }
+            assert!(from.iter().eq(to.iter()));
+        }
+    }
+
+    #[test]
+    fn root_and_the_switch_come_last_if_one_transaction_is_too_small() {
+        let record = |key: SystemKey, bytes| AccessChange::Restore {
+            key: key.key(),
+            value: vec![0; bytes].into(),
+        };
+        let user = |name: &str, bytes| record(SystemKey::User(name.parse().unwrap()), bytes);
+        let (switch, root) = (record(SystemKey::Switch, 0), user("root", 1));
+        let of = |bytes| {
+            transactions(vec![switch.clone(), user("ann", bytes), root.clone(), user("zoe", bytes)])
+        };
+        assert_eq!(of(100).iter().map(Vec::len).collect::<Vec<_>>(), [4]);
+        let large = of(COMMAND_BYTES_MAX / 2);
+        assert_eq!(large.iter().map(Vec::len).collect::<Vec<_>>(), [1, 3]);
+        assert!(large[1].contains(&switch) && large[1].contains(&root));
+    }
+}

@@ -1,0 +1,43 @@
+//! Times of changes: how they are printed, and which revision `--at` means.
+
+use jiff::Zoned;
+use jiff::tz::TimeZone;
+use quorate_client::{Client, ReadOptions, Revision};
+use quorate_protocol::time::Timestamp;
+
+use crate::args::At;
+use crate::common::exit::Failure;
+
+/// The revision to read; `None` for the newest.
+pub(crate) async fn revision(
+    client: &Client,
+    at: Option<At>,
+    options: ReadOptions,
+) -> Result<Option<Revision>, Failure> {
+    Ok(match at {
+        None => None,
+        Some(At::Revision(revision)) => Some(Revision(revision)),
+        Some(At::Time(when)) => {
+            let ms = when.ms(&Zoned::now());
+            let ms = ms.ok_or_else(|| {
+                Failure::usage("--at is in the future or before 1970; name a recent time")
+            })?;
+            Some(client.revision_at(Timestamp(ms), options).await?)
+        }
+    })
+}
+
+/// For people: in the local time zone, and in a form that `--at` takes.
+pub(crate) fn local(time: Timestamp) -> String {
+    exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%.3f%:z").to_string()
+}
+
+/// For JSON.
+pub(crate) fn utc(time: Timestamp) -> String {
+    format!("{:.3}", exact(time))
+}
+
+fn exact(time: Timestamp) -> jiff::Timestamp {
+    let ms = i64::try_from(time.0).unwrap_or(i64::MAX);
+    jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX)
+}

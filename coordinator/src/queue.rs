@@ -1,0 +1,240 @@
+//! The changes that wait to be ordered: one queue for each user, and whose turn it is.
+//!
+//! An entry that is ordered must be applied, however long that takes, and all later ones wait for it. So this is the only
+//! place where one user can be kept from stalling the others:
+//!
+//! * Users take turns, one change each.
+//! * Each user has a limited amount of work ordered and not yet applied.
+//! * The cost of a range is known only after it ran. While others are at work, a user has one such *costly* change ordered
+//!   at a time, and none while in [debt](Shares). The user's other changes pass those that are held back.
+//! * An estimate knows only the values that were applied, so a change that reads also reserves for the user's large values
+//!   that are ordered. If another user's value made it costly, the debt holds back all changes that read.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use quorate_protocol::access::{Author, Name};
+use quorate_protocol::command::{Command, Footprint};
+use quorate_protocol::rpc::kv::Change;
+use quorate_protocol::time::Moment;
+use quorate_store::Shares;
+
+use super::event::CallId;
+
+/// How many changes may wait to be ordered. More are refused as busy.
+pub const CHANGES_WAITING_MAX: usize = 1 << 16;
+/// How many bytes of keys and values may wait to be ordered. More are refused as busy.
+pub const CHANGES_WAITING_BYTES_MAX: usize = 256 << 20;
+
+/// How much estimated cost, with the bytes of their values, one user's changes may have while they are ordered and not
+/// applied. That is four ranges, or 16,000 small writes.
+const ORDERED_COST_MAX: u64 = 64 << 20;
+/// A change is costly from this estimate on.
+const COSTLY: u64 = 256 << 10;
+/// A change is large from this many bytes on.
+const LARGE_BYTES: usize = 16 << 10;
+
+/// A change that waits to be ordered.
+#[derive(Clone, Debug)]
+pub(super) struct Waiting {
+    pub(super) call: CallId,
+    pub(super) author: Author,
+    pub(super) change: Change,
+    pub(super) bytes: usize,
+    pub(super) deadline: Moment,
+}
+
+/// What an ordered change counts against its user, until it is applied.
+#[derive(Clone, Debug)]
+pub(super) struct Claim {
+    user: Option<Name>,
+    cost: u64,
+    is_costly: bool,
+    /// Its bytes, if it is large.
+    large_bytes: u64,
+    /// What it may cost on top, by reading large values that were not yet in the state when it was estimated.
+    reserve: u64,
+}
+
+/// The changes of one user.
+#[derive(Clone, Debug, Default)]
+struct Lane {
+    waiting: VecDeque<Waiting>,
+    /// Costly ones that have passed their checks, each with its estimate.
+    held_back: VecDeque<(Waiting, u64)>,
+    /// The sum of the user's claims, and how many of them are costly.
+    ordered_cost: u64,
+    ordered_costly: usize,
+    ordered_large_bytes: u64,
+}
+
+/// What a user's turn comes to.
+enum Turn {
+    Order(Waiting, u64),
+    /// A change was refused or held back. There may be more.
+    Again,
+    Pass,
+}
+
+/// Invariant: `turns` has each user of `lanes` once. A lane is dropped when it has neither changes nor claims.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Queue {
+    lanes: BTreeMap<Option<Name>, Lane>,
+    turns: VecDeque<Option<Name>>,
+    len: usize,
+    bytes: usize,
+}
+
+impl Queue {
+    /// Adds a change. `false` if there is no room.
+    pub(super) fn push(&mut self, waiting: Waiting) -> bool {
+        if self.len >= CHANGES_WAITING_MAX || self.bytes + waiting.bytes > CHANGES_WAITING_BYTES_MAX
+        {
+            return false;
+        }
+        self.len += 1;
+        self.bytes += waiting.bytes;
+        let lane = self.lanes.entry(waiting.author.who.account()).or_insert_with_key(|user| {
+            self.turns.push_back(user.clone());
+            Lane::default()
+        });
+        lane.waiting.push_back(waiting);
+        true
+    }
+
+    /// The next change to order. `admit` checks a change when its turn comes: it returns the estimated cost, or refuses
+    /// the change and returns `None`.
+    pub(super) fn pop(
+        &mut self,
+        shares: &mut Shares,
+        now: Moment,
+        mut admit: impl FnMut(&Waiting) -> Option<u64>,
+    ) -> Option<(Waiting, Claim)> {
+        let mut passed = 0;
+        while passed < self.turns.len() {
+            let user = self.turns.pop_front()?;
+            let lane = self.lanes.get_mut(&user).expect("each turn has a lane");
+            if lane.waiting.is_empty() && lane.held_back.is_empty() && lane.ordered_cost == 0 {
+                self.lanes.remove(&user);
+                continue;
+            }
+            self.turns.push_back(user.clone());
+            let is_its_turn = lane.ordered_costly == 0 || !shares.others_work(&user, now);
+            let is_in_debt = shares.must_wait(&user, now);
+            let per_read = if is_in_debt { COSTLY } else { 0 };
+            let turn = lane.take_turn(is_its_turn && !is_in_debt, |waiting| {
+                let unknown = reads(&waiting.change.command) * per_read;
+                let estimate = admit(waiting).map(|known| known.max(unknown));
+                if estimate.is_none() {
+                    self.len -= 1;
+                    self.bytes -= waiting.bytes;
+                }
+                estimate
+            });
+            match turn {
+                Turn::Pass => passed += 1,
+                Turn::Again => passed = 0,
+                Turn::Order(waiting, estimate) => {
+                    self.len -= 1;
+                    self.bytes -= waiting.bytes;
+                    shares.note(&user, now);
+                    let claim = lane.claim(&waiting, estimate, shares.others_work(&user, now));
+                    return Some((waiting, claim));
+                }
+            }
+        }
+        None
+    }
+
+    /// A change was applied at this cost, or will not be applied here.
+    pub(super) fn settle(&mut self, claim: &Claim, cost: u64, shares: &mut Shares, now: Moment) {
+        let lane = self.lanes.get_mut(&claim.user).expect("a lane stays while it has claims");
+        lane.ordered_cost -= claim.cost + claim.reserve;
+        lane.ordered_large_bytes -= claim.large_bytes;
+        lane.ordered_costly -= usize::from(claim.is_costly);
+        // Keys may have grown since the estimate.
+        if claim.is_costly || cost >= claim.cost + COSTLY {
+            shares.charge(&claim.user, cost, now);
+        }
+    }
+
+    /// Forgets all claims: their changes are no longer ours.
+    pub(super) fn forget_claims(&mut self) {
+        for lane in self.lanes.values_mut() {
+            (lane.ordered_cost, lane.ordered_costly, lane.ordered_large_bytes) = (0, 0, 0);
+        }
+    }
+
+    /// Removes the changes that `is_over` selects, and returns their calls.
+    pub(super) fn remove(&mut self, is_over: impl Fn(&Waiting) -> bool) -> Vec<CallId> {
+        let mut calls = Vec::new();
+        let mut stays = |waiting: &Waiting| {
+            let is_over = is_over(waiting);
+            if is_over {
+                calls.push(waiting.call);
+                self.bytes -= waiting.bytes;
+            }
+            !is_over
+        };
+        for lane in self.lanes.values_mut() {
+            lane.held_back.retain(|(waiting, _)| stays(waiting));
+            lane.waiting.retain(&mut stays);
+        }
+        self.len -= calls.len();
+        calls
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+impl Lane {
+    /// Counts a change that is ordered.
+    fn claim(&mut self, waiting: &Waiting, estimate: u64, others_work: bool) -> Claim {
+        let large_bytes = if waiting.bytes >= LARGE_BYTES { waiting.bytes as u64 } else { 0 };
+        self.ordered_large_bytes += large_bytes;
+        let reserve = match self.ordered_large_bytes {
+            bytes if bytes > 0 && others_work => bytes * reads(&waiting.change.command),
+            _ => 0,
+        };
+        let cost = 1 + estimate + waiting.bytes as u64;
+        let is_costly = estimate >= COSTLY;
+        self.ordered_cost += cost + reserve;
+        self.ordered_costly += usize::from(is_costly);
+        Claim { user: waiting.author.who.account(), cost, is_costly, large_bytes, reserve }
+    }
+
+    fn take_turn(
+        &mut self,
+        may_be_costly: bool,
+        admit: impl FnOnce(&Waiting) -> Option<u64>,
+    ) -> Turn {
+        if self.ordered_cost >= ORDERED_COST_MAX {
+            return Turn::Pass;
+        }
+        if let Some((waiting, estimate)) = self.held_back.pop_front_if(|_| may_be_costly) {
+            return Turn::Order(waiting, estimate);
+        }
+        let Some(waiting) = self.waiting.pop_front() else { return Turn::Pass };
+        match admit(&waiting) {
+            None => Turn::Again,
+            Some(estimate) if estimate >= COSTLY && !may_be_costly => {
+                self.held_back.push_back((waiting, estimate));
+                Turn::Again
+            }
+            Some(estimate) => Turn::Order(waiting, estimate),
+        }
+    }
+}
+
+/// How many conditions and operations of a command look at what keys hold.
+fn reads(command: &Command) -> u64 {
+    let Command::Txn(txn) = command else { return 0 };
+    let keeps_value = |it: &Footprint<'_>| it.grows && it.value.is_none();
+    let operations = txn.footprints().filter(|it| it.reads || keeps_value(it)).count();
+    (txn.all_compares().len() + operations) as u64
+}

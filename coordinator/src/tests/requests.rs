@@ -1,0 +1,96 @@
+//! The requests of a script, and who makes them.
+
+use quorate_golden_scripts::{Args, ScriptResult};
+use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
+use quorate_protocol::command::{
+    Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
+};
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::time::{Millis, Timestamp};
+
+use crate::event::Query;
+
+pub(super) fn principal(word: &str) -> ScriptResult<Principal> {
+    Ok(match word {
+        "machine" => Principal::Machine,
+        "stranger" => Principal::Stranger,
+        "unknown" => Principal::Unknown,
+        name => Principal::user(name.parse()?, Proof::Certificate(Serial([0; 16]))),
+    })
+}
+
+/// The client of a caller whose token the script does not name. Users cannot share one.
+pub(super) fn client(caller: &Principal) -> u32 {
+    caller.name().map_or(9, |name| name.as_str().bytes().map(u32::from).sum())
+}
+
+/// `system/…` is a system key.
+fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
+    let word = args.word().ok_or("no key")?;
+    Ok(match word.strip_prefix("system/") {
+        Some(path) => [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into(),
+        None => word.into(),
+    })
+}
+
+pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
+    let times = args.key("times")?.unwrap_or(1);
+    Ok(match name {
+        "write" => {
+            let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
+            let key = key(args)?;
+            let value = Value::from(args.word().ok_or("no value")?.repeat(times));
+            let put = Put { lease: Some(lease), ..Put::of(key, value) };
+            Command::Txn(Txn::of([Operation::Put(put)]))
+        }
+        "delete" => Command::Txn(Txn::delete(key(args)?)),
+        "clear" => {
+            let delete = Delete::of(Range::prefix(&key(args)?));
+            Command::Txn(Txn::of([Operation::Delete(delete)]))
+        }
+        "scan" | "compare" => {
+            let key = key(args)?;
+            let range = if name == "scan" { Range::prefix(&key) } else { Range::Key(key) };
+            let exists = Compare { range, relation: Relation::Greater, target: Target::Changes(0) };
+            Command::Txn(Txn { compares: vec![exists; times], ..Txn::default() })
+        }
+        "grant" => Command::Grant { lease: args.take()?, ttl: Millis(args.take()?) },
+        "revoke" => Command::Revoke { lease: args.take()?, granted_at: None },
+        "raise" => Command::RaiseRules { to: args.take()? },
+        "users" => Command::Access(users(args)?),
+        "remove" => {
+            let user = args.word().ok_or("no user")?.parse()?;
+            Command::Access(vec![AccessChange::RemoveUser { user, now: Timestamp(0) }])
+        }
+        other => return Err(format!("no change {other}").into()),
+    })
+}
+
+fn users(args: &mut Args<'_>) -> ScriptResult<Vec<AccessChange>> {
+    let role: Name = "home".parse()?;
+    let grant = Grant { keys: Range::prefix(&"{user}/".into()), read: true, write: true };
+    let mut changes = vec![
+        AccessChange::AddUser { user: Name::root(), password: None },
+        AccessChange::AddRole { role: role.clone() },
+        AccessChange::Allow { role: role.clone(), grant },
+    ];
+    while let Some(name) = args.word() {
+        changes.push(AccessChange::AddUser { user: name.parse()?, password: None });
+        changes.push(AccessChange::SetRole { user: name.parse()?, role: role.clone(), has: true });
+    }
+    changes.push(AccessChange::Switch { on: true });
+    Ok(changes)
+}
+
+pub(super) fn query(name: &str, who: Principal, args: &mut Args<'_>) -> ScriptResult<Query> {
+    Ok(match name {
+        "read" => {
+            let get = Get { keys_only: args.flag("keys"), ..Get::of(Range::Key(key(args)?)) };
+            let times = args.key("times")?.unwrap_or(1);
+            Query::Read(who, Txn::of(vec![Operation::Get(get); times]))
+        }
+        "keep" => Query::KeepAlive { who, renew: !args.flag("ask"), lease: args.take()? },
+        _ => Query::Confirm,
+    })
+}

@@ -1,0 +1,105 @@
+//! The body of a request: its messages, and the memory that they take while they arrive.
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use hyper::body::Incoming;
+use prost_reflect::MethodDescriptor;
+use quorate_transport::budget::Held;
+
+use crate::frame::PREFIX_BYTES;
+use crate::status::{Code, Status, bad_request};
+use crate::{errors, gateway};
+
+/// What a call counts for its user, besides its messages.
+pub(crate) const CALL_BYTES: usize = 8 << 10;
+
+/// Reads the messages in the body of a request.
+pub(crate) struct Frames {
+    body: Incoming,
+    /// Set if the body is JSON that was not read yet.
+    json: Option<MethodDescriptor>,
+    /// What has arrived of the next messages.
+    bytes: BytesMut,
+    message_bytes_max: usize,
+    /// The call's part of its user's budget.
+    held: Option<Held>,
+}
+
+impl Frames {
+    pub(crate) fn new(
+        body: Incoming,
+        json: Option<MethodDescriptor>,
+        message_bytes_max: usize,
+        held: Option<Held>,
+    ) -> Self {
+        Self { body, json, bytes: BytesMut::new(), message_bytes_max, held }
+    }
+
+    /// The next message; `None` at the end.
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if self.json.is_some() {
+            while self.read().await? {
+                if self.bytes.len() > self.message_bytes_max {
+                    return Err(errors::too_large());
+                }
+            }
+        }
+        if let Some(method) = self.json.take() {
+            self.bytes = gateway::decode(&method, &self.bytes)?;
+        }
+        loop {
+            if let Some((prefix, rest)) = self.bytes.split_first_chunk::<PREFIX_BYTES>() {
+                let [compressed, length @ ..] = *prefix;
+                let length = u32::from_be_bytes(length) as usize;
+                if compressed != 0 {
+                    return Err(Status::new(
+                        Code::Unimplemented,
+                        "compressed requests are not supported",
+                    ));
+                }
+                if length > self.message_bytes_max {
+                    return Err(errors::too_large());
+                }
+                if rest.len() >= length {
+                    self.bytes.advance(PREFIX_BYTES);
+                    return Ok(Some(self.bytes.split_to(length).freeze()));
+                }
+            }
+            if !self.read().await? {
+                // Otherwise a request that was cut off would run as an empty one.
+                return if self.bytes.is_empty() {
+                    Ok(None)
+                } else {
+                    Err(bad_request(&"the body ends within a message"))
+                };
+            }
+        }
+    }
+
+    /// Reads more of the body. `false` at its end.
+    async fn read(&mut self) -> Result<bool, Status> {
+        let Some(frame) = self.body.frame().await else { return Ok(false) };
+        let frame = frame.map_err(|why| Status::new(Code::Unknown, why.to_string()))?;
+        if let Ok(data) = frame.into_data() {
+            self.hold(self.bytes.len() + data.len())?;
+            if self.bytes.is_empty() {
+                // Avoids a copy: most requests arrive in one piece.
+                self.bytes = data.into();
+            } else {
+                self.bytes.extend_from_slice(&data);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Counts so many bytes for the user.
+    pub(crate) fn hold(&mut self, bytes: usize) -> Result<(), Status> {
+        let fits = self.held.as_mut().is_none_or(|held| held.grow_to(CALL_BYTES + bytes));
+        if fits { Ok(()) } else { Err(errors::too_many_requests()) }
+    }
+
+    /// Drops the rest of the body.
+    pub(crate) fn into_held(self) -> Option<Held> {
+        self.held
+    }
+}

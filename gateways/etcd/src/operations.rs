@@ -1,0 +1,57 @@
+//! Counts the operations of a transaction before it is decoded: two bytes of a request can become hundreds in memory.
+
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use quorate_client::command::TXN_DEPTH_MAX;
+
+/// The fields of a `TxnRequest` with its operations, and the one of a `RequestOp` with a nested transaction.
+const BRANCHES: [u32; 2] = [2, 3];
+const NESTED: u32 = 4;
+
+/// How many conditions and operations an encoded `TxnRequest` has. If it is malformed, decoding it will say so.
+pub(crate) fn count(txn: &[u8]) -> usize {
+    count_within(txn, TXN_DEPTH_MAX)
+}
+
+fn count_within(txn: &[u8], depth_left: u32) -> usize {
+    let nested = |(tag, operation): (u32, &[u8])| {
+        let fields =
+            messages(operation).filter(|(inner, _)| BRANCHES.contains(&tag) && *inner == NESTED);
+        // One that nests too deep is refused anyway. Until then it counts as the most that it could have.
+        fields
+            .map(|(_, txn)| {
+                depth_left.checked_sub(1).map_or(txn.len(), |left| count_within(txn, left))
+            })
+            .sum::<usize>()
+    };
+    messages(txn).map(|field| 1 + nested(field)).sum()
+}
+
+/// The fields of a message that may be messages themselves, each with its tag.
+fn messages(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    std::iter::from_fn(move || {
+        loop {
+            let (tag, kind) = decode_key(&mut rest).ok()?;
+            if kind == WireType::LengthDelimited {
+                let length = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                return Some((tag, rest.split_off(..length)?));
+            }
+            skip_field(kind, tag, &mut rest, DecodeContext::default()).ok()?;
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use crate::pb::request_op::Request;
+    use crate::pb::{Compare, RequestOp, TxnRequest};
+
+    #[test]
+    fn nested_operations_count() {
+        let (compare, failure) = (vec![Compare::default(); 2], vec![RequestOp::default(); 5]);
+        let inner = TxnRequest { compare, failure, success: Vec::new() };
+        let success = vec![RequestOp { request: Some(Request::RequestTxn(inner.clone())) }];
+        assert_eq!(super::count(&TxnRequest { success, ..inner }.encode_to_vec()), 15);
+    }
+}

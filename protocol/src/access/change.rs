@@ -1,0 +1,123 @@
+//! Changes to users and roles. The store validates them when it applies them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::principal::{Name, ROOT, Serial};
+use super::records::{Grant, Password};
+use crate::range::Range;
+use crate::record::{Key, Value};
+use crate::time::Timestamp;
+
+/// The most changes of one command: enough to restore 100,000 users at once.
+pub const ACCESS_CHANGES_MAX: usize = 1 << 17;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AccessChange {
+    /// Turns access control on or off. It can only be on while there is a user [`ROOT`].
+    Switch {
+        on: bool,
+    },
+    /// Without a password, only a certificate works.
+    AddUser {
+        user: Name,
+        password: Option<Password>,
+    },
+    /// Ends all logins with the old password.
+    SetPassword {
+        user: Name,
+        password: Option<Password>,
+    },
+    /// Also revokes the user's certificates, as `RevokeAll` does.
+    RemoveUser {
+        user: Name,
+        now: Timestamp,
+    },
+    /// Gives a user a role, or takes it away.
+    SetRole {
+        user: Name,
+        role: Name,
+        has: bool,
+    },
+    AddRole {
+        role: Name,
+    },
+    /// Sets a role's rights to a range of keys.
+    Allow {
+        role: Name,
+        grant: Grant,
+    },
+    /// Takes a range away from a role.
+    Disallow {
+        role: Name,
+        keys: Range,
+    },
+    /// Removes a role, and takes it from its users.
+    RemoveRole {
+        role: Name,
+    },
+    /// Revokes one certificate of a user.
+    Revoke {
+        user: Name,
+        serial: Serial,
+    },
+    /// Revokes all certificates that were issued for a user so far. `now` is the operator's time: the machine that issues
+    /// certificates may be ahead of the coordinator.
+    RevokeAll {
+        user: Name,
+        now: Timestamp,
+    },
+    /// Writes a system key of a backup. Revoked certificates stay revoked.
+    Restore {
+        key: Key,
+        value: Value,
+    },
+}
+
+/// For the audit log.
+impl fmt::Display for AccessChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Switch { on: true } => f.write_str("turn access control on"),
+            Self::Switch { on: false } => f.write_str("turn access control off"),
+            Self::AddUser { user, .. } => write!(f, "add user {user}"),
+            Self::SetPassword { user, .. } => write!(f, "set the password of {user}"),
+            Self::RemoveUser { user, .. } => write!(f, "remove user {user}"),
+            Self::SetRole { user, role, has: true } => write!(f, "give {user} the role {role}"),
+            Self::SetRole { user, role, has: false } => {
+                write!(f, "take the role {role} from {user}")
+            }
+            Self::AddRole { role } => write!(f, "add role {role}"),
+            Self::Allow { role, grant } => {
+                write!(f, "let role {role} {} {}", grant.rights(), grant.keys)
+            }
+            Self::Disallow { role, keys } => write!(f, "take {keys} from role {role}"),
+            Self::RemoveRole { role } => write!(f, "remove role {role}"),
+            Self::Revoke { user, serial } => write!(f, "revoke certificate {serial} of {user}"),
+            Self::RevokeAll { user, .. } => write!(f, "revoke all certificates of {user}"),
+            Self::Restore { key, .. } => write!(f, "restore {key}"),
+        }
+    }
+}
+
+/// Why users or roles were not changed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum AccessError {
+    #[error("there is no user {0}; `quorate user list` shows those there are")]
+    NoUser(Name),
+    #[error("there is no role {0}; `quorate role allow` creates it")]
+    NoRole(Name),
+    #[error("there is a user {0} already")]
+    UserExists(Name),
+    #[error("there is a role {0} already")]
+    RoleExists(Name),
+    #[error("the user does not have the role {0}; `quorate user list` shows who has")]
+    RoleNotHeld(Name),
+    #[error("the role {0} has no such prefix; `quorate user list` shows those it has")]
+    NoGrant(Name),
+    #[error("access control needs an administrator: `quorate user add {ROOT}`")]
+    NoRoot,
+    #[error("{0}")]
+    Invalid(String),
+}

@@ -1,0 +1,293 @@
+//! Who calls, and how they have proved it.
+
+use std::fmt;
+use std::str::FromStr;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::ids::Revision;
+use crate::record::Key;
+use crate::time::Timestamp;
+
+/// The administrator, and the role that makes any user one.
+pub const ROOT: &str = "root";
+
+/// The longest name of a user or a role. A user's name becomes part of a DNS name in a certificate.
+pub const NAME_BYTES_MAX: usize = 32;
+
+/// The name of a user or a role: short, and safe to write to a log.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "Key")]
+pub struct Name(Key);
+
+impl Name {
+    #[must_use]
+    pub fn root() -> Self {
+        Self(ROOT.into())
+    }
+
+    #[must_use]
+    pub fn is_root(&self) -> bool {
+        self.0.as_bytes() == ROOT.as_bytes()
+    }
+
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        std::str::from_utf8(self.0.as_bytes()).expect("a name is ASCII")
+    }
+
+    /// Whether a name may contain this byte.
+    #[must_use]
+    pub fn may_contain(byte: u8) -> bool {
+        byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
+    }
+}
+
+impl TryFrom<Key> for Name {
+    type Error = String;
+
+    fn try_from(name: Key) -> Result<Self, String> {
+        let bytes = name.as_bytes();
+        let has_length = (1..=NAME_BYTES_MAX).contains(&bytes.len());
+        let has_dash_at_end = bytes.starts_with(b"-") || bytes.ends_with(b"-");
+        if has_length && !has_dash_at_end && bytes.iter().copied().all(Self::may_contain) {
+            return Ok(Self(name));
+        }
+        Err(format!(
+            "'{name}' is not a valid name; use up to {NAME_BYTES_MAX} of a to z, 0 to 9 and -"
+        ))
+    }
+}
+
+impl FromStr for Name {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Self, String> {
+        Key::from(name).try_into()
+    }
+}
+
+impl fmt::Display for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.as_str())
+    }
+}
+
+impl fmt::Debug for Name {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self.as_str(), f)
+    }
+}
+
+/// Identifies a certificate and all its renewals.
+///
+/// Those of `quorate certs issue` begin with a marker byte and the time of issue, in 48 bits. The rest is random.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Serial(pub [u8; 16]);
+
+impl Serial {
+    const MARKER: u8 = b'Q';
+
+    #[must_use]
+    pub fn new(issued: Timestamp, mut random: [u8; 16]) -> Self {
+        random[0] = Self::MARKER;
+        random[1..7].copy_from_slice(&issued.0.to_be_bytes()[2..]);
+        Self(random)
+    }
+
+    /// When it was first issued. Certificates from other tools count as older than all of ours.
+    #[must_use]
+    pub fn issued(self) -> Timestamp {
+        let [marker, a, b, c, d, e, f, ..] = self.0;
+        Timestamp(if marker == Self::MARKER {
+            u64::from_be_bytes([0, 0, a, b, c, d, e, f])
+        } else {
+            0
+        })
+    }
+}
+
+impl fmt::Display for Serial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:032x}", u128::from_be_bytes(self.0))
+    }
+}
+
+impl fmt::Debug for Serial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl FromStr for Serial {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
+        let number = number.ok_or("a serial has 32 hexadecimal digits")?;
+        Ok(Self(number.to_be_bytes()))
+    }
+}
+
+/// How a user has logged in. The store compares it with the user's record at every request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Proof {
+    /// With the password that was set at this revision.
+    Password(Revision),
+    Certificate(Serial),
+}
+
+/// A user who has logged in.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Identity {
+    pub name: Name,
+    pub proof: Proof,
+}
+
+/// Who makes a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Principal {
+    /// A client without a login, on a port without TLS. It may do everything while access control is off.
+    #[default]
+    Unknown,
+    /// A client without a login, on a port with TLS. It never has any right.
+    Stranger,
+    /// A process of the cluster.
+    Machine,
+    User(Arc<Identity>),
+}
+
+impl Principal {
+    #[must_use]
+    pub fn user(name: Name, proof: Proof) -> Self {
+        Self::User(Arc::new(Identity { name, proof }))
+    }
+
+    /// The user's name, if it is a user.
+    #[must_use]
+    pub fn name(&self) -> Option<&Name> {
+        match self {
+            Self::User(identity) => Some(&identity.name),
+            Self::Unknown | Self::Stranger | Self::Machine => None,
+        }
+    }
+
+    /// The user who owns what it makes, and pays for what it does. For a machine that is root.
+    #[must_use]
+    pub fn account(&self) -> Option<Name> {
+        if *self == Self::Machine { Some(Name::root()) } else { self.name().cloned() }
+    }
+
+    /// Whether it gets only a share of a process's memory and calls. The others could stop the cluster anyway.
+    #[must_use]
+    pub fn is_limited(&self) -> bool {
+        match self {
+            Self::Unknown | Self::Machine => false,
+            Self::Stranger => true,
+            Self::User(identity) => !identity.name.is_root(),
+        }
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unknown | Self::Stranger => f.write_str("a client without a user"),
+            Self::Machine => f.write_str("a machine"),
+            Self::User(identity) => write!(f, "user {}", identity.name),
+        }
+    }
+}
+
+/// Who is behind a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Author {
+    /// Its rights count.
+    pub who: Principal,
+    /// A gateway made the request on behalf of `who`. The token is the gateway's.
+    pub via_gateway: bool,
+}
+
+impl Author {
+    /// The author of the coordinator's own entries.
+    pub const MACHINE: Self = Self { who: Principal::Machine, via_gateway: false };
+
+    /// The author of a request from `peer`. Only a machine can call `on_behalf` of somebody else.
+    #[must_use]
+    pub fn of(peer: &Principal, on_behalf: Option<Principal>) -> Self {
+        match on_behalf.filter(|_| *peer == Principal::Machine) {
+            Some(who) => Self { who, via_gateway: true },
+            None => Self { who: peer.clone(), via_gateway: false },
+        }
+    }
+}
+
+/// Why the store does not let somebody do something.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Denial {
+    #[error(
+        "this cluster requires a login; give --user NAME, with the password in QUORATE_PASSWORD or at \
+         the prompt, or --tls DIR with a user's certificate"
+    )]
+    NoLogin,
+    #[error("wrong user or password")]
+    WrongPassword,
+    #[error(
+        "the login of {user} is not valid: the user is unknown or was removed, the password has changed, or \
+         the certificate is revoked; log in again, or ask the administrator"
+    )]
+    LoginEnded { user: Name },
+    #[error(
+        "user {user} may not {what}; log in as a user who may, with --user NAME (for a prompt: \
+         `quorate shell --user NAME`), or let the administrator allow it with `quorate role allow`"
+    )]
+    NoRight { user: Name, what: String },
+}
+
+impl Denial {
+    /// The reason without advice, for logs.
+    #[must_use]
+    pub fn brief(&self) -> String {
+        match self {
+            Self::NoLogin => "a client has not logged in".to_owned(),
+            Self::WrongPassword => self.to_string(),
+            Self::LoginEnded { user } => format!("the login of user {user} is not valid"),
+            Self::NoRight { user, what } => format!("user {user} may not {what}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_invalid_name_is_not_even_decoded() {
+        for name in ["", "-a", "a-", "Ann", "a\nforged", "a/b", &"a".repeat(NAME_BYTES_MAX + 1)] {
+            assert!(name.parse::<Name>().is_err(), "{name}");
+            let encoded = postcard::to_stdvec(&Key::from(name)).unwrap();
+            assert!(postcard::from_bytes::<Name>(&encoded).is_err(), "{name}");
+        }
+        let encoded = postcard::to_stdvec(&Name::root()).unwrap();
+        assert_eq!(postcard::from_bytes(&encoded), Ok(Name::root()));
+    }
+
+    #[test]
+    fn a_serial_tells_when_it_was_issued() {
+        let serial = Serial::new(Timestamp(1_800_000_000_000), [0xff; 16]);
+        assert_eq!(serial.issued(), Timestamp(1_800_000_000_000));
+        assert_eq!(serial.to_string().parse(), Ok(serial));
+        assert_eq!(Serial([0xff; 16]).issued(), Timestamp(0));
+    }
+
+    #[test]
+    fn only_a_machine_calls_on_behalf_of_others() {
+        let ann = Principal::user("ann".parse().unwrap(), Proof::Password(Revision(2)));
+        assert_eq!(Author::of(&ann, Some(Principal::Machine)).who, ann);
+        assert_eq!(
+            Author::of(&Principal::Machine, Some(Principal::Unknown)).who,
+            Principal::Unknown
+        );
+    }
+}

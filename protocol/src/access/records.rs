@@ -1,0 +1,177 @@
+//! Users and roles, and the system keys that hold them.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::principal::{Name, Serial};
+use crate::ids::{ClusterId, Revision};
+use crate::list;
+use crate::range::Range;
+use crate::record::{Key, Value};
+use crate::time::Timestamp;
+
+/// The most roles of a user, key ranges of a role, and revoked certificates of a user.
+pub const ROLES_MAX: usize = 64;
+pub const GRANTS_MAX: usize = 64;
+pub const SERIALS_MAX: usize = 256;
+
+/// In the prefix of a role, this stands for the name of the user who has the role.
+pub const USER_PLACEHOLDER: &str = "{user}";
+
+/// A key that the store itself uses. Clients cannot name one in a transaction.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SystemKey {
+    /// It exists while access control is on.
+    Switch,
+    /// The version of the rules, as a `u32`, once it was raised.
+    Rules,
+    /// A [`Role`].
+    Role(Name),
+    /// A [`User`].
+    User(Name),
+}
+
+impl SystemKey {
+    #[must_use]
+    pub fn key(&self) -> Key {
+        match self {
+            Self::Switch => Key::system(&["access"]),
+            Self::Rules => Key::system(&["rules"]),
+            Self::Role(name) => Key::system(&["role/", name.as_str()]),
+            Self::User(name) => Key::system(&["user/", name.as_str()]),
+        }
+    }
+
+    /// The inverse of [`key`](Self::key).
+    #[must_use]
+    pub fn of(key: &Key) -> Option<Self> {
+        let path = std::str::from_utf8(key.as_bytes().strip_prefix(Key::SYSTEM_PREFIX)?).ok()?;
+        match path.split_once('/') {
+            Some(("role", name)) => name.parse().ok().map(Self::Role),
+            Some(("user", name)) => name.parse().ok().map(Self::User),
+            None if path == "access" => Some(Self::Switch),
+            None if path == "rules" => Some(Self::Rules),
+            _ => None,
+        }
+    }
+
+    /// The keys of all users.
+    #[must_use]
+    pub fn users() -> Range {
+        Range::prefix(&Key::system(&["user/"]))
+    }
+
+    /// The keys of all roles.
+    #[must_use]
+    pub fn roles() -> Range {
+        Range::prefix(&Key::system(&["role/"]))
+    }
+
+    /// All system keys.
+    #[must_use]
+    pub fn all() -> Range {
+        Range::prefix(&Key::system(&[]))
+    }
+}
+
+/// The value of a system key.
+#[must_use]
+pub fn encode(record: &impl Serialize) -> Value {
+    postcard::to_stdvec(record).expect("encoding into memory cannot fail").into()
+}
+
+/// What the cluster stores of a password. `transport/src/password.rs` makes and checks it.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PasswordHash(pub [u8; 32]);
+
+impl fmt::Debug for PasswordHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PasswordHash(..)")
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Password {
+    /// The cluster in which it was set. That is another one after a restore.
+    pub salt: ClusterId,
+    pub hash: PasswordHash,
+}
+
+/// A user, or what is left of a removed one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct User {
+    /// The user was removed. The record stays, to refuse its certificates if the name is used again.
+    pub is_removed: bool,
+    /// `None` if the user can only log in with a certificate.
+    pub password: Option<Password>,
+    /// The revision that set the password. Logins with any other one have ended.
+    pub password_set_at: Revision,
+    /// Sorted. The user has the rights of all of them.
+    #[serde(deserialize_with = "list::at_most::<_, _, ROLES_MAX>")]
+    pub roles: Vec<Name>,
+    /// Certificates that were issued before this time are revoked.
+    pub revoked_before: Timestamp,
+    /// And so are these.
+    #[serde(deserialize_with = "list::at_most::<_, _, SERIALS_MAX>")]
+    pub revoked: Vec<Serial>,
+}
+
+impl User {
+    /// Stands for a name that was never used.
+    #[must_use]
+    pub fn absent() -> Self {
+        Self { is_removed: true, ..Self::default() }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Role {
+    #[serde(deserialize_with = "list::at_most::<_, _, GRANTS_MAX>")]
+    pub grants: Vec<Grant>,
+}
+
+/// Rights to a range of keys.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// A key or a prefix may contain [`USER_PLACEHOLDER`].
+    pub keys: Range,
+    /// Whether it may read and watch them.
+    pub read: bool,
+    /// Whether it may write and delete them.
+    pub write: bool,
+}
+
+impl Grant {
+    /// What it allows, in words.
+    #[must_use]
+    pub fn rights(&self) -> &'static str {
+        match (self.read, self.write) {
+            (true, true) => "read and write",
+            (true, false) => "read",
+            (false, _) => "write",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_system_key_is_recognized() {
+        let ann: Name = "ann".parse().unwrap();
+        let all = [
+            SystemKey::Switch,
+            SystemKey::Rules,
+            SystemKey::Role(ann.clone()),
+            SystemKey::User(ann),
+        ];
+        for system in all {
+            let key = system.key();
+            assert!(key.is_system() && SystemKey::all().contains(&key));
+            assert_eq!(SystemKey::of(&key), Some(system));
+        }
+        assert_eq!(SystemKey::of(&"user/ann".into()), None);
+    }
+}

@@ -1,0 +1,190 @@
+//! Rights: the one function that decides who may do what, by the users and roles in the state.
+
+use quorate_protocol::access::{
+    Denial, Grant, Identity, Name, Principal, Proof, Role, SystemKey, USER_PLACEHOLDER, User,
+};
+use quorate_protocol::command::{Command, Range, Txn};
+use quorate_protocol::exact;
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::record::Key;
+use serde::de::DeserializeOwned;
+
+use crate::Store;
+
+/// What somebody wants to do.
+#[derive(Clone, Copy, Debug)]
+pub enum Action<'a> {
+    /// Learn what every user may know, such as how long a lease lives.
+    Inquire,
+    /// Read or watch a range.
+    Read(&'a Range),
+    Txn(&'a Txn),
+    Command(&'a Command),
+    /// Renew a lease, revoke it, or attach a key to it.
+    UseLease(LeaseId),
+    /// See what only an administrator may.
+    Administer,
+}
+
+impl Store {
+    /// Whether `who` may do something, in the state as it is. Every right is decided here (INV-13).
+    ///
+    /// # Errors
+    /// Why not.
+    pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
+        let identity = match who {
+            Principal::Machine => return Ok(()),
+            Principal::Unknown if !self.access_is_on() => return Ok(()),
+            Principal::Unknown | Principal::Stranger => return Err(Denial::NoLogin),
+            Principal::User(identity) => identity,
+        };
+        let name = &identity.name;
+        let ended = || Denial::LoginEnded { user: name.clone() };
+        // A login that has ended stays so while access control is off.
+        let user: User = self.system(&SystemKey::User(name.clone())).unwrap_or_else(User::absent);
+        if !is_valid(identity, &user) {
+            return Err(ended());
+        }
+        if !self.access_is_on() {
+            return Ok(());
+        }
+        if user.is_removed {
+            return Err(ended());
+        }
+        if name.is_root() || user.roles.iter().any(Name::is_root) {
+            return Ok(());
+        }
+        let roles = user.roles.into_iter().filter_map(|it| self.system(&SystemKey::Role(it)));
+        let grants = roles.flat_map(|role: Role| role.grants).map(|grant| expand(grant, name));
+        let rights = Rights { store: self, name, grants: grants.collect() };
+        rights.check(action).map_err(|what| Denial::NoRight { user: name.clone(), what })
+    }
+
+    /// Whether clients need a user and its rights.
+    #[must_use]
+    pub fn access_is_on(&self) -> bool {
+        self.records.system_keys() > 0 && self.records.get(&SystemKey::Switch.key()).is_some()
+    }
+
+    /// A user that exists.
+    #[must_use]
+    pub fn user(&self, name: &Name) -> Option<User> {
+        self.system(&SystemKey::User(name.clone())).filter(|user: &User| !user.is_removed)
+    }
+
+    /// The decoded value of a system key.
+    pub(crate) fn system<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {
+        let key = key.key();
+        let record = self.records.get(&key)?;
+        self.check(&key, record);
+        exact::decode(record.value.as_bytes())
+    }
+
+    /// The user who owns what `who` makes now. `None`: everybody, because access control is off.
+    pub(crate) fn owner(&self, who: &Principal) -> Option<Name> {
+        if self.access_is_on() { who.account() } else { None }
+    }
+}
+
+/// Whether the password or certificate of a login still counts.
+fn is_valid(identity: &Identity, user: &User) -> bool {
+    match identity.proof {
+        Proof::Password(_) if mutant::is_on(Mutant::KeepOldLogins) => true,
+        Proof::Password(set_at) => user.password.is_some() && set_at == user.password_set_at,
+        Proof::Certificate(serial) => {
+            serial.issued() >= user.revoked_before && !user.revoked.contains(&serial)
+        }
+    }
+}
+
+/// Puts the user's name into a key or a prefix.
+fn expand(grant: Grant, name: &Name) -> Grant {
+    let first = grant.keys.first();
+    let Some(expanded) = with_name(first, name) else { return grant };
+    let keys = match &grant.keys {
+        Range::Key(_) => Range::Key(expanded),
+        span if *span == Range::prefix(first) => Range::prefix(&expanded),
+        Range::Span(..) => return grant,
+    };
+    Grant { keys, ..grant }
+}
+
+/// `None` if the key has no placeholder.
+fn with_name(key: &Key, name: &Name) -> Option<Key> {
+    let text = std::str::from_utf8(key.as_bytes()).ok()?;
+    text.contains(USER_PLACEHOLDER).then(|| text.replace(USER_PLACEHOLDER, name.as_str()).into())
+}
+
+/// The rights of a user who is no administrator. An error says what the user may not do.
+struct Rights<'a> {
+    store: &'a Store,
+    name: &'a Name,
+    grants: Vec<Grant>,
+}
+
+impl Rights<'_> {
+    fn check(&self, action: Action<'_>) -> Result<(), String> {
+        match action {
+            Action::Inquire => Ok(()),
+            Action::Read(range) => self.reads(range),
+            Action::Txn(txn) | Action::Command(Command::Txn(txn)) => self.txn(txn),
+            Action::UseLease(lease) => self.lease(lease),
+            Action::Command(Command::Grant { .. }) => self.writes_any(),
+            Action::Command(Command::Revoke { lease, .. }) => self.lease(*lease),
+            Action::Command(_) | Action::Administer => Err("do what only root may".to_owned()),
+        }
+    }
+
+    /// Checks both branches, so that the answer does not depend on keys.
+    fn txn(&self, txn: &Txn) -> Result<(), String> {
+        for compare in txn.all_compares() {
+            self.reads(&compare.range)?;
+        }
+        for footprint in txn.footprints() {
+            if footprint.is_system {
+                self.check(Action::Administer)?;
+            }
+            if footprint.reads {
+                self.reads(&footprint.range)?;
+            }
+            if footprint.writes {
+                self.writes(&footprint.range)?;
+            }
+            if footprint.lease != LeaseId::NONE {
+                self.lease(footprint.lease)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The grants that each cover the whole range. None covers a system key.
+    fn covering(&self, range: &Range) -> impl Iterator<Item = &Grant> {
+        self.grants.iter().filter(|grant| grant.keys.covers(range) && !range.first().is_system())
+    }
+
+    fn reads(&self, range: &Range) -> Result<(), String> {
+        let may = self.covering(range).any(|grant| grant.read);
+        if may { Ok(()) } else { Err(format!("read {range}")) }
+    }
+
+    fn writes(&self, range: &Range) -> Result<(), String> {
+        let may = self.covering(range).any(|grant| grant.write);
+        if may { Ok(()) } else { Err(format!("write {range}")) }
+    }
+
+    /// Leases take memory, and are of use only with keys.
+    fn writes_any(&self) -> Result<(), String> {
+        let may = self.grants.iter().any(|grant| grant.write);
+        if may { Ok(()) } else { Err("use leases without the right to write any key".to_owned()) }
+    }
+
+    /// Looks at the owner only, never at the keys: there may be millions.
+    fn lease(&self, lease: LeaseId) -> Result<(), String> {
+        self.writes_any()?;
+        match self.store.leases.get(lease).and_then(|lease| lease.owner.as_ref()) {
+            Some(owner) if owner != self.name => Err(format!("use lease {lease} of another user")),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Shares: keeps one user's costly requests from taking a node's time from the others.
+//!
+//! Each user has an account. Work is charged to it after it was done, and the debt shrinks with time. A user who is in
+//! debt has to wait, but only while others are at work: alone, a user gets the whole node. None of this is part of the
+//! state, and no answer depends on it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::command::{Answer, Command, Range, Txn};
+use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
+use quorate_protocol::rpc::kv::Refused;
+use quorate_protocol::time::{Millis, Moment};
+
+use crate::rights::Action;
+use crate::{Store, cost, sessions};
+
+/// How much cost each microsecond pays off: about a fifth of a processor.
+const COST_PER_MICROSECOND: u64 = 1 << 10;
+
+/// A debt that is paid off within this time makes nobody wait.
+const CREDIT: Millis = Millis(30);
+
+/// No debt takes longer to pay off. Requests time out after about twice as long.
+const DEBT_MAX: Millis = Millis(4_000);
+
+/// A user counts as being at work for this long after a request.
+const AT_WORK: Millis = Millis(2_000);
+
+/// With this many accounts, those without debt are dropped.
+const ACCOUNTS_MIN: usize = 64;
+
+/// The most users whose total work is known. Then the cheaper half is forgotten.
+const TOTALS_MAX: usize = 1_024;
+
+/// A user; `None` stands for all clients without one.
+type User = Option<Name>;
+
+/// The accounts of all users at one node.
+#[derive(Clone, Debug, Default)]
+pub struct Shares {
+    /// When each user's debt is paid off.
+    paid_at: BTreeMap<User, Moment>,
+    /// How many accounts were left when they were last pruned.
+    accounts_kept: usize,
+    /// The last user who was at work, and the last other one.
+    last: Option<(User, Moment)>,
+    last_other: Option<Moment>,
+}
+
+impl Shares {
+    /// Notes that a user is at work.
+    pub fn note(&mut self, user: &User, now: Moment) {
+        match &mut self.last {
+            Some((last, at)) if last == user => *at = now,
+            last => self.last_other = last.replace((user.clone(), now)).map(|(_, at)| at),
+        }
+    }
+
+    /// Charges work that was done for a user.
+    pub fn charge(&mut self, user: &User, cost: u64, now: Moment) {
+        if self.paid_at.len() > 2 * self.accounts_kept.max(ACCOUNTS_MIN) {
+            self.paid_at.retain(|_, paid_at| *paid_at > now);
+            self.accounts_kept = self.paid_at.len();
+        }
+        let paid_at = self.paid_at.entry(user.clone()).or_default();
+        let after = Moment(now.max(*paid_at).0.saturating_add(cost / COST_PER_MICROSECOND));
+        *paid_at = after.min(now + DEBT_MAX);
+    }
+
+    /// Whether anybody but this user is at work.
+    #[must_use]
+    pub fn others_work(&self, user: &User, now: Moment) -> bool {
+        let other_at = match &self.last {
+            Some((last, at)) if last != user => Some(*at),
+            _ => self.last_other,
+        };
+        other_at.is_some_and(|at| now < at + AT_WORK)
+    }
+
+    /// Whether a user is in debt while others are at work.
+    #[must_use]
+    pub fn must_wait(&self, user: &User, now: Moment) -> bool {
+        let is_in_debt = || self.paid_at.get(user).is_some_and(|paid_at| *paid_at > now + CREDIT);
+        self.others_work(user, now) && is_in_debt()
+    }
+
+    /// Runs a read, if `who` has the right and need not wait, and charges it.
+    ///
+    /// # Errors
+    /// Why it did not run, or that the state is damaged.
+    pub fn read(
+        &mut self,
+        store: &Store,
+        who: &Principal,
+        txn: &Txn,
+        now: Moment,
+    ) -> Result<Answer, Refused> {
+        store.authorize(who, Action::Txn(txn))?;
+        // Without keys, it only asks for the revision.
+        self.admit(store, if txn.count() == 0 { &Principal::Machine } else { who }, now)?;
+        let before = store.cost();
+        let answer = store.read(txn);
+        let cost = store.cost() - before + sending_cost(&answer);
+        self.bill(store, who, cost, now);
+        if store.is_damaged() { Err(Refused::Damaged) } else { Ok(answer) }
+    }
+
+    /// Whether a request that `who` has the right to may run now. Machines only check logins and health, so they
+    /// wait for no user, and no user waits for them.
+    ///
+    /// # Errors
+    /// `Busy`.
+    pub fn admit(&mut self, store: &Store, who: &Principal, now: Moment) -> Result<(), Refused> {
+        let must_wait = *who != Principal::Machine && {
+            let user = who.account();
+            self.note(&user, now);
+            self.must_wait(&user, now)
+        };
+        if must_wait || store.is_busy() { Err(Refused::Busy) } else { Ok(()) }
+    }
+
+    /// Charges an answer that was put together outside the store, from so many leases or keys of so many bytes.
+    pub fn charge_list(
+        &mut self,
+        store: &Store,
+        who: &Principal,
+        (items, bytes): (usize, usize),
+        now: Moment,
+    ) {
+        let cost = items as u64 * cost::STEP + bytes as u64 * cost::SENT_BYTE;
+        store.cost.set(store.cost() + cost);
+        self.bill(store, who, cost, now);
+    }
+
+    fn bill(&mut self, store: &Store, who: &Principal, cost: u64, now: Moment) {
+        if *who != Principal::Machine {
+            self.charge(&who.account(), cost, now);
+        }
+        store.count_work(who.name(), cost);
+    }
+}
+
+/// The cost of sending an answer.
+pub(crate) fn sending_cost(answer: &Answer) -> u64 {
+    sessions::answer_bytes(answer) as u64 * cost::SENT_BYTE
+}
+
+impl Store {
+    /// Adds to a user's total, which only the metrics show.
+    pub(crate) fn count_work(&self, user: Option<&Name>, cost: u64) {
+        let Some(user) = user else { return };
+        let mut work = self.work.borrow_mut();
+        if work.len() >= TOTALS_MAX && !work.contains_key(user) {
+            let mut totals: Vec<u64> = work.values().copied().collect();
+            let (_, median, _) = totals.select_nth_unstable(TOTALS_MAX / 2);
+            work.retain(|_, total| total > median);
+        }
+        *work.entry(user.clone()).or_default() += cost;
+    }
+
+    /// The users who have cost most since this state was loaded, the costliest first.
+    #[must_use]
+    pub fn costliest(&self) -> Vec<UserCost> {
+        let mut totals: Vec<_> = self.work.borrow().clone().into_iter().collect();
+        totals.sort_by_key(|(_, work)| Reverse(*work));
+        let costliest = totals.into_iter().take(COSTLIEST_MAX).map(|(user, work)| {
+            let bytes = (self.sessions.bytes_of(&user) + self.leases.bytes_of(&user)) as u64;
+            UserCost { user, work, bytes }
+        });
+        costliest.collect()
+    }
+
+    /// What applying a command will cost, besides hashing the values in it. It takes one search for each single key that
+    /// the command reads, and guesses where it would have to walk over keys.
+    #[must_use]
+    pub fn estimate(&self, command: &Command) -> u64 {
+        let of_stored = |range: &Range| match range {
+            Range::Key(key) => self.records.get(key).map_or(0, |record| record.value.len() as u64),
+            Range::Span(..) => cost::UNKNOWN,
+        };
+        match command {
+            Command::Txn(txn) => {
+                let compared = txn.all_compares().into_iter().map(|it| of_stored(&it.range));
+                let touched = txn.footprints().map(|it| {
+                    let keeps_value = it.grows && it.value.is_none();
+                    let is_blind = matches!(*it.range, Range::Key(_)) && !it.reads && !keeps_value;
+                    match it {
+                        _ if it.is_past => cost::UNKNOWN,
+                        _ if is_blind => 0,
+                        _ => of_stored(&it.range),
+                    }
+                });
+                txn.count() as u64 * cost::STEP + compared.chain(touched).sum::<u64>()
+            }
+            Command::Revoke { lease, .. } => {
+                let keys = self.leases.get(*lease).map_or(0, |lease| lease.keys.len());
+                (keys as u64 + 1) * cost::STEP
+            }
+            Command::Access(changes) => changes.len() as u64 * cost::STEP,
+            _ => cost::STEP,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_in_debt_waits_only_while_others_work() {
+        let [ann, bob] = ["ann", "bob"].map(|name| name.parse().ok());
+        let (mut shares, at) = (Shares::default(), |ms| Moment(0) + Millis(ms));
+        shares.note(&ann, at(0));
+        shares.charge(&ann, 3_000_000 * COST_PER_MICROSECOND, at(0));
+        assert!(!shares.must_wait(&ann, at(1)), "she is alone");
+        shares.note(&bob, at(2));
+        shares.note(&ann, at(3));
+        assert!(shares.must_wait(&ann, at(4)) && !shares.must_wait(&bob, at(4)));
+        assert!(!shares.must_wait(&ann, at(2_500)), "bob has left");
+        shares.note(&bob, at(2_600));
+        assert!(shares.must_wait(&ann, at(2_900)));
+        assert!(!shares.must_wait(&ann, at(3_000)), "the debt is paid");
+    }
+}

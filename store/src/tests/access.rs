@@ -1,0 +1,86 @@
+//! The authors of a script, and its changes of users and roles.
+//!
+//! ```text
+//! by machine | unknown | stranger
+//! by NAME [password=REVISION]       by default with the password that the user has now
+//! by NAME cert=MS                   with the certificate that was issued at that time
+//!
+//! access on | off
+//! access add NAME, password NAME, remove NAME
+//! access role ROLE, remove-role ROLE, give NAME ROLE, take NAME ROLE
+//! access allow ROLE PREFIX [read=] [write=], disallow ROLE PREFIX
+//! access revoke NAME MS, revoke-all NAME
+//! access restore NAME               from a backup in which the user has no roles, and nothing is revoked
+//! ```
+
+use quorate_golden_scripts::{Args, ScriptResult};
+use quorate_protocol::access::{
+    AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Serial, SystemKey,
+    User, encode,
+};
+use quorate_protocol::command::Range;
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::time::Timestamp;
+
+use crate::Store;
+
+/// The store never looks into a password, so one serves for all.
+const PASSWORD: Password = Password { salt: ClusterId(7), hash: PasswordHash([7; 32]) };
+
+pub(super) fn name(args: &mut Args<'_>) -> ScriptResult<Name> {
+    Ok(args.word().ok_or("no name")?.parse()?)
+}
+
+fn prefix(args: &mut Args<'_>) -> ScriptResult<Range> {
+    Ok(Range::prefix(&args.word().ok_or("no prefix")?.into()))
+}
+
+fn serial(issued: u64) -> Serial {
+    Serial::new(Timestamp(issued), [0; 16])
+}
+
+pub(super) fn author(args: &mut Args<'_>, store: &Store) -> ScriptResult<Author> {
+    let who = match args.word().ok_or("by whom?")? {
+        "machine" => Principal::Machine,
+        "unknown" => Principal::Unknown,
+        "stranger" => Principal::Stranger,
+        name => {
+            let name = name.parse()?;
+            let current = store.user(&name).unwrap_or_default().password_set_at;
+            let proof = match args.key("cert")? {
+                Some(issued) => Proof::Certificate(serial(issued)),
+                None => Proof::Password(args.key("password")?.unwrap_or(current)),
+            };
+            Principal::user(name, proof)
+        }
+    };
+    Ok(Author { who, via_gateway: args.flag("gateway") })
+}
+
+pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<AccessChange> {
+    let password = Some(PASSWORD);
+    Ok(match args.word().ok_or("change what?")? {
+        word @ ("on" | "off") => AccessChange::Switch { on: word == "on" },
+        "add" => AccessChange::AddUser { user: name(args)?, password },
+        "password" => AccessChange::SetPassword { user: name(args)?, password },
+        "remove" => AccessChange::RemoveUser { user: name(args)?, now },
+        "role" => AccessChange::AddRole { role: name(args)? },
+        "remove-role" => AccessChange::RemoveRole { role: name(args)? },
+        word @ ("give" | "take") => {
+            AccessChange::SetRole { user: name(args)?, role: name(args)?, has: word == "give" }
+        }
+        "allow" => {
+            let (read, write) = (args.flag("read"), args.flag("write"));
+            let role = name(args)?;
+            AccessChange::Allow { role, grant: Grant { keys: prefix(args)?, read, write } }
+        }
+        "disallow" => AccessChange::Disallow { role: name(args)?, keys: prefix(args)? },
+        "revoke" => AccessChange::Revoke { user: name(args)?, serial: serial(args.take()?) },
+        "revoke-all" => AccessChange::RevokeAll { user: name(args)?, now },
+        "restore" => AccessChange::Restore {
+            key: SystemKey::User(name(args)?).key(),
+            value: encode(&User { password, ..User::default() }),
+        },
+        other => return Err(format!("no change {other}").into()),
+    })
+}

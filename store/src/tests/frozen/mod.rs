@@ -1,0 +1,145 @@
+//! The frozen logs: for each version of the rules, encoded entries with their results and fingerprints.
+//!
+//! ```text
+//! rules-1.txt    the limits that decide answers, then one line for each entry: FRAME RESULT FINGERPRINT
+//! ```
+//!
+//! The test reads only that file, so no change of a script or of an encoding can hide a change of `apply`. A log is made
+//! from the script [`SOURCE`], which also says in words what each entry does.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+
+use quorate_protocol::access::{AccessChange, AccessError, GRANTS_MAX, ROLES_MAX, SERIALS_MAX};
+use quorate_protocol::command::{
+    ANSWER_BYTES_MAX, Answer, Command, CommandError, LEASES_OF_USER_MAX, RULES, SCANNED_BYTES_MAX,
+};
+use quorate_protocol::entry::{Entry, decode_frames};
+
+use super::script::Runner;
+use crate::cost::scan;
+use crate::{ApplyResult, SessionLimits, Store};
+
+const SOURCE: &str =
+    concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts/the_frozen_log_has_every_command");
+
+/// Those of the script: so small that a short log reaches them.
+const LIMITS: SessionLimits = SessionLimits { sessions: 3, answer_bytes: 3_000 };
+
+const RULE: &str = "\
+What `apply` does has changed, or the encoding of an entry. In a rolling upgrade, old and new nodes would then make \
+different states of the same log, and acknowledged writes would be lost.
+From 1.0 on: keep the old behaviour, and put the new one under a new version of the rules (`RULES`, `Store::rules`).
+Until 1.0: if the change is meant, renew the log in the same commit, with `RENEW_FROZEN_LOG=1 cargo test -p \
+quorate-store frozen`.";
+
+fn path(version: u32) -> String {
+    format!("{}/src/tests/frozen/rules-{version}.txt", env!("CARGO_MANIFEST_DIR"))
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        write!(text, "{byte:02x}").unwrap();
+        text
+    })
+}
+
+/// The limits that a short log cannot reach.
+fn limits() -> String {
+    let SessionLimits { sessions, answer_bytes } = SessionLimits::default();
+    let scans = [SCANNED_BYTES_MAX, scan::NEXT_KEY, scan::LINK, scan::RECORD, scan::PAGE];
+    let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
+    format!(
+        "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
+         scans {scans:?} access {access:?}"
+    )
+}
+
+/// Applies an entry, and returns its result and the fingerprint. The wording of an error is no part of the rules.
+fn outcome(store: &mut Store, entry: Entry) -> String {
+    let index = entry.id.index;
+    let result = match store.apply(entry).expect("one slice is enough") {
+        ApplyResult::Answer(stored) => match stored.answer {
+            Answer::Failed(CommandError::Access(AccessError::Invalid(_))) => "invalid".to_owned(),
+            _ => hex(&postcard::to_stdvec(&stored).unwrap()),
+        },
+        ApplyResult::Expired { now } => format!("expired-{now}"),
+        ApplyResult::Outdated => "outdated".to_owned(),
+        ApplyResult::Denied(_) => "denied".to_owned(),
+    };
+    format!("{result} {}", store.fingerprint_at(index).unwrap())
+}
+
+/// The entry of a line, and the outcome that it must have.
+fn decode(line: &str) -> (Entry, &str) {
+    let (frame, outcome) = line.split_once(' ').expect("a line has an outcome");
+    let byte = |at| u8::from_str_radix(&frame[at..at + 2], 16).expect("a frame is hexadecimal");
+    let bytes: Vec<u8> = (0..frame.len()).step_by(2).map(byte).collect();
+    let frame = decode_frames(&bytes).next().expect("a line has a frame");
+    (frame.unwrap_or_else(|why| panic!("{why}\n{RULE}")).entry, outcome)
+}
+
+fn renew() {
+    let mut runner = Runner::default();
+    let source = std::fs::read_to_string(SOURCE).expect("the script is there");
+    goldenscript::generate(&mut runner, &source).expect("the script can be run");
+    let mut store = Store::with_limits(LIMITS);
+    let mut text = limits() + "\n";
+    for entry in runner.log {
+        let mut frame = bytes::BytesMut::new();
+        entry.encode(&mut frame);
+        writeln!(text, "{} {}", hex(&frame), outcome(&mut store, entry)).unwrap();
+    }
+    std::fs::write(path(RULES), text).unwrap();
+}
+
+/// How many kinds [`kinds`] tells apart.
+const KINDS: usize = 18;
+
+/// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
+fn kinds(command: &Command) -> Vec<usize> {
+    let of_change = |change: &AccessChange| match change {
+        AccessChange::Switch { .. } => 6,
+        AccessChange::AddUser { .. } => 7,
+        AccessChange::SetPassword { .. } => 8,
+        AccessChange::RemoveUser { .. } => 9,
+        AccessChange::SetRole { .. } => 10,
+        AccessChange::AddRole { .. } => 11,
+        AccessChange::Allow { .. } => 12,
+        AccessChange::Disallow { .. } => 13,
+        AccessChange::RemoveRole { .. } => 14,
+        AccessChange::Revoke { .. } => 15,
+        AccessChange::RevokeAll { .. } => 16,
+        AccessChange::Restore { .. } => 17,
+    };
+    match command {
+        Command::Barrier(_) => vec![0],
+        Command::Txn(_) => vec![1],
+        Command::Grant { .. } => vec![2],
+        Command::Revoke { .. } => vec![3],
+        Command::Compact { .. } => vec![4],
+        Command::RaiseRules { .. } => vec![5],
+        Command::Access(changes) => changes.iter().map(of_change).collect(),
+    }
+}
+
+#[test]
+fn apply_does_what_it_did_when_its_rules_were_frozen() {
+    // Not `UPDATE_GOLDENFILES`: this must never happen along the way.
+    if std::env::var_os("RENEW_FROZEN_LOG").is_some() {
+        renew();
+    }
+    let mut seen = BTreeSet::new();
+    for version in 1..=RULES {
+        let text = std::fs::read_to_string(path(version)).expect("each version has a frozen log");
+        let mut lines = text.lines();
+        assert_eq!(lines.next(), Some(&*limits()), "a limit of version {version}\n{RULE}");
+        let mut store = Store::with_limits(LIMITS);
+        for (entry, frozen) in lines.map(decode) {
+            seen.extend(kinds(&entry.command));
+            let found = outcome(&mut store, entry.clone());
+            assert_eq!(found, frozen, "version {version}, {entry:?}\n{RULE}");
+        }
+    }
+    assert_eq!(seen, (0..KINDS).collect(), "a kind of command is in no frozen log");
+}

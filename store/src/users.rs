@@ -1,0 +1,303 @@
+//! Changes of system keys: users, roles, the switch of access control, and the version of the rules.
+//!
+//! All changes of a command are first made to a draft. Only if each is valid is the draft written, in one revision.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_protocol::access::{
+    AccessChange, AccessError, GRANTS_MAX, Grant, Name, Password, ROLES_MAX, ROOT, Role,
+    SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER, User, encode,
+};
+use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
+use quorate_protocol::exact;
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::time::Timestamp;
+use serde::de::DeserializeOwned;
+
+use crate::Store;
+use crate::changes::Origin;
+use crate::record::Record;
+
+/// The new value of each key; `None` deletes it.
+type Writes = BTreeMap<Key, Option<Value>>;
+
+impl Store {
+    pub(crate) fn change_access(&mut self, changes: Vec<AccessChange>, origin: &Origin) -> Answer {
+        let mut draft = Draft { store: self, time: origin.time, writes: Writes::new() };
+        let outcome = changes.into_iter().try_for_each(|change| draft.change(change));
+        match outcome.and_then(|()| draft.finish()) {
+            Ok(writes) => self.write_system(writes, origin),
+            Err(error) => Answer::Failed(CommandError::Access(error)),
+        }
+    }
+
+    /// The version of the rules that this state follows.
+    #[must_use]
+    pub fn rules(&self) -> u32 {
+        self.system(&SystemKey::Rules).unwrap_or(1)
+    }
+
+    pub(crate) fn raise_rules(&mut self, to: u32, origin: &Origin) -> Answer {
+        let raised = (to > self.rules()).then(|| (SystemKey::Rules.key(), Some(encode(&to))));
+        self.write_system(raised.into_iter().collect(), origin)
+    }
+
+    fn write_system(&mut self, writes: Writes, origin: &Origin) -> Answer {
+        let first = self.changes.next_seq();
+        for (key, value) in writes {
+            let before = self.records.get(&key).map(Arc::as_ref);
+            if before.map(|record| &record.value) == value.as_ref() {
+                continue;
+            }
+            let at = (self.revision.next(), self.changes.next_seq(), origin.time);
+            let after = value.map(|it| Arc::new(Record::new(&key, it, LeaseId::NONE, before, at)));
+            let before = self.records.set(&key, after.clone());
+            self.note_change(key, before, after, origin);
+        }
+        if self.changes.next_seq() > first {
+            self.revision = self.revision.next();
+            self.access_changed = self.revision;
+        }
+        Answer::Txn(TxnResult { revision: self.revision, succeeded: true, results: Vec::new() })
+    }
+}
+
+/// The system keys as the changes so far leave them.
+struct Draft<'a> {
+    store: &'a Store,
+    time: Timestamp,
+    writes: Writes,
+}
+
+impl Draft<'_> {
+    fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
+        match change {
+            AccessChange::Switch { on } => {
+                self.writes.insert(SystemKey::Switch.key(), on.then(Value::default));
+            }
+            AccessChange::AddUser { user: name, password } => {
+                let old = self.record_of(&name);
+                if !old.is_removed {
+                    return Err(AccessError::UserExists(name));
+                }
+                self.set_password(name, User { is_removed: false, ..old }, password);
+            }
+            AccessChange::SetPassword { user: name, password } => {
+                let user = self.user(&name)?;
+                self.set_password(name, user, password);
+            }
+            AccessChange::RemoveUser { user, now } => self.remove_user(user, now)?,
+            AccessChange::SetRole { user, role, has } => self.set_role(user, role, has)?,
+            AccessChange::AddRole { role } => match self.role(&role) {
+                Ok(_) => return Err(AccessError::RoleExists(role)),
+                Err(_) => self.put_role(role, &Role::default()),
+            },
+            AccessChange::Allow { role, grant } => self.allow(role, grant)?,
+            AccessChange::Disallow { role: name, keys } => {
+                let mut role = self.role(&name)?;
+                let at = role.grants.iter().position(|grant| grant.keys == keys);
+                role.grants.remove(at.ok_or_else(|| AccessError::NoGrant(name.clone()))?);
+                self.put_role(name, &role);
+            }
+            AccessChange::RemoveRole { role } => self.remove_role(role)?,
+            AccessChange::Revoke { user, .. } | AccessChange::RevokeAll { user, .. }
+                if user.is_root() =>
+            {
+                return Err(invalid(
+                    "the servers revoke certificates of root, one by one: name its directory or serial",
+                ));
+            }
+            AccessChange::Revoke { user: name, serial } => {
+                let mut user = self.record_of(&name);
+                revoke(&mut user, serial)?;
+                self.put_user(name, &user);
+            }
+            AccessChange::RevokeAll { user: name, now } => {
+                let mut user = self.record_of(&name);
+                revoke_before(&mut user, now.max(self.time));
+                self.put_user(name, &user);
+            }
+            AccessChange::Restore { key, value } => self.restore(&key, &value)?,
+        }
+        Ok(())
+    }
+
+    /// The writes, unless they leave access control without an administrator.
+    fn finish(self) -> Result<Writes, AccessError> {
+        let is_on = self.get::<()>(&SystemKey::Switch).is_some();
+        if is_on && self.user(&Name::root()).is_err() {
+            return Err(match self.store.access_is_on() {
+                true => invalid(format!(
+                    "{ROOT} is the administrator; first run `quorate auth disable`"
+                )),
+                false => AccessError::NoRoot,
+            });
+        }
+        Ok(self.writes)
+    }
+
+    fn set_password(&mut self, name: Name, user: User, password: Option<Password>) {
+        let password_set_at = self.store.revision.next();
+        self.put_user(name, &User { password, password_set_at, ..user });
+    }
+
+    fn remove_user(&mut self, name: Name, now: Timestamp) -> Result<(), AccessError> {
+        let User { revoked_before, revoked, .. } = self.user(&name)?;
+        let mut left = User { revoked_before, revoked, ..User::absent() };
+        // The servers would not know of it, so the certificates of root are revoked there.
+        if !name.is_root() {
+            revoke_before(&mut left, now.max(self.time));
+        }
+        self.put_user(name, &left);
+        Ok(())
+    }
+
+    fn set_role(&mut self, name: Name, role: Name, has: bool) -> Result<(), AccessError> {
+        let mut user = self.user(&name)?;
+        match (user.roles.binary_search(&role), has) {
+            (Ok(_), true) => {}
+            (Ok(at), false) => drop(user.roles.remove(at)),
+            (Err(_), false) => return Err(AccessError::RoleNotHeld(role)),
+            (Err(_), true) if user.roles.len() >= ROLES_MAX => {
+                return Err(invalid(format!("a user has at most {ROLES_MAX} roles")));
+            }
+            (Err(at), true) => {
+                // The role root needs no prefixes, so it need not exist.
+                if !role.is_root() {
+                    self.role(&role)?;
+                }
+                user.roles.insert(at, role);
+            }
+        }
+        self.put_user(name, &user);
+        Ok(())
+    }
+
+    fn allow(&mut self, name: Name, grant: Grant) -> Result<(), AccessError> {
+        let mut role = self.role(&name)?;
+        check_grant(&grant)?;
+        role.grants.retain(|it| it.keys != grant.keys);
+        if role.grants.len() >= GRANTS_MAX {
+            return Err(invalid(format!("a role has at most {GRANTS_MAX} key ranges")));
+        }
+        role.grants.push(grant);
+        self.put_role(name, &role);
+        Ok(())
+    }
+
+    fn remove_role(&mut self, role: Name) -> Result<(), AccessError> {
+        self.role(&role)?;
+        let users = SystemKey::users();
+        let stored = self.store.records.range(&users).map(|(key, _)| key);
+        let drafted = self.writes.range::<Key, _>(users.bounds()).map(|(key, _)| key);
+        let keys: Vec<_> = stored.chain(drafted).filter_map(SystemKey::of).collect();
+        for key in keys {
+            let Some(mut user) = self.get::<User>(&key) else { continue };
+            if let Ok(at) = user.roles.binary_search(&role) {
+                user.roles.remove(at);
+                self.writes.insert(key.key(), Some(encode(&user)));
+            }
+        }
+        self.writes.insert(SystemKey::Role(role).key(), None);
+        Ok(())
+    }
+
+    fn restore(&mut self, key: &Key, value: &Value) -> Result<(), AccessError> {
+        let damaged = || invalid(format!("the backup has an invalid record for {key}"));
+        match SystemKey::of(key).ok_or_else(damaged)? {
+            SystemKey::Switch => return self.change(AccessChange::Switch { on: true }),
+            SystemKey::Rules => return Err(damaged()),
+            SystemKey::Role(name) => {
+                let role: Role = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
+                role.grants.iter().try_for_each(check_grant)?;
+                self.put_role(name, &role);
+            }
+            SystemKey::User(name) => {
+                let mut user: User = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
+                user.roles.sort();
+                user.roles.dedup();
+                let old = self.record_of(&name);
+                revoke_before(&mut user, old.revoked_before);
+                old.revoked.into_iter().try_for_each(|serial| revoke(&mut user, serial))?;
+                let password = user.password;
+                self.set_password(name, user, password);
+            }
+        }
+        Ok(())
+    }
+
+    fn get<T: DeserializeOwned>(&self, key: &SystemKey) -> Option<T> {
+        match self.writes.get(&key.key()) {
+            Some(drafted) => exact::decode(drafted.as_ref()?.as_bytes()),
+            None => self.store.system(key),
+        }
+    }
+
+    /// The record of a name, whether it is a user or not.
+    fn record_of(&self, name: &Name) -> User {
+        self.get(&SystemKey::User(name.clone())).unwrap_or_else(User::absent)
+    }
+
+    fn user(&self, name: &Name) -> Result<User, AccessError> {
+        let user = self.record_of(name);
+        if user.is_removed { Err(AccessError::NoUser(name.clone())) } else { Ok(user) }
+    }
+
+    fn role(&self, name: &Name) -> Result<Role, AccessError> {
+        self.get(&SystemKey::Role(name.clone())).ok_or_else(|| AccessError::NoRole(name.clone()))
+    }
+
+    fn put_user(&mut self, name: Name, user: &User) {
+        self.writes.insert(SystemKey::User(name).key(), Some(encode(user)));
+    }
+
+    fn put_role(&mut self, name: Name, role: &Role) {
+        self.writes.insert(SystemKey::Role(name).key(), Some(encode(role)));
+    }
+}
+
+fn revoke(user: &mut User, serial: Serial) -> Result<(), AccessError> {
+    if serial.issued() < user.revoked_before || user.revoked.contains(&serial) {
+        return Ok(());
+    }
+    if user.revoked.len() >= SERIALS_MAX {
+        return Err(invalid(format!(
+            "{SERIALS_MAX} certificates of this user are revoked; revoke all of them with --all-of USER"
+        )));
+    }
+    user.revoked.push(serial);
+    Ok(())
+}
+
+fn revoke_before(user: &mut User, time: Timestamp) {
+    user.revoked_before = user.revoked_before.max(time);
+    user.revoked.retain(|serial| serial.issued() >= user.revoked_before);
+}
+
+/// The longest key or prefix of a grant. Each check of a right decodes the user's roles.
+const GRANT_BYTES_MAX: usize = 1 << 10;
+
+fn check_grant(grant: &Grant) -> Result<(), AccessError> {
+    let first = grant.keys.first();
+    if first.is_system() || !(grant.read || grant.write) {
+        return Err(invalid("a grant needs a right, and keys that are no system keys"));
+    }
+    if grant.keys.bytes() > 2 * GRANT_BYTES_MAX {
+        return Err(invalid(format!("a prefix has at most {GRANT_BYTES_MAX} bytes")));
+    }
+    let text = String::from_utf8_lossy(first.as_bytes());
+    let is_span = matches!(grant.keys, Range::Span(..));
+    let runs_on = |rest: &str| rest.bytes().next().map_or(is_span, Name::may_contain);
+    if text.split(USER_PLACEHOLDER).skip(1).any(runs_on) {
+        return Err(invalid(format!(
+            "put a separator such as / after {USER_PLACEHOLDER}, or the user ann would get the keys of anna"
+        )));
+    }
+    Ok(())
+}
+
+fn invalid(why: impl Into<String>) -> AccessError {
+    AccessError::Invalid(why.into())
+}

@@ -1,0 +1,181 @@
+//! Nothing is written after the right to it has ended, and nobody sees what was written after that. No entry is
+//! denied while its author has the right.
+//!
+//! This works out the rights itself, from the administrator's commands in the log. It never asks the store for them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof};
+use quorate_protocol::command::{Answer, Command, Operation, Range, Txn};
+use quorate_protocol::entry::Entry;
+use quorate_protocol::ids::{Index, Revision};
+use quorate_store::ApplyResult;
+
+use super::FirstViolation;
+use crate::figures::Figures;
+
+/// A right that a request needs.
+#[derive(Clone, Debug)]
+enum Need {
+    Read(Range),
+    Write(Range),
+    /// The right to write any key at all.
+    Lease,
+}
+
+/// Who may do what, from one entry on.
+#[derive(Clone, Debug, Default)]
+struct Rules {
+    index: Index,
+    revision: Revision,
+    is_on: bool,
+    /// The only valid login of each user.
+    logins: BTreeMap<Name, Proof>,
+    /// Pairs of a user and a role.
+    held: BTreeSet<(Name, Name)>,
+    /// A simulated role has one grant at most.
+    grants: BTreeMap<Name, Grant>,
+}
+
+impl Rules {
+    fn change(&mut self, change: AccessChange) {
+        match change {
+            AccessChange::Switch { on } => self.is_on = on,
+            AccessChange::AddUser { user, .. } | AccessChange::SetPassword { user, .. } => {
+                self.logins.insert(user, Proof::Password(self.revision));
+            }
+            AccessChange::RemoveUser { user, .. } => {
+                self.logins.remove(&user);
+                self.held.retain(|(holder, _)| *holder != user);
+            }
+            AccessChange::SetRole { user, role, has: true } => drop(self.held.insert((user, role))),
+            AccessChange::SetRole { user, role, .. } => drop(self.held.remove(&(user, role))),
+            AccessChange::AddRole { .. } => {}
+            AccessChange::Allow { role, grant } => drop(self.grants.insert(role, grant)),
+            AccessChange::Disallow { role, .. } => drop(self.grants.remove(&role)),
+            other => unreachable!("the administrator does not {other}"),
+        }
+    }
+
+    fn allow(&self, who: &Principal, needs: &[Need]) -> bool {
+        let Principal::User(user) = who else { return *who == Principal::Machine || !self.is_on };
+        let roles = self.held.iter().filter(|(holder, _)| *holder == user.name);
+        let grants: Vec<_> = roles.filter_map(|(_, role)| self.grants.get(role)).collect();
+        // No range of a client reaches beyond the grant in which it begins.
+        let is_met = |need: &Need| {
+            grants.iter().any(|grant| match need {
+                Need::Read(range) => grant.read && grant.keys.contains(range.first()),
+                Need::Write(range) => grant.write && grant.keys.contains(range.first()),
+                Need::Lease => grant.write,
+            })
+        };
+        self.logins.get(&user.name) == Some(&user.proof)
+            && (!self.is_on || needs.iter().all(is_met))
+    }
+}
+
+/// What a client was shown.
+#[derive(Debug)]
+enum Shown {
+    /// The state right after this entry.
+    State(Index),
+    /// Changes up to this revision, when no node had applied more than this entry.
+    Changes(Revision, Index),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Rights {
+    pub(super) wrong: FirstViolation,
+    shown: Vec<(Principal, Vec<Need>, Shown)>,
+}
+
+impl Rights {
+    /// A read was answered right after this entry.
+    pub(crate) fn read(&mut self, who: Principal, txn: &Txn, applied: Index) {
+        self.shown.push((who, needs_of(txn), Shown::State(applied)));
+    }
+
+    /// A watch delivered changes up to `last`. No node has applied more than `newest`.
+    pub(crate) fn watched(&mut self, who: Principal, range: Range, last: Revision, newest: Index) {
+        self.shown.push((who, vec![Need::Read(range)], Shown::Changes(last, newest)));
+    }
+
+    pub(super) fn end<'a>(
+        &mut self,
+        log: impl Iterator<Item = (&'a Entry, &'a ApplyResult)>,
+        figures: &mut Figures,
+    ) {
+        let (mut rules, mut history) = (Rules::default(), Vec::new());
+        for (entry, result) in log {
+            let answer = self.check_entry(&rules, entry, result, figures);
+            if let (Command::Access(changes), Some(Answer::Txn(done))) = (&entry.command, answer) {
+                figures.count("rights changed");
+                history.push(rules.clone());
+                (rules.index, rules.revision) = (entry.id.index, done.revision);
+                changes.iter().cloned().for_each(|change| rules.change(change));
+            }
+        }
+        history.push(rules);
+        let at = |index: Index| history.partition_point(|rules| rules.index <= index) - 1;
+        for (who, needs, shown) in &self.shown {
+            let (first, last) = match *shown {
+                Shown::State(applied) => (at(applied), at(applied)),
+                // Whoever gets a right back may see what was written meanwhile.
+                Shown::Changes(revision, newest) => {
+                    (history.partition_point(|rules| rules.revision < revision) - 1, at(newest))
+                }
+            };
+            let candidates = &history[first..=last];
+            self.wrong.unless(candidates.iter().any(|rules| rules.allow(who, needs)), || {
+                format!("{who:?} was shown {shown:?}, without {needs:?} in {candidates:?}")
+            });
+            if who.name().is_some() {
+                figures.count("rights of a reader checked");
+            }
+        }
+    }
+
+    /// Returns the answer, if this entry was executed.
+    fn check_entry<'a>(
+        &mut self,
+        rules: &Rules,
+        entry: &Entry,
+        result: &'a ApplyResult,
+        figures: &mut Figures,
+    ) -> Option<&'a Answer> {
+        let answer = match result {
+            ApplyResult::Answer(stored) if stored.entry_id == entry.id => Some(&stored.answer),
+            ApplyResult::Denied(_) => None,
+            // A retry gets the answer of its first attempt, whatever has changed since.
+            _ => return None,
+        };
+        let needs = match &entry.command {
+            Command::Txn(txn) => needs_of(txn),
+            _ => vec![Need::Lease],
+        };
+        self.wrong.unless(rules.allow(&entry.author.who, &needs) == answer.is_some(), || {
+            format!("{entry:?} gave {result:?} under {rules:?}")
+        });
+        if answer.is_none() {
+            figures.count("denied when applied");
+        } else if entry.author.who.name().is_some() {
+            figures.count("rights of a writer checked");
+        }
+        answer
+    }
+}
+
+fn needs_of(txn: &Txn) -> Vec<Need> {
+    let mut needs: Vec<_> = txn.compares.iter().map(|it| Need::Read(it.range.clone())).collect();
+    for operation in txn.then.iter().chain(&txn.otherwise) {
+        let (range, reads, writes) = match operation {
+            Operation::Get(get) => (get.range.clone(), true, false),
+            Operation::Put(put) => (Range::Key(put.key.clone()), put.previous, true),
+            Operation::Delete(delete) => (delete.range.clone(), delete.previous, true),
+            other => unreachable!("no client sends {other:?}"),
+        };
+        needs.extend(reads.then(|| Need::Read(range.clone())));
+        needs.extend(writes.then_some(Need::Write(range)));
+    }
+    needs
+}

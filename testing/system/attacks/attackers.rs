@@ -1,0 +1,179 @@
+//! The attacks. Each goes on until it is dropped, and ignores what it is told.
+
+use std::future::pending;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{LocalBoxFuture, join_all};
+use quorate_client::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
+use quorate_client::{ChangeOptions, Client, Credentials, LeaseId, ReadOptions, Revision};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::ClientId;
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
+use quorate_protocol::time::Millis;
+use quorate_transport::{KnownCluster, Link, Service};
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use crate::process::TIMEOUT;
+use crate::web;
+
+/// Bob's lease. All keys below app/many/ are attached to it.
+pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
+
+/// The addresses of a machine, and what the attackers hold.
+pub(crate) struct Target {
+    pub(crate) server: String,
+    pub(crate) node: String,
+    pub(crate) http: String,
+    pub(crate) etcd: String,
+    pub(crate) alice: Credentials,
+    /// Her token for the etcd port.
+    pub(crate) carol: String,
+}
+
+type Attack = fn(Target) -> LocalBoxFuture<'static, ()>;
+
+pub(crate) const ATTACKS: [(&str, Attack); 10] = [
+    ("none", |_| pending().boxed_local()),
+    ("wrong-logins", |it| wrong_logins(it).boxed_local()),
+    ("strangers-bodies", |it| strangers_bodies(it).boxed_local()),
+    ("waiting-reads", |it| waiting_reads(it).boxed_local()),
+    ("unread-responses", |it| unread_responses(it).boxed_local()),
+    ("stored-answers", |it| stored_answers(it).boxed_local()),
+    ("range-conditions", |it| range_conditions(it).boxed_local()),
+    ("large-conditions", |it| large_conditions(it).boxed_local()),
+    ("denied-revokes", |it| denied_revokes(it).boxed_local()),
+    ("leases", |it| leases(it).boxed_local()),
+];
+
+/// Runs `step` again and again, so many times at once. It gets a number that no other step gets.
+async fn flood(at_once: u64, step: impl AsyncFn(u64)) {
+    let lane = async |first: u64| {
+        for round in 0.. {
+            step(first + round * at_once).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    join_all((0..at_once).map(lane)).await;
+}
+
+impl Target {
+    async fn alice(&self) -> Client {
+        Client::connect_as([&self.server], self.alice.clone()).await.unwrap()
+    }
+
+    /// Sends a request to the etcd port, on a new connection.
+    async fn post(&self, path: &str, token: &str, body: &Value) -> Option<TcpStream> {
+        let body = body.to_string();
+        let request = format!(
+            "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+             Content-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        let mut stream = TcpStream::connect(&self.etcd).await.ok()?;
+        stream.write_all(request.as_bytes()).await.ok()?;
+        Some(stream)
+    }
+}
+
+async fn wrong_logins(target: Target) {
+    let login = json!({ "name": "carol", "password": "wrong" });
+    let guess = async |_| {
+        if let Some(mut stream) = target.post("auth/authenticate", "", &login).await {
+            drop(stream.read_u8().await);
+        }
+    };
+    flood(1_500, guess).await;
+}
+
+/// Large bodies without a login, while idle connections fill both ports.
+async fn strangers_bodies(target: Target) {
+    let mut idle = Vec::new();
+    for (address, count) in [(&target.http, 300), (&target.etcd, 2_100)] {
+        for _ in 0..count {
+            idle.push(TcpStream::connect(address).await);
+        }
+    }
+    let put = json!({ "key": "aw==", "value": "A".repeat(3 << 20) });
+    flood(16, async |_| drop(target.post("kv/put", "", &put).await)).await;
+}
+
+async fn waiting_reads(target: Target) {
+    let known = KnownCluster::with_credentials(target.alice);
+    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
+    let wait = async |_| {
+        let link = Link::<KvRequest, KvResponse>::new(&target.node, Service::Kv, known.clone());
+        let request = || KvRequest::Read { read: read.clone(), user: None };
+        join_all((0..16).map(|_| link.call(request(), TIMEOUT))).await;
+    };
+    flood(600, wait).await;
+}
+
+async fn unread_responses(target: Target) {
+    let get = json!({ "request_range": web::key("app/large") });
+    let put = json!({ "request_put": web::key("app/hers") });
+    let txn = json!({ "success": [put, get, get, get, get] });
+    let ask = async |_| {
+        let _unread = target.post("kv/txn", &target.carol, &txn).await;
+        tokio::time::sleep(Duration::from_secs(10)).await;
+    };
+    flood(800, ask).await;
+}
+
+/// Each under a new client id, so that none confirms an answer.
+async fn stored_answers(target: Target) {
+    let alice = target.alice().await;
+    let token = alice.token(TIMEOUT).await.unwrap();
+    let ask = async |number: u64| {
+        let token = Token { client: ClientId(number.into()), ..token };
+        drop(alice.txn_with(Txn::get("app/large"), ChangeOptions::default().token(token)).await);
+    };
+    flood(128, ask).await;
+}
+
+fn conditions(range: Range, count: usize) -> Txn {
+    let target = Compared::Value("other".into());
+    let compare = Compare { range, relation: Relation::NotEqual, target };
+    Txn { compares: vec![compare; count], ..Txn::default() }
+}
+
+/// As changes and as reads.
+async fn range_conditions(target: Target) {
+    let (alice, txn) = (target.alice().await, conditions(Range::prefix(&"app/many/".into()), 500));
+    let ask = async |number: u64| match number % 2 {
+        0 => drop(alice.txn(txn.clone()).await),
+        _ => drop(alice.query(txn.clone(), ReadOptions::default()).await),
+    };
+    flood(128, ask).await;
+}
+
+/// Conditions on a value that is still small when they are ordered.
+async fn large_conditions(target: Target) {
+    let (alice, txn) = (target.alice().await, conditions(Range::Key("app/grows".into()), 60));
+    let race = async |_| {
+        drop(alice.delete("app/grows").await);
+        let put = alice.write("app/grows", vec![b'x'; 1 << 20]);
+        drop(tokio::join!(put, join_all((0..255).map(|_| alice.txn(txn.clone())))));
+    };
+    flood(1, race).await;
+}
+
+async fn denied_revokes(target: Target) {
+    let alice = target.alice().await;
+    flood(256, async |_| drop(alice.revoke(LARGE_LEASE).await)).await;
+}
+
+/// Makes as many as she may, and lists them.
+async fn leases(target: Target) {
+    let alice = target.alice().await;
+    let ask = async |number: u64| match number % 8 {
+        0 => drop(alice.leases(None, TIMEOUT).await),
+        _ => {
+            let grant = Command::Grant { lease: LeaseId(1_000 + number), ttl: Millis(3_600_000) };
+            drop(alice.command(grant, ChangeOptions::default()).await);
+        }
+    };
+    flood(256, ask).await;
+}

@@ -1,0 +1,149 @@
+//! A benchmark: what does an attack cost an honest neighbour?
+//!
+//! ```text
+//! cargo bench --bench attacks [-- NAME...]
+//! ```
+//!
+//! Three machines run on loopback, with TLS and users. Bob writes a small value every 10 ms, while alice, carol or a
+//! stranger attacks the coordinator's machine. The table has bob's errors and latencies, and the most that any machine
+//! grew. The last row is no attack: root deletes a million keys.
+
+#![allow(clippy::unwrap_used, reason = "it stops at the first surprise")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for people")]
+
+#[allow(dead_code, reason = "it is shared with the tests")]
+#[path = "../cluster/attacks/machine.rs"]
+mod machine;
+#[allow(dead_code, reason = "it is shared with the tests")]
+#[path = "../cluster/process.rs"]
+mod process;
+#[allow(dead_code, reason = "it is shared with the tests")]
+#[path = "../cluster/attacks/web.rs"]
+mod web;
+
+mod attackers;
+
+use std::time::{Duration, Instant};
+
+use quorate_client::command::{Command, Delete, Operation, Put, Range, Txn};
+use quorate_client::{ChangeOptions, Client, LeaseId};
+use quorate_protocol::rpc::kv::Role;
+use quorate_protocol::time::Millis;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::{Builder, Runtime};
+
+use self::attackers::{ATTACKS, LARGE_LEASE, Target};
+use self::machine::{Machine, PASSWORD};
+use self::process::{TIMEOUT, rss_anon_bytes};
+
+const ATTACK_LASTS: Duration = Duration::from_secs(30);
+const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+
+fn main() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+    let names: Vec<_> = std::env::args().skip(1).filter(|it| !it.starts_with('-')).collect();
+    runtime().block_on(run(|name| names.is_empty() || names.iter().any(|it| it == name)));
+}
+
+fn runtime() -> Runtime {
+    Builder::new_current_thread().enable_all().build().unwrap()
+}
+
+async fn run(is_chosen: impl Fn(&str) -> bool) {
+    let machines = start().await;
+    let (root, bob) = (machines[0].client("root").await, machines[0].client("bob").await);
+    bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
+    let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000) };
+    bob.command(grant, ChangeOptions::default()).await.unwrap();
+    fill(&bob, "app/many/", 100_000, LARGE_LEASE).await;
+
+    println!("| attack | writes | errors | p50 ms | p99 ms | longest ms | growth MiB |");
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
+    for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| is_chosen(name)) {
+        let target = target(&machines, &root).await;
+        let attacker = std::thread::spawn(move || {
+            let attack = async { tokio::time::timeout(ATTACK_LASTS, attack(target)).await };
+            runtime().block_on(attack).expect_err("an attack does not end by itself");
+        });
+        measure(name, &machines, &bob, || attacker.is_finished()).await;
+        attacker.join().unwrap();
+        // Nobody repairs anything, and the attacker is served again too.
+        machines[0].client("alice").await.write("app/after", name).await.unwrap();
+    }
+    if is_chosen("delete") {
+        fill(&root, "million/", 1_000_000, LeaseId::NONE).await;
+        let delete = Operation::Delete(Delete::of(Range::prefix(&"million/".into())));
+        let deleting = tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            assert_eq!(root.txn(Txn::of([delete])).await.unwrap().result.deleted(), 1_000_000);
+            tokio::time::sleep(Duration::from_secs(3)).await;
+        });
+        measure("delete", &machines, &bob, || deleting.is_finished()).await;
+        deleting.await.unwrap();
+    }
+}
+
+async fn start() -> [Machine; 3] {
+    let mut machines = Machine::with_tls(["first", "second", "third"]);
+    let cluster = machines.each_ref().map(|it| it.server.as_str()).join(",");
+    for machine in &mut machines {
+        machine.start(&cluster, &[]).await;
+    }
+    for machine in &machines {
+        machine.ready().await;
+    }
+    machines[0].add_users(&["--certificate"]);
+    machines[0].run_ok("root", &["user", "add", "carol"]);
+    machines[0].run_ok("root", &["user", "grant", "carol", "app"]);
+    machines
+}
+
+async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
+    for first in (0..keys).step_by(1_000) {
+        let put =
+            |n| Put { lease: Some(lease), ..Put::of(format!("{prefix}{n}").into(), "v".into()) };
+        let puts: Vec<_> = (first..first + 1_000).map(put).map(Operation::Put).collect();
+        client.txn(Txn::of(puts)).await.unwrap();
+    }
+}
+
+/// The coordinator's machine.
+async fn target(machines: &[Machine], root: &Client) -> Target {
+    for machine in machines {
+        if root.status_of(&machine.node, TIMEOUT).await.unwrap().role == Role::Coordinator {
+            return Target {
+                server: machine.server.clone(),
+                node: machine.node.clone(),
+                http: machine.http.clone(),
+                etcd: machine.etcd.clone(),
+                alice: machine.credentials("alice"),
+                carol: web::token(&machine.etcd, "carol", PASSWORD),
+            };
+        }
+    }
+    panic!("no machine coordinates");
+}
+
+/// Lets bob write until the attack is over, and prints a row. A write that is late counts from when it was due.
+async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl Fn() -> bool) {
+    let memory = || machines.iter().map(|machine| rss_anon_bytes(machine.pid()));
+    let before: Vec<_> = memory().collect();
+    let (mut writes, mut growth) = (tokio::task::JoinSet::new(), 0);
+    let mut ticks = tokio::time::interval(WRITE_INTERVAL);
+    while !is_over() {
+        let (due, bob): (Instant, _) = (ticks.tick().await.into_std(), bob.clone());
+        writes.spawn(async move { (bob.write("app/bob", "v").await.is_err(), due.elapsed()) });
+        if writes.len() % 10 == 0 {
+            let grown = memory().zip(&before).map(|(now, before)| now.saturating_sub(*before));
+            growth = grown.fold(growth, u64::max);
+        }
+    }
+    let mut writes = writes.join_all().await;
+    writes.sort_by_key(|(_, took)| *took);
+    let errors = writes.iter().filter(|(failed, _)| *failed).count();
+    let [p50, p99, longest] =
+        [50, 99, 100].map(|percent| writes[(writes.len() - 1) * percent / 100].1.as_millis());
+    let (count, growth) = (writes.len(), growth >> 20);
+    println!("| {name} | {count} | {errors} | {p50} | {p99} | {longest} | {growth} |");
+}

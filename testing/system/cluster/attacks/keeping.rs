@@ -1,0 +1,112 @@
+//! Users outlive a disaster, changes leave a trace, and files are private.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+
+use super::machine::{Machine, PASSWORD, stderr, succeeds};
+use super::web;
+use crate::alone;
+use crate::process::until;
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_rebuild_keeps_users_and_revoked_certificates() {
+    alone(async {
+        let mut machine = Machine::with_certificates().await;
+        machine.run_ok("root", &["write", "secret", "v"]);
+        machine.run_ok("first", &["certs", "revoke", "quorate-certs/root"]);
+        until("the node has it on disk", async || {
+            std::fs::metadata(machine.data().join("node/revoked")).map_err(|why| why.to_string())
+        })
+        .await;
+
+        machine.kill();
+        std::fs::remove_dir_all(machine.data().join("server")).unwrap();
+        machine.start(&machine.server.clone(), &[]).await;
+        until("the registry is rebuilt", async || {
+            let output = machine.command(Some("first"), &["rebuild", "--yes"]).output().unwrap();
+            if output.status.success() { Ok(()) } else { Err(stderr(&output)) }
+        })
+        .await;
+        machine.ready().await;
+
+        machine.run_ok("alice", &["write", "app/k", "v"]);
+        machine.refuses("alice", &["read", "secret"], "may not read");
+        machine.refuses("root", &["read", "secret"], "revoked");
+        assert_eq!(machine.run_ok("first", &["read", "secret"]), "v\n");
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
+    alone(async {
+        let old = Machine::with_passwords().await;
+        old.run_ok("root", &["txn", "write secret v", "write app/k v"]);
+        old.run_ok("root", &["settings", "set", "client_rate", "98765"]);
+        old.run_ok("root", &["backup", "all"]);
+
+        let new = Machine::plain().await;
+        succeeds(new.command(None, &["restore"]).arg(old.path("all")));
+        let anonymous = new.command(None, &["read", "app/k"]).output().unwrap();
+        assert!(stderr(&anonymous).contains("requires a login"), "{}", stderr(&anonymous));
+        // The passwords were salted by the old cluster.
+        assert_eq!(new.run_ok("alice", &["read", "app/k"]), "v\n");
+        web::token(&new.etcd, "alice", PASSWORD);
+        new.refuses("alice", &["read", "secret"], "may not read");
+        assert_eq!(new.run_ok("root", &["user", "list"]), old.run_ok("root", &["user", "list"]));
+        assert!(new.run_ok("root", &["settings"]).contains("98765"));
+    });
+}
+
+#[test]
+fn changes_of_users_roles_and_settings_are_in_the_audit_log() {
+    alone(async {
+        let machine = Machine::with_certificates().await;
+        machine.run_ok("root", &["settings", "set", "client_rate", "98765"]);
+        machine.run_ok("root", &["user", "remove", "bob"]);
+        machine.run_ok("root", &["auth", "disable"]);
+        for what in [
+            "turn access control on",
+            "add user alice",
+            "let role app read and write",
+            "give alice the role app",
+            "set client_rate to",
+            "remove user bob",
+            "turn access control off",
+        ] {
+            let words = ["quorate::audit", "user root", what];
+            let is_it = |line: &str| words.iter().all(|word| line.contains(word));
+            until(what, async || {
+                machine.log().lines().any(is_it).then_some(()).ok_or_else(String::new)
+            })
+            .await;
+        }
+    });
+}
+
+/// Checks that only the owner may use what is at and below `path`. Returns the number of files.
+fn private_files(path: &Path) -> usize {
+    let metadata = path.metadata().unwrap();
+    let mode = metadata.permissions().mode() & 0o777;
+    assert_eq!(mode, if metadata.is_dir() { 0o700 } else { 0o600 }, "{}: {mode:o}", path.display());
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.map(|entry| private_files(&entry.unwrap().path())).sum(),
+        Err(_) => 1,
+    }
+}
+
+#[test]
+fn only_their_owner_may_read_data_and_traces() {
+    alone(async {
+        let [mut machine] = Machine::with_tls(["first"]);
+        let has_traces = cfg!(feature = "trace");
+        machine.start_alone(if has_traces { &["--trace", "traces"] } else { &[] }).await;
+        machine.run_ok("root", &["write", "k", "v"]);
+        machine.kill();
+        assert!(private_files(&machine.data()) >= 3);
+        let traces = std::fs::read_dir(machine.path("traces")).into_iter().flatten();
+        let count: usize = traces.map(|entry| private_files(&entry.unwrap().path())).sum();
+        assert_eq!(count > 0, has_traces);
+    });
+}

@@ -1,0 +1,178 @@
+//! One user against the others.
+
+use std::rc::Rc;
+
+use quorate_client::command::{Command, Compare, Operation, Put, Range, Relation, Target, Txn};
+use quorate_client::{ChangeOptions, Denial, LeaseId, Revision, Value};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Role};
+use quorate_protocol::time::Millis;
+use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
+use quorate_transport::{KnownCluster, Link, Service};
+use tokio::task::JoinSet;
+
+use super::machine::{Machine, PASSWORD, denial};
+use super::web::{self, Connection};
+use crate::alone;
+use crate::process::{TIMEOUT, rss_anon_bytes};
+
+/// How much the memory of a machine may grow under an attack.
+const GROWTH_BYTES_MAX: u64 = 256 << 20;
+
+fn large_value() -> Value {
+    vec![b'x'; 1 << 20].into()
+}
+
+/// Opens more connections as alice than a node takes, each with a read that waits for a revision far ahead.
+async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
+    let known = KnownCluster::with_credentials(machine.credentials("alice"));
+    let read = Read { at_least: Revision(u64::MAX >> 1), ..Read::weak(Txn::get("app/k")) };
+    let mut waiting = JoinSet::new();
+    for _ in 0..CLIENT_CONNECTIONS_MAX + 20 {
+        let link = Link::<KvRequest, KvResponse>::new(&machine.node, Service::Kv, known.clone());
+        let (link, request) = (Rc::new(link), KvRequest::Read { read: read.clone(), user: None });
+        let reader = link.clone();
+        waiting.spawn_local(async move { drop(reader.call(request, 6 * TIMEOUT).await) });
+        // The read goes first, so after this answer it waits at the node. The last ones are turned away.
+        tokio::task::yield_now().await;
+        let _ = link.call(KvRequest::Status {}, TIMEOUT).await;
+    }
+    while waiting.try_join_next().is_some() {}
+    assert!(waiting.len() >= CLIENT_CONNECTIONS_MAX - 10, "only {} reads wait", waiting.len());
+    waiting
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
+    alone(async {
+        let mut machines = Machine::with_tls(["first", "second", "third"]);
+        let cluster = Machine::found(&mut machines).await;
+        let mut waiting = Vec::new();
+        for machine in &machines {
+            waiting.push(waiting_reads(machine).await);
+        }
+        let write = ["write", "app/k", "v", "--server", &cluster];
+        for user in ["bob", "root"] {
+            machines[0].run_ok(user, &write);
+        }
+        let root = machines[0].client("root").await;
+        let mut killed = 0;
+        for machine in &mut machines {
+            let status = root.status_of(&machine.node, TIMEOUT).await.unwrap();
+            if killed == 0 && status.role == Role::Coordinator {
+                machine.kill();
+                killed += 1;
+            }
+        }
+        assert_eq!(killed, 1);
+        machines[0].run_ok("bob", &write);
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
+    const COSTLY: usize = 100;
+    alone(async {
+        let machine = Machine::with_certificates().await;
+        let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
+        let puts = (0..1_000).flat_map(|n| Txn::put(format!("app/{n}"), "v").then);
+        bob.txn(Txn::of(puts.collect::<Vec<_>>())).await.unwrap();
+        let range = Range::prefix(&"app/".into());
+        let compare = Compare { range, relation: Relation::Greater, target: Target::Changes(0) };
+        let txn = Txn { compares: vec![compare; 100], ..Txn::get("app/k") };
+        let mut costly = JoinSet::new();
+        for _ in 0..COSTLY {
+            let (alice, txn) = (alice.clone(), txn.clone());
+            let options = ChangeOptions::default().timeout(6 * TIMEOUT);
+            costly.spawn_local(async move { alice.txn_with(txn, options).await.unwrap() });
+        }
+        // All of them are under way by now.
+        costly.join_next().await.unwrap().unwrap();
+        let written = bob.write("app/k", "v").await.unwrap();
+        let later = costly.join_all().await;
+        let overtaken =
+            later.iter().filter(|it| it.entry_id.index > written.entry_id.index).count();
+        assert!(overtaken > COSTLY / 2, "the write went before only {overtaken}");
+    });
+}
+
+#[test]
+fn a_lease_and_a_stored_answer_belong_to_one_user() {
+    alone(async {
+        let machine = Machine::with_certificates().await;
+        let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
+        let (lease, options) = (LeaseId(7), ChangeOptions::default());
+        bob.command(Command::Grant { lease, ttl: Millis(60_000) }, options).await.unwrap();
+        let attach = Put {
+            key: "app/k".into(),
+            value: Some("v".into()),
+            lease: Some(lease),
+            previous: false,
+        };
+        let attach = Txn::of([Operation::Put(attach)]);
+        bob.txn(attach.clone()).await.unwrap();
+
+        let denials = [
+            denial(alice.txn(attach).await),
+            denial(alice.revoke(lease).await),
+            denial(alice.keep_alive(lease, TIMEOUT).await),
+        ];
+        assert!(denials.iter().all(|it| matches!(it, Denial::NoRight { .. })), "{denials:?}");
+        assert_eq!(alice.leases(None, TIMEOUT).await.unwrap().len(), 0);
+        assert_eq!(bob.leases(None, TIMEOUT).await.unwrap().len(), 1);
+        bob.revoke(lease).await.unwrap();
+
+        let root = machine.client("root").await;
+        root.write("secret", "of root").await.unwrap();
+        let again = options.token(root.token(TIMEOUT).await.unwrap());
+        let answer = root.txn_with(Txn::get("secret"), again).await;
+        assert!(format!("{answer:?}").contains("of root"), "{answer:?}");
+        let stolen = alice.txn_with(Txn::get("app/k"), again).await;
+        assert!(!format!("{stolen:?}").contains("of root"), "{stolen:?}");
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
+    alone(async {
+        let machine = Machine::with_certificates().await;
+        machine.run_ok("root", &["settings", "set", "state_bytes_max", "16MiB"]);
+        let bob = machine.client("bob").await;
+        bob.write("app/large", large_value()).await.unwrap();
+        for _ in 0..200 {
+            // Each client has a session of its own, and none confirms that it got its answer.
+            machine.client("alice").await.txn(Txn::get("app/large")).await.unwrap();
+        }
+        bob.write("app/k", "v").await.unwrap();
+        let status = bob.status_of(&machine.node, TIMEOUT).await.unwrap();
+        assert!((32 << 20..80 << 20).contains(&status.memory.sessions), "{:?}", status.memory);
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        machine.client("bob").await.write("app/large", large_value()).await.unwrap();
+        let [alice, bob] = ["alice", "bob"].map(|user| web::token(&machine.etcd, user, PASSWORD));
+        let before = rss_anon_bytes(machine.pid());
+        let get = serde_json::json!({ "request_range": web::key("app/large") });
+        let put = serde_json::json!({ "request_put": web::key("app/hers") });
+        let txn = serde_json::json!({ "success": [put, get, get, get, get] });
+        let (mut unread, mut most) = (Vec::new(), before);
+        for _ in 0..30 {
+            for _ in 0..5 {
+                let mut connection = Connection::open(&machine.etcd);
+                connection.send_etcd("kv/txn", &alice, &txn);
+                unread.push(connection);
+            }
+            let (code, text) = web::etcd(&machine.etcd, "kv/put", &bob, &web::key("app/his"));
+            assert_eq!(code, 200, "{text}");
+            most = most.max(rss_anon_bytes(machine.pid()));
+        }
+        assert!(most - before < GROWTH_BYTES_MAX, "it grew by {} bytes", most - before);
+    });
+}

@@ -1,0 +1,143 @@
+//! What somebody without an account can do to the ports for HTTP and etcd.
+
+use std::net::TcpStream;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::json;
+
+use super::machine::{Machine, PASSWORD};
+use super::web::{self, Connection};
+use crate::alone;
+use crate::process::rss_anon_bytes;
+
+#[test]
+fn no_web_page_can_use_the_ports_on_loopback() {
+    alone(async {
+        let machine = Machine::plain().await;
+        let put = |method: &str, headers: &str| {
+            let mut connection = Connection::open(&machine.etcd);
+            connection.send(&format!("{method} /v3/kv/put"), headers, &web::key("k").to_string());
+            connection.response().0
+        };
+        for page in
+            ["Origin: http://evil.example\r\n", "Origin: null\r\n", "Host: evil.example\r\n"]
+        {
+            assert_eq!(put("POST", page), 403, "{page}");
+            assert_eq!(web::get(&machine.http, "/api/keys", page).0, 403, "{page}");
+        }
+        assert_eq!(put("POST", "Content-Type: text/plain\r\n"), 400);
+        assert_eq!(put("GET", ""), 400);
+        assert_eq!(machine.command(None, &["read", "k"]).output().unwrap().status.code(), Some(1));
+
+        // As `curl -d` sends it.
+        assert_eq!(put("POST", "Content-Type: application/x-www-form-urlencoded\r\n"), 200);
+        assert_eq!(web::get(&machine.http, "/api/keys", "Origin: http://localhost\r\n").0, 200);
+        let (_, page) = web::get(&machine.http, "/", "");
+        assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
+    });
+}
+
+#[test]
+fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
+    alone(async {
+        let machine = Machine::plain().await;
+        let call = |path, token: &str, body| web::etcd(&machine.etcd, path, token, &body);
+        let (_, early) = call("auth/enable", "", json!({}));
+        assert!(early.contains("root user does not exist"), "{early}");
+        for (path, body) in [
+            ("auth/user/add", json!({ "name": "root", "password": PASSWORD })),
+            ("auth/user/grant", json!({ "user": "root", "role": "root" })),
+            ("kv/put", web::key("k")),
+            ("auth/enable", json!({})),
+        ] {
+            let (code, text) = call(path, "", body);
+            assert_eq!(code, 200, "{path}: {text}");
+        }
+        for (path, body) in [("kv/put", web::key("k")), ("auth/disable", json!({}))] {
+            let (_, text) = call(path, "", body);
+            assert!(text.contains("user name is empty"), "{path}: {text}");
+        }
+        let root = web::token(&machine.etcd, "root", PASSWORD);
+        assert_eq!(call("auth/disable", &root, json!({})).0, 200);
+        for token in ["", &root] {
+            assert_eq!(call("kv/put", token, web::key("k")).0, 200);
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn idle_connections_block_neither_health_checks_nor_etcd() {
+    alone(async {
+        let maximum = getrlimit(Resource::Nofile).maximum;
+        setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+        let machine = Machine::plain().await;
+        for (address, count, path) in
+            [(&machine.http, 300, "/healthz"), (&machine.etcd, 2_100, "/health")]
+        {
+            let idle: Vec<_> = (0..count).map(|_| TcpStream::connect(address).unwrap()).collect();
+            assert_eq!(web::get(address, path, "").0, 200);
+            // The port is full by now, and the newcomer has taken the place of another.
+            let newest = idle.last().unwrap();
+            newest.set_nonblocking(true).unwrap();
+            assert!(newest.peek(&mut [0]).is_err(), "{path} had to wait for a timeout");
+        }
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_stranger_gets_no_body_read_and_no_name_logged() {
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        // The answer comes though the body never does.
+        for (path, token, why) in
+            [("kv/put", "", "user name is empty"), ("watch", "forged", "invalid auth token")]
+        {
+            let mut connection = Connection::open(&machine.etcd);
+            connection.write(&format!(
+                "POST /v3/{path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {token}\r\n\
+                 Content-Length: 4000000\r\n\r\n{{"
+            ));
+            let (_, text) = connection.response();
+            assert!(text.contains(why), "{text}");
+        }
+
+        let log_in = |length: usize| {
+            let login = json!({ "name": "x".repeat(length), "password": "wrong" });
+            web::etcd(&machine.etcd, "auth/authenticate", "", &login).1
+        };
+        assert!(log_in(8_000).contains("request is too large"));
+        assert!(log_in(3_000).contains("authentication failed"));
+        let long = web::basic(&"x".repeat(20_000), "wrong");
+        assert_eq!(web::get(&machine.http, "/api/keys", &long).0, 401);
+        let log = machine.log();
+        assert!(log.contains("wrong password for user") && !log.contains(&"x".repeat(40)), "{log}");
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        let before = rss_anon_bytes(machine.pid());
+        let guess = |_| {
+            let mut connection = Connection::open(&machine.etcd);
+            let login = json!({ "name": "alice", "password": "wrong" });
+            connection.send_etcd("auth/authenticate", "", &login);
+            connection
+        };
+        let mut guesses: Vec<_> = (0..800).map(guess).collect();
+        assert_eq!(guesses[0].response().0, 400);
+        web::token(&machine.etcd, "bob", PASSWORD);
+        let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
+        assert!(grown < 256 << 20, "it grew by {grown} bytes");
+
+        // The work ends when the callers hang up, so alice does not wait for all of it.
+        drop(guesses);
+        web::token(&machine.etcd, "alice", PASSWORD);
+        let checked = machine.log().matches("wrong password for user alice").count();
+        assert!(checked < 400, "{checked} guesses were checked");
+    });
+}

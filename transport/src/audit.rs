@@ -1,0 +1,66 @@
+//! The audit log of refusals. Anybody can cause one, so they must not be able to fill a disk.
+//!
+//! Strangers and users have an allowance each. What exceeds it is counted, and the next line says how much.
+
+use std::fmt::Display;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use quorate_protocol::access::{AUDIT, Principal};
+
+/// How many lines may be written at once, and how often one more after that.
+const BURST: u32 = 500;
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// Longer lines are cut.
+const LINE_CHARS_MAX: usize = 400;
+
+struct Allowance {
+    /// When all of it is there again.
+    full_at: Option<Instant>,
+    left_out: u64,
+}
+
+/// For strangers, and for users.
+static ALLOWANCES: [Mutex<Allowance>; 2] = [const { Mutex::new(Allowance::FULL) }; 2];
+
+/// Logs that `who` was refused something.
+pub fn refusal(who: &Principal, what: impl Display) {
+    let allowance = &ALLOWANCES[usize::from(who.name().is_some())];
+    let taken = allowance.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now());
+    let Some(left_out) = taken else { return };
+    let line: String = what.to_string().chars().take(LINE_CHARS_MAX).collect();
+    match left_out {
+        0 => tracing::warn!(target: AUDIT, "{line}"),
+        _ => tracing::warn!(target: AUDIT, left_out, "{line}"),
+    }
+}
+
+impl Allowance {
+    const FULL: Self = Self { full_at: None, left_out: 0 };
+
+    /// If a line may be written: how many were left out before it.
+    fn take(&mut self, now: Instant) -> Option<u64> {
+        let full_at = self.full_at.map_or(now, |at| at.max(now));
+        if full_at >= now + INTERVAL * BURST {
+            self.left_out += 1;
+            return None;
+        }
+        self.full_at = Some(full_at + INTERVAL);
+        Some(std::mem::take(&mut self.left_out))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_beyond_the_allowance_are_counted() {
+        let (mut allowance, now) = (Allowance::FULL, Instant::now());
+        let written = (0..BURST + 70).filter_map(|_| allowance.take(now)).count();
+        assert_eq!(written, BURST as usize);
+        assert_eq!(allowance.take(now + INTERVAL), Some(70));
+        assert_eq!(allowance.take(now + INTERVAL), None);
+    }
+}

@@ -1,0 +1,119 @@
+//! Budgets: whatever a caller makes a process hold has an owner and a bound.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+/// An amount that is handed out in parts: bytes, or calls.
+#[derive(Debug)]
+pub struct Budget {
+    held: AtomicUsize,
+    max: usize,
+}
+
+/// A part of a [`Budget`]. Dropping it gives it back.
+#[derive(Debug)]
+pub struct Held {
+    budget: Arc<Budget>,
+    amount: usize,
+}
+
+impl Budget {
+    /// A budget of which nothing is held.
+    #[must_use]
+    pub fn new(max: usize) -> Self {
+        Self { held: AtomicUsize::new(0), max }
+    }
+
+    /// Takes a part, unless the budget is used up. The last part may exceed it, so no part is too large for ever.
+    #[must_use]
+    pub fn try_hold(self: &Arc<Self>, amount: usize) -> Option<Held> {
+        (self.held() < self.max).then(|| self.hold(amount))
+    }
+
+    /// Takes a part that is too small to refuse.
+    #[must_use]
+    pub fn hold(self: &Arc<Self>, amount: usize) -> Held {
+        self.held.fetch_add(amount, Relaxed);
+        Held { budget: Arc::clone(self), amount }
+    }
+
+    /// How much is held now.
+    #[must_use]
+    pub fn held(&self) -> usize {
+        self.held.load(Relaxed)
+    }
+}
+
+impl Held {
+    /// Makes this part at least so large. `false` if the budget is used up.
+    #[must_use]
+    pub fn grow_to(&mut self, amount: usize) -> bool {
+        if amount <= self.amount {
+            return true;
+        }
+        let Some(mut more) = self.budget.try_hold(amount - self.amount) else { return false };
+        self.amount += std::mem::take(&mut more.amount);
+        true
+    }
+}
+
+impl Drop for Held {
+    fn drop(&mut self) {
+        self.budget.held.fetch_sub(self.amount, Relaxed);
+    }
+}
+
+/// One shared value for each key, for as long as anybody uses it.
+#[derive(Debug)]
+pub struct PerKey<K, T>(Mutex<Values<K, T>>);
+
+#[derive(Debug)]
+struct Values<K, T> {
+    all: BTreeMap<K, Weak<T>>,
+    /// At this length, the keys that are no longer in use are dropped.
+    prune_at: usize,
+}
+
+impl<K, T> Default for PerKey<K, T> {
+    fn default() -> Self {
+        Self(Mutex::new(Values { all: BTreeMap::new(), prune_at: 0 }))
+    }
+}
+
+impl<K: Ord, T> PerKey<K, T> {
+    /// The value of a key; a new one if nobody uses the old one.
+    pub fn get(&self, key: K, new: impl FnOnce() -> T) -> Arc<T> {
+        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(value) = values.all.get(&key).and_then(Weak::upgrade) {
+            return value;
+        }
+        if values.all.len() >= values.prune_at {
+            values.all.retain(|_, value| value.strong_count() > 0);
+            values.prune_at = 2 * values.all.len() + 16;
+        }
+        let value = Arc::new(new());
+        values.all.insert(key, Arc::downgrade(&value));
+        value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_budget_is_shared_while_any_part_is_held() {
+        let budgets = PerKey::default();
+        let of = |user| budgets.get(user, || Budget::new(10));
+        let mut first = of(0).try_hold(4).unwrap();
+        assert!(first.grow_to(12), "the last part may exceed it");
+        assert!(of(0).try_hold(1).is_none() && !first.grow_to(13));
+        for other in 1..1_000 {
+            assert!(of(other).try_hold(1).is_some());
+        }
+        assert!(budgets.0.lock().unwrap().all.len() < 40);
+        drop(first);
+        assert!(of(0).try_hold(1).is_some());
+    }
+}
