@@ -5,6 +5,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::access::Denial;
+use quorate_protocol::access::Name;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Refused};
 use quorate_transport::leader::RegistryLink;
@@ -32,10 +33,16 @@ pub(crate) fn is_final(error: &CallError) -> bool {
     matches!(error, CallError::Rejected(_) | CallError::NotSent(ConnectError::BadAddress { .. }))
 }
 
-/// The refusal, if a node did not accept the password.
+/// The refusal, if a node did not accept the password or the certificate.
 pub(crate) fn refused_login(error: &CallError) -> Option<Refused> {
-    matches!(error, CallError::Rejected(ConnectError::WrongPassword))
-        .then_some(Denial::WrongPassword.into())
+    match error {
+        CallError::Rejected(ConnectError::WrongPassword) => Some(Denial::WrongPassword.into()),
+        // Only certificates with root's rights are refused this early.
+        CallError::Rejected(ConnectError::Revoked) => {
+            Some(Denial::LoginEnded { user: Name::root() }.into())
+        }
+        _ => None,
+    }
 }
 
 /// Why a call failed. Leaves out the remark on the outcome: reads have none, and [`Error`](crate::Error) says it for

@@ -145,15 +145,17 @@ impl Client {
         until: Option<Instant>,
     ) -> Result<Turn, Error> {
         loop {
-            let (queue, as_of) = self.lock_queue(name).await?;
+            let (queue, as_of) = self.queue(name, true).await?;
             let place = queue.iter().position(|item| item.key == *key && item.created == token);
             let before = match place {
                 None => return Ok(Turn::Lost),
                 Some(0) => return Ok(Turn::Ours),
-                Some(place) => &queue[place - 1].key,
+                Some(place) => queue[place - 1].key.as_bytes().to_vec().into(),
             };
+            // A gateway may have thousands of waiters. None keeps any part of the answer.
+            drop(queue);
             tokio::select! {
-                changed = self.wait_for_change(before, as_of) => changed?,
+                changed = self.wait_for_change(&before, as_of) => changed?,
                 changed = self.wait_for_change(key, as_of) => changed?,
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
                     return Ok(Turn::TimedOut);
@@ -201,7 +203,11 @@ impl Client {
     /// The queue of a lock or an election: its holder, then those that wait, in order. Also returns the
     /// revision at which it was read.
     pub async fn lock_queue(&self, name: &[u8]) -> Result<(Vec<Item>, Revision), Error> {
-        let get = Get::of(Range::prefix(&[name, b"/"].concat().into()));
+        self.queue(name, false).await
+    }
+
+    async fn queue(&self, name: &[u8], keys_only: bool) -> Result<(Vec<Item>, Revision), Error> {
+        let get = Get { keys_only, ..Get::of(Range::prefix(&[name, b"/"].concat().into())) };
         let (mut got, found) = self.get(get, ReadOptions::default()).await?;
         got.items.retain(|item| is_in_queue(item, name));
         got.items.sort_by_key(|item| item.created);

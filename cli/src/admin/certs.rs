@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use quorate_client::ChangeOptions;
+use quorate_client::{ChangeOptions, Client, ReadOptions};
 use quorate_protocol::access::{AccessChange, Name, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::registry::AdminCommand;
@@ -118,6 +118,7 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
             return Err(Failure::usage(own));
         }
         let client = target.connect(timeout).await?;
+        warn_if_unknown(&client, user, timeout).await?;
         let change = AccessChange::RevokeAll { user: user.clone(), now: Timestamp(now_ms()) };
         client.change_access(vec![change], options).await?;
         print_message(&format!(
@@ -132,12 +133,26 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let client = target.connect(timeout).await?;
     match user.filter(|user| !user.is_root()) {
         Some(user) => {
+            warn_if_unknown(&client, &user, timeout).await?;
+            if args.of.is_some() {
+                print_message(&format!(
+                    "a serial does not name its user: this has no effect unless it is that of {user}"
+                ));
+            }
             client.change_access(vec![AccessChange::Revoke { user, serial }], options).await?;
         }
         None => client.admin(AdminCommand::Revoke { serial }, timeout).await?,
     }
     print_message(&format!("certificate {serial} is revoked, with all its renewals"));
     Ok(Code::Done)
+}
+
+/// A certificate may be revoked before its user is added. More often the name is misspelt.
+async fn warn_if_unknown(client: &Client, user: &Name, timeout: Duration) -> Result<(), Failure> {
+    if client.user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
+        print_message(&format!("warning: there is no user {user}; see `quorate user list`"));
+    }
+    Ok(())
 }
 
 /// The serial of the certificate to revoke, and its user if that is known.

@@ -7,6 +7,7 @@ use quorate_protocol::time::Timestamp;
 
 use crate::args::At;
 use crate::common::exit::Failure;
+use crate::common::output::print_message;
 
 /// The revision to read; `None` for the newest.
 pub(crate) async fn revision(
@@ -22,7 +23,12 @@ pub(crate) async fn revision(
             let ms = ms.ok_or_else(|| {
                 Failure::usage("--at is in the future or before 1970; name a recent time")
             })?;
-            Some(client.revision_at(Timestamp(ms), options).await?)
+            let revision = client.revision_at(Timestamp(ms), options).await?;
+            if revision <= Revision(1) {
+                let time = local(Timestamp(ms));
+                print_message(&format!("warning: nothing had been written yet at {time}"));
+            }
+            Some(revision)
         }
     })
 }

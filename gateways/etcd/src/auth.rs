@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use quorate_client::{Level, ReadOptions, Revision};
+use quorate_client::{Error, Level, ReadOptions, Refused, Revision};
 use quorate_protocol::access::{Name, Principal, Proof, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::{audit, password};
@@ -27,7 +27,7 @@ const KNOWN_MAX: usize = 1 << 14;
 /// The owner of the connection's certificate, and the token of the request.
 pub(crate) type Credentials = (Principal, Option<String>);
 
-/// After this time the store is asked again about a user's login, before the body of a call is read.
+/// After this time the store is asked again about a caller, before the body of a call is read.
 const CHECK_LASTS_MS: u64 = 1_000;
 
 /// A caller that the store has let in.
@@ -77,10 +77,11 @@ impl Auth {
     /// The caller, if the store has let it in before.
     pub(crate) async fn known(&self, credentials: &Credentials) -> Option<Arc<Caller>> {
         let Admitted { caller, until_ms, checked_ms } = self.lock().get(credentials).cloned()?;
-        if caller.who.name().is_some() && now_ms().abs_diff(checked_ms) > CHECK_LASTS_MS {
+        if now_ms().abs_diff(checked_ms) > CHECK_LASTS_MS {
             let _waits = caller.budget.try_hold(CALL_BYTES)?;
             let checked = Box::pin(caller.client.check_login(options().level(Level::Weak))).await;
-            if checked.is_err() {
+            // If no node answers, the call itself says so.
+            if matches!(checked, Err(Error::Refused(Refused::Denied(_)))) {
                 self.lock().remove(credentials);
                 return None;
             }

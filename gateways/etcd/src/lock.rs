@@ -72,7 +72,10 @@ async fn acquire(
         compares: vec![held_condition(key.clone(), Revision(0))],
         then: vec![Operation::Put(put.clone())],
         // The caller is in the queue already, and keeps its place.
-        otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone()))), Operation::Put(put)],
+        otherwise: vec![
+            Operation::Get(Get { keys_only: true, ..Get::of(Range::Key(key.clone())) }),
+            Operation::Put(put),
+        ],
     };
     let (result, _) = caller.run(txn, false).await?;
     let created = match result.results.first() {

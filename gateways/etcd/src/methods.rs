@@ -118,7 +118,7 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
     }
     if is_grpc {
         let Some((_, _, method)) = METHODS.iter().find(|(grpc, _, _)| *grpc == path) else {
-            let status = Status::new(Code::Unimplemented, format!("there is no {path:.100}"));
+            let status = Status::new(Code::Unimplemented, format!("there is no {path}"));
             return Encoding::Protobuf.error_response(&status);
         };
         return method(Call::new(connection, request, Encoding::Protobuf)).await;
@@ -139,7 +139,7 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
             let Some((grpc, _, method)) = found else {
                 return json_error_response(&Status::new(
                     Code::NotFound,
-                    format!("there is no {path:.100}"),
+                    format!("there is no {path}"),
                 ));
             };
             // Pages can send these without asking first. `curl -d` sends the type of a form, so that one has to pass.

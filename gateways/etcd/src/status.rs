@@ -16,6 +16,9 @@ pub(crate) enum Code {
     Unauthenticated = 16,
 }
 
+/// Longer messages are cut. They may quote the request, and count for no user.
+const MESSAGE_CHARS_MAX: usize = 500;
+
 /// Why a call failed.
 #[derive(Clone, Debug)]
 pub(crate) struct Status {
@@ -25,7 +28,8 @@ pub(crate) struct Status {
 
 impl Status {
     pub(crate) fn new(code: Code, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        let message: String = message.into();
+        Self { code, message: format!("{message:.MESSAGE_CHARS_MAX$}") }
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_client::Key;
 use quorate_client::command::Range;
 use quorate_client::command::{Answer, Command};
-use quorate_protocol::access::{AccessChange, Grant, Name, Password};
+use quorate_protocol::access::{AccessChange, Grant, Name, Password, Role};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
@@ -183,8 +183,10 @@ pub(crate) async fn get_role(
     caller: Arc<Caller>,
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
-    let role = caller.client.role(&name(&request.role)?, read_options(false)).await;
-    let role = role.map_err(errors::of)?.ok_or_else(errors::no_such_role)?;
+    let name = name(&request.role)?;
+    let role = caller.client.role(&name, read_options(false)).await.map_err(errors::of)?;
+    // The role `root` exists without a record.
+    let role = role.or(name.is_root().then(Role::default)).ok_or_else(errors::no_such_role)?;
     let mut perm: Vec<_> = role.grants.iter().map(permission).collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
     Ok(pb::AuthRoleGetResponse { header: caller.newest_header().await?, perm })

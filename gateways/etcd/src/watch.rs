@@ -129,7 +129,8 @@ impl Watches {
         let watch = Watch {
             id,
             changes: changes(&self.caller, range, after, request.prev_kv),
-            filters: request.filters().collect(),
+            no_puts: request.filters().any(|it| it == FilterType::Noput),
+            no_deletes: request.filters().any(|it| it == FilterType::Nodelete),
             header,
             replies: self.replies.clone(),
             caller: self.caller.clone(),
@@ -197,7 +198,8 @@ fn changes(caller: &Caller, range: Range, after: Revision, previous: bool) -> Ch
 struct Watch {
     id: i64,
     changes: Changes,
-    filters: Vec<FilterType>,
+    no_puts: bool,
+    no_deletes: bool,
     header: pb::ResponseHeader,
     replies: Replies<pb::WatchResponse>,
     caller: Arc<Caller>,
@@ -286,8 +288,7 @@ impl Watch {
 
     async fn send_changes(&mut self, changes: Vec<KeyChange>) -> Result<(), End> {
         let Some(last) = changes.last().map(|change| change.revision) else { return Ok(()) };
-        let no_puts = self.filters.contains(&FilterType::Noput);
-        let no_deletes = self.filters.contains(&FilterType::Nodelete);
+        let (no_puts, no_deletes) = (self.no_puts, self.no_deletes);
         let wanted = changes.into_iter().filter(|change| match change.item {
             Some(_) => !no_puts,
             None => !no_deletes,

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Output, Stdio};
 
 use quorate_client::command::Range;
-use quorate_client::{ChangeOptions, Denial, ReadOptions};
+use quorate_client::{ChangeOptions, Denial, ReadOptions, Revision};
 use quorate_protocol::access::AccessChange;
 use serde_json::json;
 use tokio::time::timeout;
@@ -119,6 +119,8 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
             })
             .await;
             machine.refuses(&leaked, &write, "revoked");
+            let mut watch = open.changes(Range::Key("app/never".into()), Revision(1));
+            denial(timeout(TIMEOUT, watch.next()).await.expect("the watch hangs"));
             machine.run_ok(user, &write);
         }
         machine.refuses("leaked-root", &["settings", "set", "client_rate", "9"], "revoked");

@@ -176,3 +176,58 @@ fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
         assert!(most - before < GROWTH_BYTES_MAX, "it grew by {} bytes", most - before);
     });
 }
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_keys_of_etcd_watches_count_for_their_user() {
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let create = web::key(&format!("app/{}", "x".repeat(2 << 20)));
+        let mut open = Vec::new();
+        let refusal = loop {
+            assert!(open.len() < 12, "she has {} watches with keys of 2 MiB", open.len());
+            let mut connection = Connection::open(&machine.etcd);
+            connection.send_etcd("watch", &alice, &serde_json::json!({ "create_request": create }));
+            let line = connection.line_with(&["{"]);
+            if !line.contains("created") || line.contains("canceled") {
+                break line;
+            }
+            open.push(connection);
+        };
+        assert!(open.len() >= 4 && refusal.contains("too m"), "{}: {refusal}", open.len());
+        let bob = web::token(&machine.etcd, "bob", PASSWORD);
+        assert_eq!(web::etcd(&machine.etcd, "kv/put", &bob, &web::key("app/his")).0, 200);
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        let client = machine.client("alice").await;
+        let lease = async |id| {
+            let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(600_000) };
+            client.command(grant, ChangeOptions::default()).await.unwrap();
+            LeaseId(id)
+        };
+        for id in 1..=8 {
+            let put = Put::of(format!("app/lock/{id}").into(), large_value());
+            let put = Put { lease: Some(lease(id).await), ..put };
+            client.txn(Txn::of([Operation::Put(put)])).await.unwrap();
+        }
+        let alice = web::token(&machine.etcd, "alice", PASSWORD);
+        let (before, mut waiters) = (rss_anon_bytes(machine.pid()), Vec::new());
+        for id in 100..120 {
+            let name = &web::key("app/lock")["key"];
+            let lock = serde_json::json!({ "name": name, "lease": lease(id).await.0 });
+            let mut connection = Connection::open(&machine.etcd);
+            connection.send_etcd("lock/lock", &alice, &lock);
+            waiters.push(connection);
+            machine.has_watchers(2 * waiters.len()).await;
+        }
+        let grown = rss_anon_bytes(machine.pid()).saturating_sub(before);
+        assert!(grown < 64 << 20, "it grew by {grown} bytes");
+    });
+}

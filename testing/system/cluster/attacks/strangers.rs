@@ -1,5 +1,6 @@
 //! What somebody without an account can do to the ports for HTTP and etcd.
 
+use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -8,7 +9,7 @@ use serde_json::json;
 use super::machine::{Machine, PASSWORD};
 use super::web::{self, Connection};
 use crate::alone;
-use crate::process::rss_anon_bytes;
+use crate::process::{TIMEOUT, rss_anon_bytes};
 
 #[test]
 fn no_web_page_can_use_the_ports_on_loopback() {
@@ -58,6 +59,9 @@ fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
             assert!(text.contains("user name is empty"), "{path}: {text}");
         }
         let root = web::token(&machine.etcd, "root", PASSWORD);
+        assert_eq!(call("auth/role/get", &root, json!({ "role": "root" })).0, 200);
+        let (code, echo) = call("kv/put", &root, json!({ "x".repeat(100_000): 1 }));
+        assert!(code == 400 && echo.len() < 2_000, "{code}, with {} bytes", echo.len());
         assert_eq!(call("auth/disable", &root, json!({})).0, 200);
         for token in ["", &root] {
             assert_eq!(call("kv/put", token, web::key("k")).0, 200);
@@ -139,5 +143,55 @@ fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
         web::token(&machine.etcd, "alice", PASSWORD);
         let checked = machine.log().matches("wrong password for user alice").count();
         assert!(checked < 400, "{checked} guesses were checked");
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn responses_that_a_stranger_never_reads_are_counted() {
+    const STREAMS: u32 = 2_200;
+    fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+        let length = (payload.len() as u32).to_be_bytes();
+        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    }
+    alone(async {
+        let machine = Machine::with_passwords().await;
+        let mut stream = TcpStream::connect(&machine.etcd).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        // HTTP/2 with a window of zero: the machine may send heads, and no bodies.
+        stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
+        stream.write_all(&frame(4, 0, 0, &[0, 4, 0, 0, 0, 0])).unwrap();
+        let get = b"\x82\x86\x04\x08/nothing\x01\x09localhost";
+        let mut without_body = 0;
+        for number in 0..STREAMS {
+            stream.write_all(&frame(1, 5, 2 * number + 1, get)).unwrap();
+            without_body += loop {
+                let mut head = [0; 9];
+                stream.read_exact(&mut head).unwrap();
+                let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+                stream.read_exact(&mut vec![0; length as usize]).unwrap();
+                if let [.., 1, flags, _, _, _, _] = head {
+                    break u32::from(flags & 1);
+                }
+            };
+        }
+        assert!((100..STREAMS / 2).contains(&without_body), "{without_body}");
+        web::token(&machine.etcd, "bob", PASSWORD);
+    });
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn who_came_while_access_control_was_off_gets_no_body_read_once_it_is_on() {
+    alone(async {
+        let machine = Machine::plain().await;
+        assert_eq!(web::etcd(&machine.etcd, "kv/put", "", &web::key("k")).0, 200);
+        machine.add_users(&[]);
+        // That is how long the port goes by what it knows of a caller.
+        tokio::time::sleep(std::time::Duration::from_millis(1_100)).await;
+        let mut connection = Connection::open(&machine.etcd);
+        connection
+            .write("POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n{");
+        assert!(connection.response().1.contains("user name is empty"));
     });
 }
