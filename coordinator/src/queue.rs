@@ -7,8 +7,9 @@
 //! * Each user has a limited amount of work ordered and not yet applied.
 //! * The cost of a range is known only after it ran. While others are at work, a user has one such *costly* change ordered
 //!   at a time, and none while in [debt](Shares). The user's other changes pass those that are held back.
-//! * An estimate knows only the values that were applied, so a change that reads also reserves for the user's large values
-//!   that are ordered. If another user's value made it costly, the debt holds back all changes that read.
+//! * An estimate can be too low, because it does not see values that are ordered and not yet applied. So a change that
+//!   reads is assumed to read all such large values of its user. And while a user is in debt, every change of theirs that
+//!   reads counts as costly.
 
 use std::collections::{BTreeMap, VecDeque};
 

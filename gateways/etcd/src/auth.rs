@@ -1,8 +1,8 @@
 //! Finds out who calls, before anything of the request is read.
 //!
 //! A caller authenticates with the certificate of its connection, or with a token that it got for a password. The store
-//! is asked once whether it lets the caller in, and that is remembered until it refuses a request. So what is remembered
-//! here grants nothing: the store checks each request again.
+//! is asked whether it lets the caller in, and its answer is remembered for a second, or until it refuses a request. That
+//! only decides whether a body is read: the store checks each request again.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

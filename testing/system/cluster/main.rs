@@ -12,8 +12,8 @@
 //! * [`attacks`]: what strangers and users may try, and how access ends.
 //! * The other modules: the tests, by theme.
 //!
-//! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. No test
-//! sleeps for a fixed time: all wait for conditions, with a [`TIMEOUT`](process::TIMEOUT).
+//! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. They wait for
+//! conditions, with a [`TIMEOUT`](process::TIMEOUT), and sleep only where the passing of time is what they test.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs of a test that failed are for people")]
