@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::data::{Data, Rng, VALUE_BYTES};
 use crate::pace::{RateLimit, nanos};
-use crate::processes::{machine_cpu, own_cpu};
+use crate::processes::{Processes, machine_cpu, own_cpu};
 use crate::store::{Connection, Store};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -155,9 +155,9 @@ pub(crate) async fn drive<S: Store>(
 ) -> Result<Measured> {
     let mut running = RunningLoad::start(store, data, load).await?;
     sleep(times.warm).await;
-    let start = running.begin_window(store)?;
+    let start = running.begin_window(store.processes())?;
     sleep(times.window).await;
-    let measured = running.finish_window(store, &start, true).await?;
+    let measured = running.finish_window(store.processes(), &start, true).await?;
     store.processes().check()?;
     Ok(measured)
 }
@@ -169,7 +169,16 @@ impl RunningLoad {
         for _ in 0..load.connections {
             connections.push(store.connect().await.context("connecting")?);
         }
-        let (count, now) = (load.connections * load.in_flight, Instant::now());
+        Self::start_on(&connections, data, load)
+    }
+
+    /// Starts the workers on connections that are already open.
+    pub(crate) fn start_on<C: Connection>(
+        connections: &[C],
+        data: &Arc<Data>,
+        load: Load,
+    ) -> Result<Self> {
+        let (count, now) = (connections.len() * load.in_flight, Instant::now());
         let shared = Arc::new(Shared {
             data: data.clone(),
             action: load.action,
@@ -204,9 +213,9 @@ impl RunningLoad {
         self.shared.answered.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn begin_window<S: Store>(&self, store: &mut S) -> Result<WindowStart> {
+    pub(crate) fn begin_window(&self, servers: &Processes) -> Result<WindowStart> {
         let mut counts = self.shared.counts()?;
-        let cpu = [store.processes().cpu(), own_cpu(), machine_cpu()];
+        let cpu = [servers.cpu(), own_cpu(), machine_cpu()];
         let at = Instant::now();
         counts.latency_ns.reset();
         counts.late_ns.reset();
@@ -217,23 +226,23 @@ impl RunningLoad {
 
     /// Begins a window right after another one. It also gets the requests that were due in that one and are not
     /// answered yet: they may be the slowest.
-    pub(crate) fn begin_next_window<S: Store>(&self, store: &mut S) -> Result<WindowStart> {
+    pub(crate) fn begin_next_window(&self, servers: &Processes) -> Result<WindowStart> {
         let from = self.shared.counts()?.from;
-        let start = self.begin_window(store)?;
+        let start = self.begin_window(servers)?;
         self.shared.counts()?.from = from.or(Some(start.at));
         Ok(start)
     }
 
     /// Returns the results of a window. The last window also ends the load, after all requests in flight.
-    pub(crate) async fn finish_window<S: Store>(
+    pub(crate) async fn finish_window(
         &mut self,
-        store: &mut S,
+        servers: &Processes,
         start: &WindowStart,
         is_last: bool,
     ) -> Result<Measured> {
         let now = Instant::now();
         let window = now - start.at;
-        let cpu = [store.processes().cpu(), own_cpu(), machine_cpu()];
+        let cpu = [servers.cpu(), own_cpu(), machine_cpu()];
         // Saturating, because a restarted process counts from zero again.
         let [servers_cpu, generator_cpu, machine] =
             [0, 1, 2].map(|at| cpu[at].saturating_sub(start.cpu[at]));

@@ -14,6 +14,7 @@
 //! * `testbed`: scratch directories and free ports; `processes`: the processes of a cluster; `machine`: a
 //!   description of the hardware.
 //! * `results`: everything that a run measured; `tables`, `picture`: the same as Markdown and as SVG.
+//! * `etcd_port`: a separate command, which compares two `quorate` programs through their etcd port.
 //!
 //! Deliberately absent: several load generators, and real networks.
 
@@ -33,6 +34,7 @@ mod machine;
 mod results;
 mod tables;
 mod picture;
+mod etcd_port;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -76,6 +78,8 @@ enum Command {
     /// Measure, and print the results; if an option is given twice, the last one counts
     #[command(args_override_self = true)]
     Measure(Measure),
+    /// Compare two `quorate` programs through their etcd port
+    EtcdPort(etcd_port::Options),
     /// Echo messages on one connection, for the row "limit". With a file, sync it before each answer; with
     /// members, wait for two of the three logs
     Peer {
@@ -128,10 +132,10 @@ fn seconds(text: &str) -> Result<f64, String> {
 }
 
 fn main() -> Result<()> {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build();
     match Cli::parse().command {
-        Command::Measure(args) => {
-            tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(run(args))
-        }
+        Command::Measure(args) => runtime()?.block_on(run(args)),
+        Command::EtcdPort(options) => runtime()?.block_on(etcd_port::run(options)),
         Command::Peer { port, file, member, log_thread } => {
             limit::peer(port, file, &member, log_thread)
         }

@@ -18,6 +18,39 @@ pub(crate) struct Etcd {
     endpoints: Vec<String>,
 }
 
+impl Etcd {
+    /// Starts this program, in directories named `NAME-0` and so on.
+    pub(crate) async fn start_as(testbed: &Testbed, program: &Path, name: &str) -> Result<Self> {
+        let ports = free_ports(6)?;
+        let url = |port: u16| format!("http://127.0.0.1:{port}");
+        let (clients, peers) = ports.split_at(3);
+        let named = peers.iter().enumerate().map(|(at, port)| format!("e{at}={}", url(*port)));
+        let cluster = named.collect::<Vec<_>>().join(",");
+        let mut processes = Processes::new(testbed);
+        for at in 0..3 {
+            let dir = testbed.empty_dir(&format!("{name}-{at}"))?;
+            let (member, data) = (format!("e{at}"), dir.join("data").display().to_string());
+            let (client, peer) = (url(clients[at]), url(peers[at]));
+            let mut args = strings(["--name", &member, "--data-dir", &data]);
+            args.extend(strings(["--listen-client-urls", &client]));
+            args.extend(strings(["--advertise-client-urls", &client]));
+            args.extend(strings(["--listen-peer-urls", &peer]));
+            args.extend(strings(["--initial-advertise-peer-urls", &peer]));
+            args.extend(strings(["--initial-cluster", &cluster]));
+            processes.start(program, &args, &dir)?;
+        }
+        let mut store = Self { processes, endpoints: clients.iter().map(|at| url(*at)).collect() };
+        let endpoints = store.endpoints.clone();
+        wait_until(&mut store.processes, async || Ok(is_healthy(&endpoints).await)).await?;
+        Ok(store)
+    }
+
+    /// Returns the processes, and the addresses for clients.
+    pub(crate) fn into_parts(self) -> (Processes, Vec<String>) {
+        (self.processes, self.endpoints)
+    }
+}
+
 impl Store for Etcd {
     type Connection = KvClient;
 
@@ -36,28 +69,7 @@ impl Store for Etcd {
     }
 
     async fn start(testbed: &Testbed) -> Result<Self> {
-        let ports = free_ports(6)?;
-        let url = |port: u16| format!("http://127.0.0.1:{port}");
-        let (clients, peers) = ports.split_at(3);
-        let named = peers.iter().enumerate().map(|(at, port)| format!("e{at}={}", url(*port)));
-        let cluster = named.collect::<Vec<_>>().join(",");
-        let mut processes = Processes::new(testbed);
-        for at in 0..3 {
-            let dir = testbed.empty_dir(&format!("etcd-{at}"))?;
-            let (name, data) = (format!("e{at}"), dir.join("data").display().to_string());
-            let (client, peer) = (url(clients[at]), url(peers[at]));
-            let mut args = strings(["--name", &name, "--data-dir", &data]);
-            args.extend(strings(["--listen-client-urls", &client]));
-            args.extend(strings(["--advertise-client-urls", &client]));
-            args.extend(strings(["--listen-peer-urls", &peer]));
-            args.extend(strings(["--initial-advertise-peer-urls", &peer]));
-            args.extend(strings(["--initial-cluster", &cluster]));
-            processes.start(Path::new(PROGRAM), &args, &dir)?;
-        }
-        let mut store = Self { processes, endpoints: clients.iter().map(|at| url(*at)).collect() };
-        let endpoints = store.endpoints.clone();
-        wait_until(&mut store.processes, async || Ok(is_healthy(&endpoints).await)).await?;
-        Ok(store)
+        Self::start_as(testbed, Path::new(PROGRAM), Self::NAME).await
     }
 
     fn processes(&mut self) -> &mut Processes {
@@ -74,14 +86,7 @@ impl Store for Etcd {
     }
 
     async fn leader(&self) -> Result<usize> {
-        for (at, endpoint) in self.endpoints.iter().enumerate() {
-            if let Ok((member, leader)) = member_and_leader(endpoint).await
-                && member == leader
-            {
-                return Ok(at);
-            }
-        }
-        None.context("no member leads")
+        leader(&self.endpoints).await
     }
 
     async fn is_healthy(&self) -> bool {
@@ -89,14 +94,27 @@ impl Store for Etcd {
     }
 }
 
-/// The id of the member at an endpoint, and of the leader it knows, or zero.
+/// Which of the endpoints leads.
+pub(super) async fn leader(endpoints: &[String]) -> Result<usize> {
+    for (at, endpoint) in endpoints.iter().enumerate() {
+        if let Ok((member, leader)) = member_and_leader(endpoint).await
+            && member == leader
+        {
+            return Ok(at);
+        }
+    }
+    None.context("no member leads")
+}
+
+/// The id of the member at an endpoint, and of the leader it knows, or zero. A learner counts as knowing none.
 async fn member_and_leader(endpoint: &str) -> Result<(u64, u64)> {
     let status = Client::connect([endpoint], None).await?.status().await?;
-    Ok((status.header().map_or(0, |header| header.member_id()), status.leader()))
+    let leader = if status.is_learner() { 0 } else { status.leader() };
+    Ok((status.header().map_or(0, |header| header.member_id()), leader))
 }
 
 /// Whether all three members know the same leader.
-async fn is_healthy(endpoints: &[String]) -> bool {
+pub(super) async fn is_healthy(endpoints: &[String]) -> bool {
     let mut leaders = Vec::new();
     for endpoint in endpoints {
         leaders.extend(member_and_leader(endpoint).await.map(|(_, leader)| leader));

@@ -88,7 +88,12 @@ impl Quorate {
         let credentials = Credentials { tls, ..Credentials::default() };
         let mut store = Self { processes, servers, nodes: nodes_at, dirs, credentials };
         let client = store.observer()?;
-        wait_until(&mut store.processes, async || Ok(is_healthy(&client, nodes).await)).await?;
+        // Two builds that are compared through etcd's API may have different versions of our own protocol.
+        let serves = async || match etcd {
+            [] => Ok(is_healthy(&client, nodes).await),
+            endpoints => Ok(super::etcd::is_healthy(endpoints).await),
+        };
+        wait_until(&mut store.processes, serves).await?;
         Ok(store)
     }
 
@@ -191,6 +196,22 @@ impl Store for Quorate {
     }
 }
 
+impl QuorateByEtcd {
+    /// Starts a cluster in directories named `NAME-0` and so on.
+    pub(crate) async fn start_as(testbed: &Testbed, name: &str) -> Result<Self> {
+        let ports = free_ports(3)?;
+        let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
+        let setup = Setup { name, etcd: &endpoints, ..Setup::default() };
+        let store = Quorate::start_with(testbed, setup).await?;
+        Ok(Self { store, endpoints })
+    }
+
+    /// Returns the processes, and the addresses for clients.
+    pub(crate) fn into_parts(self) -> (Processes, Vec<String>) {
+        (self.store.processes, self.endpoints)
+    }
+}
+
 impl Store for QuorateByEtcd {
     type Connection = KvClient;
 
@@ -204,11 +225,7 @@ impl Store for QuorateByEtcd {
     }
 
     async fn start(testbed: &Testbed) -> Result<Self> {
-        let ports = free_ports(3)?;
-        let endpoints: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        let setup = Setup { name: Self::NAME, etcd: &endpoints, ..Setup::default() };
-        let store = Quorate::start_with(testbed, setup).await?;
-        Ok(Self { store, endpoints })
+        Self::start_as(testbed, Self::NAME).await
     }
 
     fn processes(&mut self) -> &mut Processes {
@@ -225,11 +242,11 @@ impl Store for QuorateByEtcd {
     }
 
     async fn leader(&self) -> Result<usize> {
-        self.store.leader().await
+        super::etcd::leader(&self.endpoints).await
     }
 
     async fn is_healthy(&self) -> bool {
-        self.store.is_healthy().await
+        super::etcd::is_healthy(&self.endpoints).await
     }
 }
 

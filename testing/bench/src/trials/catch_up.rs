@@ -66,9 +66,9 @@ pub(crate) async fn measure(
     let observer = store.observer()?;
     let mut load = RunningLoad::start(&store, data, Load::shared(Action::Write)).await?;
     sleep(times.warm).await;
-    let start = load.begin_window(&mut store)?;
+    let start = load.begin_window(store.processes())?;
     sleep(times.window).await;
-    let three = load.finish_window(&mut store, &start, false).await?;
+    let three = load.finish_window(store.processes(), &start, false).await?;
 
     let position = store.node_status(&observer, follower).await?.position;
     store.processes().kill(follower)?;
@@ -79,7 +79,7 @@ pub(crate) async fn measure(
         }
         sleep(POLL_INTERVAL).await;
     }
-    let start = load.begin_window(&mut store)?;
+    let start = load.begin_window(store.processes())?;
     let (from, began) = (load.answered(), Instant::now());
     while load.answered() < from + missed_writes {
         if began.elapsed() > Duration::from_secs(10 + missed_writes / WRITES_PER_SECOND_MIN) {
@@ -87,21 +87,21 @@ pub(crate) async fn measure(
         }
         sleep(Duration::from_millis(5)).await;
     }
-    let two = load.finish_window(&mut store, &start, false).await?;
+    let two = load.finish_window(store.processes(), &start, false).await?;
 
     let logged = store.processes().output(follower).len();
-    let start = load.begin_window(&mut store)?;
+    let start = load.begin_window(store.processes())?;
     let now = store.node_status(&observer, follower).await?;
     let missed_entries = now.coordinator_position - position;
     let started = Instant::now();
     store.processes().restart(follower)?;
     let (member, back) = wait_until_caught_up(&store, follower, started).await?;
-    let meanwhile = load.finish_window(&mut store, &start, false).await?;
+    let meanwhile = load.finish_window(store.processes(), &start, false).await?;
     let was_copied = store.processes().output(follower)[logged..].contains("copying a state");
 
-    let start = load.begin_window(&mut store)?;
+    let start = load.begin_window(store.processes())?;
     sleep(times.window).await;
-    let after = load.finish_window(&mut store, &start, true).await?;
+    let after = load.finish_window(store.processes(), &start, true).await?;
     store.processes().check()?;
     Ok(CatchUp {
         missed_writes,

@@ -49,7 +49,8 @@ pub(crate) async fn measure(
         let (mut sums, mut is_last) = ([None::<Measured>, None], false);
         while !is_last {
             let is_during = is_checkpointing(&store);
-            let (start, before) = (running.begin_next_window(&mut store)?, running.answered());
+            let (start, before) =
+                (running.begin_next_window(store.processes())?, running.answered());
             loop {
                 sleep(POLL_INTERVAL).await;
                 is_last = Instant::now() >= end;
@@ -58,7 +59,7 @@ pub(crate) async fn measure(
                     break;
                 }
             }
-            let measured = running.finish_window(&mut store, &start, is_last).await?;
+            let measured = running.finish_window(store.processes(), &start, is_last).await?;
             match &mut sums[usize::from(is_during)] {
                 Some(sum) => sum.add(measured)?,
                 none => *none = Some(measured),

@@ -1,0 +1,100 @@
+//! A program that serves the etcd API, and a cluster of three of its processes.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail};
+use etcd_client::Client;
+use tokio::time::{sleep, timeout};
+
+use crate::data::{Data, Filling, fill};
+use crate::load::{Load, Measured, RunningLoad, Times};
+use crate::processes::Processes;
+use crate::stores::etcd::Etcd;
+use crate::stores::quorate::QuorateByEtcd;
+use crate::testbed::Testbed;
+
+/// The name of the one program that is not Quorate.
+pub(super) const ETCD: &str = "etcd";
+
+pub(super) const ENDPOINTS: usize = 3;
+
+/// How many keys the loads use.
+pub(super) const KEYS: usize = 2_000;
+
+/// How long connecting, or a single request, may take.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct Program {
+    /// Its column in the table.
+    pub(super) name: &'static str,
+    /// Holds the path of the program, also if that is etcd.
+    testbed: Testbed,
+}
+
+/// Dropping this kills its processes.
+pub(super) struct Cluster {
+    pub(super) processes: Processes,
+    pub(super) data: Arc<Data>,
+    endpoints: Vec<String>,
+}
+
+impl Program {
+    pub(super) fn new(name: &'static str, path: &Path, scratch: &Path) -> Result<Self> {
+        let testbed = Testbed::new(scratch, path).with_context(|| format!("--{name}"))?;
+        Ok(Self { name, testbed })
+    }
+
+    /// Starts a cluster, and writes the keys. Clusters of one program that run at once need different purposes.
+    pub(super) async fn start(&self, purpose: &str) -> Result<Cluster> {
+        let name = format!("{}-{purpose}", self.name);
+        let data = Arc::new(Data::new(KEYS));
+        let (processes, endpoints) = if self.name == ETCD {
+            let store = Etcd::start_as(&self.testbed, self.testbed.quorate(), &name).await?;
+            fill(&store, &data, Filling::Shared).await?;
+            store.into_parts()
+        } else {
+            let store = QuorateByEtcd::start_as(&self.testbed, &name).await?;
+            fill(&store, &data, Filling::Shared).await?;
+            store.into_parts()
+        };
+        Ok(Cluster { processes, data, endpoints })
+    }
+}
+
+impl Cluster {
+    /// Opens a connection. Consecutive numbers go to the endpoints in turn.
+    pub(super) async fn connect(&self, number: usize) -> Result<Client> {
+        let mut client = Client::connect([&self.endpoints[number % ENDPOINTS]], None).await?;
+        // The client connects with its first request.
+        timeout(TIMEOUT, client.get("absent", None))
+            .await
+            .context("connecting took too long")??;
+        Ok(client)
+    }
+
+    /// Runs a load whose first connection goes to this endpoint. Fails if any request does.
+    pub(super) async fn drive(
+        &mut self,
+        load: Load,
+        first: usize,
+        times: Times,
+    ) -> Result<Measured> {
+        let mut connections = Vec::new();
+        for number in first..first + load.connections {
+            connections.push(self.connect(number).await?.kv_client());
+        }
+        let mut running = RunningLoad::start_on(&connections, &self.data, load)?;
+        sleep(times.warm).await;
+        let start = running.begin_window(&self.processes)?;
+        sleep(times.window).await;
+        let measured = running.finish_window(&self.processes, &start, true).await;
+        self.processes.check()?;
+        let measured = measured?;
+        if let Some(error) = &measured.first_error {
+            bail!("{} requests failed, the first with: {error}", measured.errors);
+        }
+        Ok(measured)
+    }
+}

@@ -1,0 +1,93 @@
+//! Compares two `quorate` programs through their etcd port, and optionally etcd itself.
+//!
+//! Each program runs as a cluster of three. The clusters are loaded in short turns, because the speed of a virtual
+//! machine varies. Connections go to the three endpoints in turn.
+//!
+//! * `cluster`: a program and its cluster; `watches`: many watches on it.
+//! * `turns`: the rows that are measured in turns; `idle`: the row with idle watches.
+//! * `table`: the figures, and their ratios.
+
+mod cluster;
+mod watches;
+mod turns;
+mod idle;
+mod table;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use clap::builder::PossibleValuesParser;
+use clap::{Args, value_parser};
+
+use self::cluster::Program;
+use self::table::Table;
+use self::turns::Row;
+use crate::load::Times;
+use crate::machine::Machine;
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// The `quorate` program to compare with
+    #[arg(long)]
+    before: PathBuf,
+    /// The `quorate` program to judge
+    #[arg(long)]
+    after: PathBuf,
+    /// The `etcd` program, for a third column
+    #[arg(long)]
+    etcd: Option<PathBuf>,
+    /// Where the clusters keep their data; must be on a disk
+    #[arg(long)]
+    scratch: PathBuf,
+    /// How many turns each cluster gets in each row
+    #[arg(long, default_value_t = 6, value_parser = value_parser!(u32).range(1..=50))]
+    rounds: u32,
+    /// How long a turn is measured
+    #[arg(long, default_value_t = 0.8, value_parser = crate::seconds)]
+    seconds: f64,
+    /// Over how many streams the 1,000 watchers are spread, each on its own connection (row "events")
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u16).range(1..=1_000))]
+    streams: u16,
+    /// How many idle watches there are (row "idle")
+    #[arg(long, default_value_t = 100_000, value_parser = value_parser!(u32).range(1_000..=1_000_000))]
+    watches: u32,
+    /// Only these rows
+    #[arg(value_parser = PossibleValuesParser::new(Row::ALL.iter().map(|row| row.name).chain([idle::NAME])))]
+    rows: Vec<String>,
+}
+
+/// Measures, and prints the table. A row that fails for one program goes on for the others.
+pub(crate) async fn run(options: Options) -> Result<()> {
+    let scratch = &options.scratch;
+    let mut programs = vec![
+        Program::new(table::BEFORE, &options.before, scratch)?,
+        Program::new(table::AFTER, &options.after, scratch)?,
+    ];
+    if let Some(etcd) = &options.etcd {
+        programs.push(Program::new(cluster::ETCD, etcd, scratch)?);
+    }
+    let is_in_memory = Machine::describe(scratch)?.filesystem.starts_with("tmpfs");
+    ensure!(!is_in_memory, "{} is in memory; give a --scratch on a disk", scratch.display());
+
+    let wants = |name: &str| options.rows.is_empty() || options.rows.iter().any(|row| row == name);
+    let window = Duration::from_secs_f64(options.seconds);
+    let times = Times { warm: window / 4, window };
+    let mut table = Table::new(programs.iter().map(|program| program.name).collect());
+    let rows: Vec<_> = Row::ALL.iter().filter(|row| wants(row.name)).collect();
+    if !rows.is_empty() {
+        let plan = turns::Plan { rounds: options.rounds, times, streams: options.streams.into() };
+        turns::measure(&programs, &rows, plan, &mut table).await?;
+    }
+    if wants(idle::NAME) {
+        let watches = usize::try_from(options.watches)?;
+        let plan = idle::Plan { rounds: options.rounds, times, watches };
+        for program in &programs {
+            if let Err(error) = idle::measure(program, plan, &mut table).await {
+                table.fail(idle::NAME, program.name, &error);
+            }
+        }
+    }
+    print!("{table}");
+    Ok(())
+}

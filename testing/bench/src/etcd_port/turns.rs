@@ -1,0 +1,147 @@
+//! The rows for which all programs run at once, and take turns.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use tokio::time::timeout;
+
+use super::cluster::{Cluster, ENDPOINTS, Program, TIMEOUT};
+use super::table::Table;
+use super::watches::{Target, Watches};
+use crate::data::Rng;
+use crate::load::{Action, Load, Times};
+
+const WATCHERS: usize = 1_000;
+
+const WATCHED_KEY: &str = "watched";
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Row {
+    pub(super) name: &'static str,
+    kind: Kind,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    /// The cost of a request: over this many connections, with this many requests in flight on each.
+    Many(Action, usize, usize),
+    /// The latency of a single client.
+    One(Action),
+    /// The cost of an event.
+    Events,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Plan {
+    pub(super) rounds: u32,
+    pub(super) times: Times,
+    /// How many streams the watchers share.
+    pub(super) streams: usize,
+}
+
+/// The results of one turn, by name.
+type Figures = Vec<(&'static str, f64)>;
+
+impl Row {
+    /// In running order. Gets come first, so that no checkpoint of the puts falls into them.
+    pub(super) const ALL: &[Self] = &[
+        Self { name: "get-1", kind: Kind::One(Action::Read) },
+        Self { name: "get-64", kind: Kind::Many(Action::Read, 64, 1) },
+        Self { name: "get-1000", kind: Kind::Many(Action::Read, 100, 10) },
+        Self { name: "events", kind: Kind::Events },
+        Self { name: "put-1", kind: Kind::One(Action::Write) },
+        Self { name: "put-64", kind: Kind::Many(Action::Write, 64, 1) },
+        Self { name: "put-1000", kind: Kind::Many(Action::Write, 100, 10) },
+    ];
+}
+
+pub(super) async fn measure(
+    programs: &[Program],
+    rows: &[&Row],
+    plan: Plan,
+    table: &mut Table,
+) -> Result<()> {
+    let mut clusters = Vec::new();
+    for program in programs {
+        clusters.push((program.name, program.start("turns").await.context(program.name)?));
+    }
+    for row in rows {
+        for _ in 0..plan.rounds {
+            for (name, cluster) in &mut clusters {
+                if table.has_failed(row.name, name) {
+                    continue;
+                }
+                match turn(cluster, row.kind, plan).await {
+                    Ok(figures) => table.add(row.name, name, &figures),
+                    Err(error) => table.fail(row.name, name, &error),
+                }
+            }
+            clusters.reverse();
+        }
+        eprintln!("{} is done", row.name);
+    }
+    Ok(())
+}
+
+async fn turn(cluster: &mut Cluster, kind: Kind, plan: Plan) -> Result<Figures> {
+    match kind {
+        Kind::Many(action, connections, in_flight) => {
+            let load = Load { connections, in_flight, ..Load::separate(action) };
+            let measured = cluster.drive(load, 0, plan.times).await?;
+            let us = us_each(measured.servers_cpu, measured.operations as f64);
+            Ok(vec![("processor us per request", us), ("requests/s", measured.per_second())])
+        }
+        Kind::One(action) => latency(cluster, action, plan.times).await,
+        Kind::Events => events(cluster, plan).await,
+    }
+}
+
+/// Averages over the endpoints, since the leader's is faster than the others.
+async fn latency(cluster: &mut Cluster, action: Action, times: Times) -> Result<Figures> {
+    let load = Load { connections: 1, ..Load::separate(action) };
+    let times = Times { warm: times.warm / 4, window: times.window / 2 };
+    let mut median_us = 0.0;
+    let mut p99_us = 0.0;
+    for endpoint in 0..ENDPOINTS {
+        let measured = cluster.drive(load, endpoint, times).await?;
+        median_us += measured.us(0.5) / ENDPOINTS as f64;
+        p99_us += measured.us(0.99) / ENDPOINTS as f64;
+    }
+    Ok(vec![("median us", median_us), ("p99 us", p99_us)])
+}
+
+/// One client puts to the watched key. It waits until every watcher has the event, so no program gains by falling
+/// behind and sending several events in one response. The processor time includes the puts.
+async fn events(cluster: &Cluster, plan: Plan) -> Result<Figures> {
+    let targets = vec![Target { key: WATCHED_KEY.to_owned(), is_prefix: false }; WATCHERS];
+    let mut watches = Watches::create(cluster, &targets, plan.streams).await?;
+    ensure!(watches.created() == WATCHERS, "only {} watches were created", watches.created());
+    let mut clients = Vec::new();
+    for endpoint in 0..ENDPOINTS {
+        clients.push(cluster.connect(endpoint).await?);
+    }
+    let mut rng = Rng(1);
+    let mut puts = 0;
+    let mut deliver = async |duration: Duration| {
+        let cpu = cluster.processes.cpu();
+        let began = Instant::now();
+        let mut events = 0.0;
+        while began.elapsed() < duration {
+            let put =
+                clients[puts % ENDPOINTS].put(WATCHED_KEY, cluster.data.value(&mut rng), None);
+            timeout(TIMEOUT, put).await.context("a put took too long")??;
+            puts += 1;
+            watches.expect_events(puts * WATCHERS).await?;
+            events += WATCHERS as f64;
+        }
+        let us = us_each(cluster.processes.cpu().saturating_sub(cpu), events);
+        let per_second = events / began.elapsed().as_secs_f64();
+        anyhow::Ok(vec![("processor us per event", us), ("events/s", per_second)])
+    };
+    deliver(plan.times.warm).await?;
+    deliver(plan.times.window).await
+}
+
+fn us_each(cpu: Duration, count: f64) -> f64 {
+    cpu.as_secs_f64() * 1e6 / count
+}
