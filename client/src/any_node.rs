@@ -1,7 +1,8 @@
 //! Requests that any node can answer: weak and nearby reads, and watches.
 //!
 //! A client stays with one node for as long as that answers. It moves on if the node is silent, refuses, or has an old
-//! state. Each client begins with a random node, so many clients spread their load.
+//! state. Each client begins with a random node, so many clients spread their load. A gateway's client asks only the
+//! node of its own process.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
-use crate::calls::{explain, refused_login};
+use crate::calls::{KvLink, explain, refused_login};
 use crate::error::Error;
 use crate::finder::Finder;
 
@@ -80,6 +81,34 @@ pub(crate) async fn ask_any(
             return Err(Error::Unavailable {
                 why: why.unwrap_or_else(|| finder.why_unavailable()),
             });
+        }
+    }
+}
+
+/// Asks one node until it answers or the deadline has passed.
+pub(crate) async fn ask_one(
+    link: &KvLink,
+    request: KvRequest,
+    deadline: Instant,
+) -> Result<KvResponse, Error> {
+    let mut backoff = Backoff::new();
+    loop {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let why = match link.call(request.clone(), left).await {
+            Err(error) => explain(&error),
+            Ok(response) => match response.refused() {
+                None => return Ok(response),
+                Some(
+                    refused @ (Refused::Invalid { .. }
+                    | Refused::NoMajority { .. }
+                    | Refused::Denied(_)),
+                ) => return Err(Error::Refused(refused.clone())),
+                Some(refused) => refused.to_string(),
+            },
+        };
+        sleep_until(deadline.min(Instant::now() + backoff.wait())).await;
+        if Instant::now() >= deadline {
+            return Err(Error::Unavailable { why });
         }
     }
 }

@@ -9,8 +9,11 @@ use quorate_protocol::access::Name;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Refused};
 use quorate_transport::leader::RegistryLink;
+use quorate_transport::own_node::OwnLink;
+use quorate_transport::stub::{Context, RpcError, Stub, time_left, wrap_error};
 use quorate_transport::{
     CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
+    trace_context,
 };
 
 /// The most processes whose links are kept. Beyond that all are dropped and made again as needed; calls in flight keep
@@ -20,8 +23,42 @@ const LINKS_MAX: usize = 256;
 /// The timeout of asking a process for its cluster.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A link to a node.
-pub(crate) type KvLink = Link<KvRequest, KvResponse>;
+/// The way to a node.
+#[derive(Clone, Debug)]
+pub(crate) enum KvLink {
+    Socket(Link<KvRequest, KvResponse>),
+    InProcess(OwnLink),
+}
+
+impl KvLink {
+    pub(crate) async fn call(
+        &self,
+        request: KvRequest,
+        timeout: Duration,
+    ) -> Result<KvResponse, CallError> {
+        match self {
+            Self::Socket(link) => link.call(request, timeout).await,
+            Self::InProcess(node) => node.call(request, timeout).await,
+        }
+    }
+
+    /// See [`Link::dead_connections`].
+    pub(crate) fn dead_connections(&self) -> u64 {
+        match self {
+            Self::Socket(link) => link.dead_connections(),
+            Self::InProcess(_) => 0,
+        }
+    }
+}
+
+impl Stub for KvLink {
+    type Req = KvRequest;
+    type Resp = KvResponse;
+
+    async fn call(&self, context: Context, request: KvRequest) -> Result<KvResponse, RpcError> {
+        Self::call(self, request, time_left(&context)).await.map_err(wrap_error)
+    }
+}
 
 /// Whether a node was called as a server, or a server as a node.
 pub(crate) fn is_other_role(error: &CallError) -> bool {
@@ -57,6 +94,8 @@ pub(crate) struct Links {
     cluster: KnownCluster,
     /// The same without a password: a node checks that only once it has caught up, and its status is needed before.
     without_login: KnownCluster,
+    /// The node of this process, if this is a gateway's client.
+    pub(crate) own: Option<OwnLink>,
     links: Mutex<BTreeMap<String, Process>>,
 }
 
@@ -69,12 +108,13 @@ struct Process {
 }
 
 impl Links {
-    pub(crate) fn new(credentials: Credentials) -> Self {
+    pub(crate) fn new(credentials: Credentials, own: Option<OwnLink>) -> Self {
         let without_login =
             KnownCluster::with_credentials(Credentials { login: None, ..credentials.clone() });
         Self {
             cluster: KnownCluster::with_credentials(credentials),
             without_login,
+            own,
             ..Self::default()
         }
     }
@@ -107,9 +147,15 @@ impl Links {
         if links.len() >= LINKS_MAX {
             links.clear();
         }
-        let node = Link::new(address, Service::Kv, self.cluster.clone());
+        let socket = |cluster: &KnownCluster| {
+            KvLink::Socket(Link::new(address, Service::Kv, cluster.clone()))
+        };
+        // A trace has only the calls that pass a socket.
+        let is_traced = trace_context::recorder().is_some();
+        let own = self.own.clone().filter(|own| own.node().address() == address && !is_traced);
+        let node = own.map_or_else(|| socket(&self.cluster), KvLink::InProcess);
         let status = match self.cluster.credentials().login {
-            Some(_) => Link::new(address, Service::Kv, self.without_login.clone()),
+            Some(_) => socket(&self.without_login),
             None => node.clone(),
         };
         let new = Process {

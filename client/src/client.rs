@@ -8,18 +8,20 @@ use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, Index, NodeId};
+use quorate_protocol::ids::{ClientId, Index, NodeId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvClient, KvRequest, KvResponse, Refused};
-use quorate_transport::Credentials;
 use quorate_transport::budget::PerKey;
+use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::until;
+use quorate_transport::{Credentials, OwnNode};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::debug_span;
 
 use crate::address::parse_address;
+use crate::calls::Links;
 use crate::coordinator_call::CoordinatorCall;
 use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISFIT};
 use crate::finder::Finder;
@@ -59,6 +61,8 @@ struct Shared {
     tokens: Tokens,
     /// The newest committed index known; zero is none.
     newest: AtomicU64,
+    /// The newest revision in any answer.
+    revision: AtomicU64,
     /// One permit for each request in flight.
     slots: Semaphore,
     user_slots: PerKey<Option<Name>, Semaphore>,
@@ -98,12 +102,31 @@ impl Client {
         servers: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
     ) -> Result<Self, ConnectError> {
+        Self::new(servers, Links::new(credentials, None))
+    }
+
+    /// A client for a gateway in the process of a node. That node answers all its reads and watches.
+    ///
+    /// # Errors
+    /// When an address is malformed.
+    pub fn for_gateway(
+        servers: impl IntoIterator<Item = impl AsRef<str>>,
+        credentials: Credentials,
+        node: &OwnNode,
+    ) -> Result<Self, ConnectError> {
+        Self::new(servers, Links::new(credentials, Some(node.link())))
+    }
+
+    fn new(
+        servers: impl IntoIterator<Item = impl AsRef<str>>,
+        links: Links,
+    ) -> Result<Self, ConnectError> {
         let given = servers.into_iter().map(|address| parse_address(address.as_ref()));
         let given = given.collect::<Result<Vec<_>, _>>()?;
         if given.is_empty() || given.len() > ADDRESSES_MAX {
             return Err(ConnectError::AddressCount(given.len()));
         }
-        let finder = Arc::new(Finder::new(given, credentials));
+        let finder = Arc::new(Finder::new(given, links));
         let mut finder_task = JoinSet::new();
         finder_task.spawn(finder.clone().run());
         Ok(Self {
@@ -112,6 +135,7 @@ impl Client {
                 _finder_task: finder_task,
                 tokens: Tokens::new(ClientId(random())),
                 newest: AtomicU64::new(0),
+                revision: AtomicU64::new(0),
                 slots: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
                 user_slots: PerKey::default(),
             }),
@@ -228,6 +252,25 @@ impl Client {
     pub(crate) fn finder(&self) -> &Finder {
         &self.shared.finder
     }
+
+    /// The node of this process, if this is a gateway's client.
+    pub(crate) fn own_node(&self) -> Option<&OwnNode> {
+        self.finder().links.own.as_ref().map(OwnLink::node)
+    }
+
+    /// The newest revision that this client knows of, without a call. A gateway's also knows that of its node.
+    #[must_use]
+    pub fn known_revision(&self) -> Revision {
+        let answered = Revision(self.shared.revision.load(Ordering::Relaxed));
+        answered.max(self.own_node().map(OwnNode::revision).unwrap_or_default())
+    }
+
+    pub(crate) fn note_answer(&self, entry_id: EntryId, answer: &Answer) {
+        self.note_committed(entry_id.index);
+        if let Answer::Txn(result) = answer {
+            self.shared.revision.fetch_max(result.revision.0, Ordering::Relaxed);
+        }
+    }
 }
 
 // Changes.
@@ -271,7 +314,10 @@ impl Client {
             // In a box: the callers' futures contain this one, and are copied when they begin.
             let error = match Box::pin(call.run(&mut unanswered)).await {
                 Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
-                    self.note_committed(entry_id.index);
+                    self.note_answer(entry_id, &answer);
+                    if let Some(own) = &self.finder().links.own {
+                        own.note_committed(entry_id, by);
+                    }
                     if let Answer::Failed(failure) = answer {
                         return Err(Error::Failed(failure));
                     }
@@ -310,7 +356,11 @@ impl Client {
     /// A token with the next request number.
     async fn mint(&self, deadline: Instant) -> Result<Token, Error> {
         let newest = self.shared.newest.load(Ordering::Relaxed);
-        let born = if newest == 0 { self.ask_committed(deadline).await? } else { Index(newest) };
+        let born = match newest {
+            // In a box: it is rare, and would make the future of every change three times as large.
+            0 => Box::pin(self.ask_committed(deadline)).await?,
+            index => Index(index),
+        };
         Ok(self.shared.tokens.mint(born))
     }
 

@@ -19,7 +19,7 @@ use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryClient};
 use quorate_transport::stub::{until, unwrap_error};
-use quorate_transport::{CallError, Credentials, Service};
+use quorate_transport::{CallError, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
@@ -83,10 +83,10 @@ pub(crate) struct Finder {
 
 impl Finder {
     /// Starts from these addresses.
-    pub(crate) fn new(given: Vec<String>, credentials: Credentials) -> Self {
+    pub(crate) fn new(given: Vec<String>, links: Links) -> Self {
         Self {
             given,
-            links: Links::new(credentials),
+            links,
             preferences: Preferences::default(),
             known: watch::Sender::new(Known::default()),
             wake: Notify::new(),
@@ -274,6 +274,8 @@ impl Poller {
     async fn round(&mut self) {
         let given = &self.finder.given;
         let mut asked: BTreeSet<_> = given.iter().cloned().collect();
+        // It knows the coordinator even if no server answers.
+        asked.extend(self.finder.links.own.iter().map(|own| own.node().address().to_owned()));
         let Known { doubted, nodes, .. } = self.finder.known.borrow().clone();
         // A node that is cut off from the others still answers, with old data. A server notices that it is cut off. So
         // if the user gave only nodes, ask all nodes.

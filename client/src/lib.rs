@@ -41,6 +41,7 @@
 //!
 //! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
 //! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
+//! * [`feed`]: the watches of a gateway.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `route`: whether the coordinator or any node answers a request.
@@ -57,6 +58,7 @@ mod operator;
 mod health;
 mod read;
 mod watch;
+pub mod feed;
 mod lease;
 mod lock;
 mod transaction;
@@ -92,7 +94,7 @@ pub use quorate_protocol::entry_id::EntryId;
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Key, Value};
 pub use quorate_protocol::rpc::kv::{Level, Refused};
-pub use quorate_transport::{Credentials, Login, Tls, TlsError};
+pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};
 pub use read::Listing;
 pub use results::{Changed, Committed, QueryResult, Reading};
 pub use transaction::Transaction;

@@ -30,11 +30,19 @@ impl Client {
     /// Runs a transaction that only reads. It reads everything at one revision.
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         check_limits(&txn)?;
-        let ReadOptions { level, at_least, timeout } = options;
+        let ReadOptions { mut level, at_least, timeout } = options;
         let deadline = Instant::now() + timeout;
         let key = txn.first_key().unwrap_or_default();
         let _span = debug_span!(parent: None, "client request", call = "read", %key);
-        let _slot = self.acquire_slot(deadline).await?;
+        let _slot = match (self.own_node(), level) {
+            // It takes no slot: without a majority, requests that wait for one may have them all.
+            (Some(_), Level::Weak) => None,
+            (Some(_), _) => {
+                level = Level::Nearby;
+                Some(self.acquire_slot(deadline).await?)
+            }
+            (None, _) => Some(self.acquire_slot(deadline).await?),
+        };
         let route = self.route(level);
         match route
             .client()
@@ -42,7 +50,7 @@ impl Client {
             .await?
         {
             ReadReply::Served { answer, applied, by, heard_ms_ago } => {
-                self.note_committed(applied.index);
+                self.note_answer(applied, &answer);
                 match answer {
                     Answer::Txn(result) => Ok(QueryResult { result, applied, by, heard_ms_ago }),
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
@@ -128,6 +136,10 @@ impl Listing {
         self.more |= more;
         // The next page may come from a node that lags.
         self.options.at_least = self.options.at_least.max(at);
+        if self.client.own_node().is_some() {
+            // The same node has the same revision, so there is nothing left to confirm.
+            self.options.level = Level::Weak;
+        }
         self.get = next.map(|next| Get {
             range: remaining(&get.range, next, get.reverse),
             at: Some(at),

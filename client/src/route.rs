@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse};
 use quorate_transport::stub::{Context, RpcError, Stub, wrap_error};
 
-use crate::any_node::ask_any;
+use crate::any_node::{ask_any, ask_one};
 use crate::coordinator_call::CoordinatorCall;
 use crate::finder::Finder;
 
@@ -13,7 +13,7 @@ use crate::finder::Finder;
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Route<'a> {
     Coordinator(&'a Finder),
-    /// One node after the other, each for at most this long.
+    /// One node after the other, each for at most this long; for a gateway, its own node.
     AnyNode(&'a Finder, Duration),
 }
 
@@ -35,7 +35,13 @@ impl Stub for Route<'_> {
                 // In a box: the callers' futures contain this one, and are copied when they begin.
                 Box::pin(call.run(&mut false)).await.map(|(_, response)| response)
             }
-            Self::AnyNode(finder, timeout) => ask_any(finder, request, deadline, timeout).await,
+            Self::AnyNode(finder, timeout) => match &finder.links.own {
+                Some(own) => {
+                    let link = finder.links.node(own.node().address());
+                    Box::pin(ask_one(&link, request, deadline)).await
+                }
+                None => Box::pin(ask_any(finder, request, deadline, timeout)).await,
+            },
         };
         response.map_err(wrap_error)
     }

@@ -16,7 +16,7 @@ use crate::options::ReadOptions;
 use crate::route::Route;
 
 /// The timeout of a long poll. The node answers by then, even if nothing has changed.
-const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The same for changes in the past, which need no waiting.
 const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
@@ -28,7 +28,26 @@ pub struct Changes {
     watch: Watch,
 }
 
+/// The answer to one poll: see [`WatchReply::Changes`].
+pub(crate) struct Polled {
+    pub(crate) changes: Vec<KeyChange>,
+    pub(crate) up_to: WatchPosition,
+    pub(crate) access_changed: Revision,
+}
+
 impl Client {
+    /// One long poll. It gives each node `timeout` to answer.
+    pub(crate) async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
+        let node = Route::AnyNode(self.finder(), timeout).client();
+        match node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await? {
+            WatchReply::Changes { changes, up_to, access_changed } => {
+                Ok(Polled { changes, up_to, access_changed })
+            }
+            WatchReply::Compacted { oldest } => Err(Error::Compacted { oldest }),
+            WatchReply::Refused(why) => Err(Error::Refused(why)),
+        }
+    }
+
     /// Calls `each` with the changes of a key, and returns the oldest revision that is kept if older ones were dropped.
     /// `now` is a read of the key: it has the last change even if the history no longer does.
     pub async fn history<E: From<Error>>(
@@ -77,7 +96,10 @@ impl Client {
     #[must_use]
     pub fn changes(&self, range: Range, after: Revision) -> Changes {
         let after = WatchPosition { revision: after, changes: 0 };
-        Changes { client: self.clone(), watch: Watch { range, after, previous: false } }
+        Changes {
+            client: self.clone(),
+            watch: Watch { range, after, previous: false, eager: false },
+        }
     }
 
     /// Waits until `test` returns something for a key, which may be missing. Goes on through outages.
@@ -159,19 +181,11 @@ impl Changes {
     /// Polls the nodes until one answers, perhaps without changes.
     async fn poll(&mut self, mut timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         loop {
-            let node = Route::AnyNode(self.client.finder(), timeout).client();
-            let deadline = Instant::now() + timeout * 2;
-            match node
-                .watch(until(deadline), self.watch.clone(), self.client.acts_for())
-                .await
-                .map_err(Error::from)
-            {
-                Ok(WatchReply::Changes { changes, up_to }) => {
+            match self.client.poll(self.watch.clone(), timeout).await {
+                Ok(Polled { changes, up_to, .. }) => {
                     self.watch.after = up_to;
                     return Ok(changes);
                 }
-                Ok(WatchReply::Compacted { oldest }) => return Err(Error::Compacted { oldest }),
-                Ok(WatchReply::Refused(why)) => return Err(Error::Refused(why)),
                 // The nodes are down, or they need more time for the answer.
                 Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
                 Err(error) => return Err(error),

@@ -82,8 +82,9 @@ pub enum Query {
     /// From a client: how long does a lease live? `renew` gives it its full time again.
     KeepAlive { who: Principal, lease: LeaseId, renew: bool },
     /// From a node that answers reads itself: what does a majority hold? Answered by
-    /// [`Effect::Confirm`](super::effect::Effect::Confirm).
-    Confirm,
+    /// [`Effect::Confirm`](super::effect::Effect::Confirm). If the node may count in a quorum, it says what it had
+    /// promised when it asked.
+    Confirm(Option<(NodeId, Promise)>),
 }
 
 /// What the coordinator reads of its own replica.

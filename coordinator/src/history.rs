@@ -33,7 +33,11 @@ impl History {
         }
         self.samples.push_back((now, store.revision()));
         let room = replica.state_bytes_max.saturating_sub(store.live_bytes() as u64);
-        let fitting = store.oldest_within(settings.history_bytes.min(room));
+        let bytes_max = match settings.history_bytes {
+            0 => replica.state_bytes_max / 4,
+            bytes => bytes,
+        };
+        let fitting = store.oldest_within(bytes_max.min(room));
         // Changes since the last sample stay, however large they are, so that watchers have time to fetch them.
         let mut revision = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
         let is_old = |(at, _): &mut (Moment, Revision)| now >= *at + settings.history_keep_ms;

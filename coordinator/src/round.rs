@@ -5,12 +5,15 @@
 //! known: a majority holds what we hold, and no other coordinator had taken over when the requests arrived. Then all of
 //! them are answered from our own state.
 //!
+//! A member that answers reads itself compares the fingerprints itself. If it and this node are a majority, as two of
+//! three are, its question is all the round that it needs.
+//!
 //! A member whose fingerprint differs from that of a majority has a damaged state, and must copy
 //! ours. If the majority differs from us, we resign.
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
@@ -239,7 +242,7 @@ impl Round {
                         )
                     })
                 }
-                Query::Confirm => {
+                Query::Confirm(_) => {
                     let confirmed = Confirmed { applied: self.at, fingerprint: self.ours };
                     step.effects.push(Effect::Confirm { call: waiting.call, reply: Ok(confirmed) });
                     continue;
@@ -274,7 +277,7 @@ fn refuse(waiting: &Waiting, refused: Refused) -> Effect {
     let reply = match waiting.query {
         Query::Read(..) => KvResponse::Read(ReadReply::Refused(refused)),
         Query::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
-        Query::Confirm => return Effect::Confirm { call, reply: Err(refused) },
+        Query::Confirm(_) => return Effect::Confirm { call, reply: Err(refused) },
     };
     Effect::Reply { call, reply }
 }
@@ -382,6 +385,15 @@ impl Core {
         }
     }
 
+    /// Whether this node and one other are a majority that follows our view. `ours` is what our own replica has promised.
+    fn is_majority_with(&self, (node, theirs): (NodeId, Promise), ours: Promise) -> bool {
+        let View { members, .. } = &self.view;
+        let both_follow = ours == self.view.promise() && theirs == ours;
+        let is_other_member = node != self.me && members.contains(node);
+        let are_enough = members.write_quorum() <= 2;
+        self.is_serving() && both_follow && is_other_member && are_enough
+    }
+
     /// A request came whose answer a majority must confirm.
     pub(super) fn query(
         &mut self,
@@ -394,10 +406,17 @@ impl Core {
         let refused = match &waiting.query {
             _ if matches!(self.phase, Phase::Idle) => Some(Refused::NotCoordinator { hint: None }),
             Query::Read(_, txn) => order::check_txn(txn, &self.patterns).err(),
-            Query::KeepAlive { .. } | Query::Confirm => None,
+            Query::KeepAlive { .. } | Query::Confirm(_) => None,
         };
         if let Some(refused) = refused {
             step.effects.push(refuse(&waiting, refused));
+        } else if let Query::Confirm(Some(follower)) = waiting.query
+            && self.is_majority_with(follower, step.replica.promised)
+            && step.replica.applied.epoch == self.view.epoch
+            && let Some(fingerprint) = step.replica.fingerprint()
+        {
+            let confirmed = Confirmed { applied: step.replica.applied, fingerprint };
+            step.effects.push(Effect::Confirm { call, reply: Ok(confirmed) });
         } else if mutant::is_on(Mutant::ReadWithoutRound)
             && self.is_serving()
             && let Query::Read(who, txn) = &waiting.query

@@ -121,8 +121,8 @@ settings! {
     history_keep_ms: Millis = Millis(600 * SECOND), Time(0, 24 * HOUR);
 
     /// How much memory old values may take. At the limit the oldest are dropped, even before
-    /// `history_keep` is over.
-    history_bytes: u64 = 256 * MIB, Size(MIB, 1 << 40);
+    /// `history_keep` is over. `0B` is a quarter of what the state may take.
+    history_bytes: u64 = 0, Size(0, 1 << 40);
 
     /// How much memory the state may take. At the limit old values are dropped. If that is not enough, writes are
     /// refused, but deletes are not.

@@ -24,6 +24,9 @@ const CHANGE_BYTES: usize = 160;
 /// How many changes are scanned for one answer to a watcher, in its range or not.
 const SCANNED_MAX: usize = 1 << 16;
 
+/// The changes of the oldest revision are kept unless they take more than this. A watch may begin with them.
+const OLDEST_BYTES_MAX: u64 = 2 << 20;
+
 /// When a change was made, and by whom.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Origin {
@@ -73,8 +76,8 @@ impl Change {
 
 /// The changes that are kept.
 ///
-/// Invariants: `kept` has every change after revision `oldest`, in order, and perhaps older ones that
-/// are not freed yet. `deleted` has every key whose last change is a deletion in `kept`.
+/// Invariants: `kept` has every change after revision `freed`, in order, and `freed` is at most `oldest`. `deleted` has
+/// every key whose last change is a deletion in `kept`.
 #[derive(Debug)]
 pub(crate) struct Changes {
     kept: VecDeque<Change>,
@@ -84,6 +87,8 @@ pub(crate) struct Changes {
     oldest: Revision,
     /// When that revision began.
     oldest_time: Timestamp,
+    /// The newest revision of which a change is gone. It differs from node to node, so no entry's answer depends on it.
+    freed: Revision,
     deleted: BTreeMap<Key, ChangeSeq>,
     /// For each change in `kept`, the bytes of all changes before it, dropped ones included.
     offsets: VecDeque<u64>,
@@ -109,7 +114,13 @@ impl Changes {
                 None => deleted.insert(change.key.clone(), ChangeSeq(seq)),
             };
         }
-        Self { kept, first, oldest, oldest_time, deleted, offsets, end }
+        let freed = match kept.front() {
+            // Nothing was compacted, and the first revision has no changes.
+            _ if oldest == Revision(1) => Revision(0),
+            Some(change) => Revision(change.revision.0.saturating_sub(1)).min(oldest),
+            None => oldest,
+        };
+        Self { kept, first, oldest, oldest_time, freed, deleted, offsets, end }
     }
 
     /// The sequence number of the next change.
@@ -220,6 +231,7 @@ impl Changes {
     /// Nothing before this revision and time can be read.
     pub(crate) fn begin_anew(&mut self, revision: Revision, time: Timestamp) {
         (self.oldest, self.oldest_time) = (revision, time);
+        self.freed = revision;
     }
 
     /// The last revision that was made up to a time; `None` if that is compacted. If a clock stepped back, it is one of
@@ -236,10 +248,19 @@ impl Changes {
     }
 
     /// Frees up to `count_max` changes that cannot be read any more. Open snapshots still need those
-    /// from `needed` on.
-    pub(crate) fn drop_old(&mut self, needed: Option<ChangeSeq>, count_max: usize) {
+    /// from `needed` on, and watchers those after the revision `watched`.
+    pub(crate) fn drop_old(
+        &mut self,
+        needed: Option<ChangeSeq>,
+        watched: Revision,
+        count_max: usize,
+    ) {
+        let through = match self.kept.front() {
+            Some(first) if first.revision == self.oldest && !self.keeps_oldest() => self.oldest,
+            _ => Revision(self.oldest.0.saturating_sub(1)),
+        };
         for _ in 0..count_max {
-            let is_old = |change: &mut Change| change.revision <= self.oldest;
+            let is_old = |change: &mut Change| change.revision <= through.min(watched);
             if needed.is_some_and(|needed| self.first >= needed) {
                 return;
             }
@@ -249,7 +270,21 @@ impl Changes {
             }
             self.offsets.pop_front();
             self.first = ChangeSeq(self.first.0 + 1);
+            self.freed = self.freed.max(change.revision);
         }
+    }
+
+    /// Whether the changes of the oldest revision, with which `kept` begins, are complete and few enough to stay.
+    fn keeps_oldest(&self) -> bool {
+        let limit = self.offsets[0] + OLDEST_BYTES_MAX;
+        let fits = || {
+            self.end <= limit
+                || self
+                    .offsets
+                    .get(self.count_through(self.oldest))
+                    .is_some_and(|end| *end <= limit)
+        };
+        self.freed < self.oldest && fits()
     }
 
     /// The revision of the last change, if that is kept.
@@ -272,8 +307,9 @@ impl Changes {
         last_dropped.unwrap_or_default().max(self.oldest)
     }
 
-    pub(crate) fn first_seq(&self) -> ChangeSeq {
-        self.first
+    /// Where the history of a snapshot begins.
+    pub(crate) fn first_of_whole_revision(&self) -> ChangeSeq {
+        ChangeSeq(self.first.0 + self.count_through(self.freed) as u64)
     }
 }
 
@@ -290,9 +326,30 @@ impl Store {
         range: &Range,
         bytes_max: usize,
     ) -> Result<(Vec<KeyChange>, WatchPosition), Revision> {
-        let Changes { kept, oldest, .. } = &self.changes;
+        if from.revision < self.oldest() {
+            return Err(self.oldest());
+        }
+        self.unfreed_changes_after(from, range, bytes_max)
+    }
+
+    /// The keys that were changed after a revision, with system keys and repetitions. `None` if some of these changes are
+    /// freed.
+    pub fn keys_changed_after(&self, after: Revision) -> Option<impl Iterator<Item = &Key>> {
+        let changes = self.changes.kept.range(self.changes.count_through(after)..);
+        let finished = changes.take_while(|change| change.revision <= self.revision);
+        (after >= self.changes.freed).then(|| finished.map(|change| &change.key))
+    }
+
+    /// As [`changes_after`](Self::changes_after), but compacted changes count for as long as this store has them.
+    pub fn unfreed_changes_after(
+        &self,
+        from: WatchPosition,
+        range: &Range,
+        bytes_max: usize,
+    ) -> Result<(Vec<KeyChange>, WatchPosition), Revision> {
+        let Changes { kept, oldest, freed, .. } = &self.changes;
         let newest = self.revision;
-        if from.revision < *oldest {
+        if from.revision < *freed {
             return Err(*oldest);
         }
         let start = self.changes.count_through(from.revision);

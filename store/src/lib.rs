@@ -20,7 +20,8 @@
 //! Recent changes are kept, each with the record before it and the one after it. They answer
 //! reads as of an earlier revision ([`Get::at`](quorate_protocol::command::Get::at)) and feed
 //! watchers ([`Store::changes_after`]). A `Compact` command in the log drops the oldest, so all
-//! nodes have the same history.
+//! nodes have the same history. Each frees the memory in its own time, so that its watchers can still fetch what was
+//! compacted a moment after it was written.
 //!
 //! # Sessions
 //!
@@ -124,6 +125,9 @@ const DROPPED_AT_ONCE: usize = 64;
 /// mistaken for those of the data that was given up.
 const REVISION_GAP: u64 = 1_000_000_000;
 
+/// No command skips further. That leaves room for any number of changes, also in signed integers.
+const SKIPPED_REVISION_MAX: Revision = Revision(1 << 62);
+
 /// The state machine of one node.
 #[derive(Debug)]
 pub struct Store {
@@ -133,6 +137,8 @@ pub struct Store {
     revision: Revision,
     records: Records,
     changes: Changes,
+    /// The changes after this revision are not freed, even if they are compacted.
+    watched: Revision,
     leases: Leases,
     sessions: Sessions,
     /// The transaction under way. Its changes belong to the next revision.
@@ -181,6 +187,7 @@ impl Store {
             revision: Revision(1),
             records: Records::default(),
             changes: Changes::load(VecDeque::new(), ChangeSeq(0), (Revision(1), Timestamp(0))),
+            watched: Revision(u64::MAX),
             leases: Leases::default(),
             sessions: Sessions::load(limits, BTreeMap::new(), Index(0)),
             execution: None,
@@ -235,6 +242,13 @@ impl Store {
             }
             Command::Compact { revision } => {
                 self.changes.compact(revision.min(self.revision));
+                Answer::Done
+            }
+            Command::SkipTo { revision } => {
+                if revision > self.revision {
+                    self.revision = revision.min(SKIPPED_REVISION_MAX).max(self.revision);
+                    self.changes.begin_anew(self.revision, time);
+                }
                 Answer::Done
             }
             Command::Access(changes) => self.change_access(changes, &request.origin),
@@ -334,13 +348,18 @@ impl Store {
             self.changes.compact(self.revision);
         }
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
-        self.changes.drop_old(needed, DROPPED_AT_ONCE);
+        self.changes.drop_old(needed, self.watched, DROPPED_AT_ONCE);
     }
 
     /// Frees more compacted history than `apply` does. Call it from time to time.
     pub fn free_history(&mut self) {
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
-        self.changes.drop_old(needed, 256 * DROPPED_AT_ONCE);
+        self.changes.drop_old(needed, self.watched, 256 * DROPPED_AT_ONCE);
+    }
+
+    /// From now on, no change after this revision is freed: watchers may not have it yet.
+    pub fn keep_for_watchers(&mut self, after: Revision) {
+        self.watched = after;
     }
 
     /// Updates history, leases and open snapshots after a change.

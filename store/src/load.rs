@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, split_header};
-use quorate_protocol::ids::ClientId;
+use quorate_protocol::ids::{ClientId, Revision};
 use quorate_protocol::record::Key;
 
 use crate::Store;
@@ -173,6 +173,7 @@ impl Loading {
                 head.first_change,
                 (head.oldest, head.oldest_time),
             ),
+            watched: Revision(u64::MAX),
             leases: self.leases,
             sessions: Sessions::load(head.session_limits, self.sessions, head.forgotten),
             access_changed: head.revision,

@@ -177,7 +177,7 @@ impl Store {
             revision: self.revision,
             oldest: self.changes.oldest(),
             oldest_time: self.changes.oldest_time(),
-            first_change: self.changes.first_seq(),
+            first_change: self.changes.first_of_whole_revision(),
             session_limits: self.sessions.limits(),
             forgotten: self.sessions.forgotten(),
             keys: self.records.len() as u64,

@@ -16,7 +16,8 @@
 //! time MS                                 the time of the entries from now on
 //! as CLIENT REQUEST [done=] [born=]       the token of the next entry
 //! read …                                  as `get`, without an entry
-//! changes AFTER [KEYS] [part=] [bytes=]   what a watcher gets
+//! changes AFTER [KEYS] [part=] [bytes=] [eager=]           what a watcher gets
+//! keep-for-watchers REVISION, free        frees no change after REVISION from now on; frees what a tick does
 //! may inquire | administer | watch KEYS | renew LEASE      whether the author has that right
 //! when KEY, revision-at MS                the time of a key's last change; the revision at a time
 //! leases USER, memory                     the leases of a user; what takes the memory

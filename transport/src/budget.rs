@@ -46,6 +46,11 @@ impl Budget {
 }
 
 impl Held {
+    /// Gives all of it back. It may grow again.
+    pub fn release(&mut self) {
+        self.budget.held.fetch_sub(std::mem::take(&mut self.amount), Relaxed);
+    }
+
     /// Makes this part at least so large. `false` if the budget is used up.
     #[must_use]
     pub fn grow_to(&mut self, amount: usize) -> bool {
@@ -60,7 +65,7 @@ impl Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.budget.held.fetch_sub(self.amount, Relaxed);
+        self.release();
     }
 }
 

@@ -81,6 +81,7 @@
 //! * [`link`]: the client side: calls, and connections for them as needed.
 //! * [`stub`]: tarpc's typed clients over a link.
 //! * [`leader`]: calls to whichever server leads.
+//! * [`own_node`]: calls from a gateway to the node of its own process.
 //!
 //! # Bounds
 //!
@@ -129,6 +130,7 @@ pub mod serve;
 pub mod link;
 pub mod stub;
 pub mod leader;
+pub mod own_node;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -140,6 +142,7 @@ pub use dial::{ConnectError, connect};
 pub use frame::{FRAME_BYTES_MAX, FrameError, IN_FLIGHT_MAX};
 pub use hello::Hello;
 pub use link::{CallError, Link};
+pub use own_node::OwnNode;
 pub use port::{AcceptError, Port};
 pub use serve::{Responder, serve_channel};
 pub use service::Service;

@@ -91,7 +91,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    fn lost(address: &str, why: impl Into<String>) -> Self {
+    pub(crate) fn lost(address: &str, why: impl Into<String>) -> Self {
         Self::Lost { address: address.to_owned(), why: why.into() }
     }
 

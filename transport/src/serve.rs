@@ -48,15 +48,15 @@ pub struct Responder<Resp> {
 }
 
 /// Answers on their way from the responders to the connection.
-struct ReplyQueue<Resp> {
-    /// Never holds more than [`IN_FLIGHT_MAX`] answers.
-    sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
+pub(crate) struct ReplyQueue<Resp> {
+    /// For a connection, it never holds more than [`IN_FLIGHT_MAX`] answers.
+    pub(crate) sender: mpsc::UnboundedSender<QueuedReply<Resp>>,
     /// For the length of the queued answers.
-    budget: Arc<Budget>,
+    pub(crate) budget: Arc<Budget>,
 }
 
-struct QueuedReply<Resp> {
-    id: u64,
+pub(crate) struct QueuedReply<Resp> {
+    pub(crate) id: u64,
     /// When the client stops waiting.
     deadline: Instant,
     /// What the request counts.
@@ -66,7 +66,7 @@ struct QueuedReply<Resp> {
     /// The connection ends after it.
     is_last: bool,
     /// `None` if the request was dropped.
-    body: Option<Resp>,
+    pub(crate) body: Option<Resp>,
 }
 
 impl<Resp: Serialize> Responder<Resp> {
@@ -89,6 +89,15 @@ impl<Resp: Serialize> Responder<Resp> {
 }
 
 impl<Resp> Responder<Resp> {
+    pub(crate) fn new(
+        id: u64,
+        request_bytes: usize,
+        deadline: Instant,
+        answers: &Arc<ReplyQueue<Resp>>,
+    ) -> Self {
+        Self { id, request_bytes, deadline, answers: Arc::clone(answers), is_used: false }
+    }
+
     /// When the client stops waiting.
     #[must_use]
     pub fn deadline(&self) -> Instant {
@@ -309,13 +318,7 @@ where
         self.unanswered += 1;
         self.unanswered_bytes += bytes;
         let may_hold = self.slot().is_none_or(|slot| slot.begin_call(bytes));
-        let responder = Responder {
-            id,
-            request_bytes: bytes,
-            deadline: Instant::now() + timeout,
-            answers: Arc::clone(&self.answers),
-            is_used: false,
-        };
+        let responder = Responder::new(id, bytes, Instant::now() + timeout, &self.answers);
         (self.inbox)(request, responder);
         may_hold
     }

@@ -23,6 +23,7 @@ impl Traced for KvRequest {
                 Command::Revoke { .. } => "store.revoke",
                 Command::Compact { .. } => "store.compact",
                 Command::Access(_) => "store.access",
+                Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseRules { .. } => "store.raise_rules",
                 Command::Barrier(_) => "store.barrier",
             },
@@ -96,7 +97,7 @@ impl Traced for KvResponse {
             Self::Change(ChangeReply::Applied { entry_id, .. }) => out.field("version", entry_id),
             Self::Change(ChangeReply::Unknown) => out.field("outcome", "unknown"),
             Self::Change(ChangeReply::Expired { .. }) => out.field("outcome", "expired"),
-            Self::Watch(WatchReply::Changes { changes, up_to }) => {
+            Self::Watch(WatchReply::Changes { changes, up_to, .. }) => {
                 out.field("changes", changes.len()).field("revision", up_to.revision)
             }
             Self::Watch(WatchReply::Compacted { oldest }) => out.field("oldest", oldest),
@@ -115,7 +116,7 @@ impl Traced for ReplicaRequest {
             Self::Append { append } if append.round.is_some() => "replica.confirm",
             Self::Append { .. } => "replica.append",
             Self::Pull { .. } => "replica.pull",
-            Self::Confirm {} => "replica.majority",
+            Self::Confirm { .. } => "replica.majority",
             Self::CopyFrom { .. } => "replica.copy_from",
             Self::ReportNode { .. } => "replica.report_node",
         }
@@ -136,7 +137,7 @@ impl Traced for ReplicaRequest {
             Self::Pull { pull } => {
                 out.field("epoch", pull.promise.epoch).field("after", pull.after)
             }
-            Self::Confirm {} => out,
+            Self::Confirm { .. } => out,
             Self::CopyFrom { order } => {
                 out.field("epoch", order.promise.epoch).field("source", order.source)
             }

@@ -135,7 +135,11 @@ fn transactions() {
         let changed =
             KeyChange { revision, key, item: None, previous: None, time: Timestamp(0), user: None };
         let (changes, up_to) = (vec![changed; n], Default::default());
-        answer(KvResponse::Watch(WatchReply::Changes { changes, up_to }))
+        answer(KvResponse::Watch(WatchReply::Changes {
+            access_changed: Revision(0),
+            changes,
+            up_to,
+        }))
     });
 }
 

@@ -261,7 +261,7 @@ impl Registry {
             )));
         }
         if let Some(node) = node {
-            self.client.admin(AdminCommand::DrainNode { node }, self.timeout).await?;
+            self.client.admin(AdminCommand::DrainNode { node, to: None }, self.timeout).await?;
         }
         print_message(&format!(
             "{name} can be stopped now; stop no other machine until it is back"

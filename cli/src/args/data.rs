@@ -52,7 +52,7 @@ pub(crate) enum Data {
     Backup(Backup),
     /// Write the same keys as plain lines of JSON, which you can edit and `import`
     Export(Backup),
-    /// Load the keys, settings and users of a backup into this cluster
+    /// Load the keys, settings and users of a backup into this cluster, or copy a running etcd with `--from-etcd`
     #[command(visible_alias = "import")]
     Restore(Restore),
 }
@@ -398,7 +398,8 @@ pub(crate) struct Backup {
 pub(crate) struct Restore {
     /// The backup, or lines as `export` and `list --json` print them. They need only `key` and `value`.
     /// `-` is standard input
-    pub(crate) file: PathBuf,
+    #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
+    pub(crate) file: Option<PathBuf>,
     /// Restore into a cluster that has keys already, and overwrite those of the same name. Its users and
     /// settings stay as they are
     #[arg(long)]
@@ -410,7 +411,37 @@ pub(crate) struct Restore {
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,
     #[command(flatten)]
+    pub(crate) etcd: FromEtcd,
+    #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
     pub(crate) common: Common,
+}
+
+/// The options of an import from a running etcd.
+#[derive(Debug, Args)]
+pub(crate) struct FromEtcd {
+    /// Copy the keys of a running etcd, such as `http://10.0.0.1:2379`, as of one revision. Keys keep their leases,
+    /// which get their full time again. Revisions go on far above etcd's, and etcd's users are not copied
+    #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip"])]
+    pub(crate) from_etcd: Option<String>,
+    /// With --from-etcd: only the keys that begin with this
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+    /// With --from-etcd: leave out the keys that this cluster refuses, such as too long ones. Without it, nothing
+    /// is imported if there are any
+    #[arg(long)]
+    pub(crate) skip_refused: bool,
+    /// For https: the certificate of the authority that signed etcd's
+    #[arg(long, value_name = "FILE")]
+    pub(crate) etcd_cacert: Option<PathBuf>,
+    /// For https: a client certificate that etcd accepts
+    #[arg(long, value_name = "FILE", requires_all = ["etcd_cacert", "etcd_key"])]
+    pub(crate) etcd_cert: Option<PathBuf>,
+    /// The private key of --etcd-cert
+    #[arg(long, value_name = "FILE", requires = "etcd_cert")]
+    pub(crate) etcd_key: Option<PathBuf>,
+    /// Log in to etcd as this user. The password is taken from QUORATE_ETCD_PASSWORD, or asked for
+    #[arg(long, value_name = "NAME")]
+    pub(crate) etcd_user: Option<String>,
 }

@@ -31,8 +31,8 @@ pub(crate) use cluster::{
     Server, TlsArgs, UpgradeCommand,
 };
 pub(crate) use data::{
-    Add, Backup, Data, Delete, Elect, Holding, Keep, KeyArgs, LeaseTime, List, Lock, Read,
-    Register, Restore, Txn, Watch, Write, parse_delete_prefix,
+    Add, Backup, Data, Delete, Elect, FromEtcd, Holding, Keep, KeyArgs, LeaseTime, List, Lock,
+    Read, Register, Restore, Txn, Watch, Write, parse_delete_prefix,
 };
 pub(crate) use trace::TraceCommand;
 
@@ -556,7 +556,8 @@ mod tests {
                 // They say what a command acts on: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
-                            certificate read write key break resign of all-of";
+                            certificate read write key break resign of all-of from-etcd skip-refused \
+                            etcd-cacert etcd-cert etcd-key etcd-user";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -145,9 +145,12 @@ fn file_name(name: &str) -> String {
 
 /// Parses `--log`.
 pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
-    // tarpc's channels would log every call, and every missed deadline as an error.
+    // tarpc's channels would log every call, and every missed deadline as an error. h2 would log each odd frame of a
+    // stranger.
     let filter = match level {
-        "error" | "warn" | "info" | "debug" | "trace" | "off" => format!("{level},tarpc=off"),
+        "error" | "warn" | "info" | "debug" | "trace" | "off" => {
+            format!("{level},tarpc=off,h2=off")
+        }
         filter => filter.to_owned(),
     };
     EnvFilter::try_new(&filter).map_err(|error| {

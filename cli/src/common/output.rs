@@ -103,6 +103,17 @@ pub(crate) fn progress(text: &str) {
     }
 }
 
+/// Shows [`progress`] as a bar, followed by "`done` of `all` `what`".
+pub(crate) fn progress_bar(done: u64, all: u64, what: &str) {
+    progress(&format!("{} {done} of {all} {what}", bar(done, all)));
+}
+
+fn bar(done: u64, all: u64) -> String {
+    const WIDTH: usize = 30;
+    let filled = (done.min(all) as usize * WIDTH).checked_div(all as usize).unwrap_or(WIDTH);
+    format!("[{:WIDTH$}]", "#".repeat(filled))
+}
+
 /// Continues if `--yes` was given, or if the user confirms.
 pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes {
@@ -150,6 +161,14 @@ fn line(text: &[u8]) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bar_is_filled_in_proportion() {
+        for (done, all, filled) in [(0, 9, 0), (3, 9, 10), (9, 9, 30), (12, 9, 30), (0, 0, 30)] {
+            let bar = bar(done, all);
+            assert_eq!((bar.len(), bar.matches('#').count()), (32, filled), "{done} of {all}");
+        }
+    }
 
     #[test]
     fn control_characters_and_binary_data_are_escaped() {

@@ -26,7 +26,7 @@ pub(crate) fn open_endpoints(
         print_message(&format!("the dashboard is at {listen}"));
         let config = quorate_web::Config {
             servers: node.servers.clone(),
-            node: node.advertise.clone(),
+            node: node.own.address().to_owned(),
             cluster: node.cluster.clone(),
         };
         spawn_thread("http", async move {
@@ -47,17 +47,18 @@ pub(crate) fn open_endpoints(
         };
         print_message(&format!("etcd's clients reach it at {listen}"));
         node.etcd_port = Some(bound.port());
-        let (servers, address, cluster) =
-            (node.servers.clone(), node.advertise.clone(), node.cluster.clone());
+        let (servers, own, cluster) =
+            (node.servers.clone(), node.own.clone(), node.cluster.clone());
         spawn_thread("etcd", async move {
             let listener = TcpListener::from_std(listener)?;
-            let client = Client::connect_lazily(&servers, cluster.credentials().clone())?;
-            let measured = (client.clone(), address.clone());
+            let client = Client::for_gateway(&servers, cluster.credentials().clone(), &own)?;
+            let measured = (client.clone(), own.address().to_owned());
             let metrics: quorate_etcd::Metrics = Box::new(move || {
                 let (client, node) = measured.clone();
-                Box::pin(async move { quorate_web::metrics(&client, &node).await })
+                let version = Some(quorate_etcd::VERSION);
+                Box::pin(async move { quorate_web::metrics(&client, &node, version).await })
             });
-            quorate_etcd::serve(listener, cluster, client, address, metrics).await
+            quorate_etcd::serve(listener, cluster, client, own, metrics).await
         })?;
     }
     Ok(())

@@ -11,7 +11,7 @@ use quorate_client::{Credentials, DEFAULT_PORT};
 use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
-use quorate_transport::KnownCluster;
+use quorate_transport::{KnownCluster, OwnNode};
 use tokio::sync::oneshot;
 
 use super::gateways::open_endpoints;
@@ -78,7 +78,7 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
     servers.extend(seats.into_iter().filter(|at| *at != address));
     let mut node = quorate_node::Config {
         servers,
-        advertise: advertise.clone(),
+        own: OwnNode::new(advertise.clone()),
         public_address: public_address(&args.options, port.saturating_add(1))?,
         data: args.data.join("node"),
         cluster: KnownCluster::with_credentials(Credentials::machine(tls)),

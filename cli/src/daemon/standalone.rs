@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use quorate_client::{DEFAULT_PORT, parse_address};
 use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
+use quorate_transport::OwnNode;
 use quorate_transport::{Credentials, KnownCluster};
 
 use super::gateways::open_endpoints;
@@ -76,7 +77,7 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
         let tls = open_tls(&args.cluster.secure, &args.process, &bound.to_string())?;
         let mut config = quorate_node::Config {
             servers,
-            advertise,
+            own: OwnNode::new(advertise),
             public_address: public_address(&args.options, bound.port())?,
             data: args.data,
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),

@@ -20,14 +20,14 @@ use super::setup::Setup;
 use super::time;
 use crate::args::{self, Format};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, progress};
+use crate::common::output::{print_data, print_message, progress, progress_bar};
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
-const BATCH_KEYS: u64 = 500;
-const BATCH_BYTES: usize = 512 << 10;
+pub(super) const BATCH_KEYS: u64 = 500;
+pub(super) const BATCH_BYTES: usize = 512 << 10;
 
 /// How long a raised limit may take to reach the coordinator, and the pause between two attempts until then.
-const SETTINGS_DELAY: Duration = Duration::from_secs(3);
+pub(super) const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `is_plain` is for `export`.
@@ -194,19 +194,14 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
 }
 
 pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(), Failure> {
-    let (opened, file) = open(&args.file)?;
+    let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
+    let (opened, file) = open(path)?;
     // Check the whole file before writing any of it.
     let (mut checked, mut all) = (Source::new(&opened, file)?, 0);
     while checked.next_key(file)?.is_some() {
         all += 1;
     }
-    let found = first(client, args.common.request, Range::all()).await?;
-    if found.result.item().is_some() && !args.merge {
-        return Err(Failure::refused(
-            "the cluster that `quorate status` shows has keys. Start a new one, and name it with --server \
-             if it is elsewhere; or add --merge to write over keys of the same name",
-        ));
-    }
+    check_empty(client, args).await?;
     let (done, found) = match checked {
         Source::Backup(reader) => (
             format!("{all} keys as of revision {} are restored", reader.revision()),
@@ -246,6 +241,18 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
     Ok(())
 }
 
+/// Refuses a cluster that has keys, unless `--merge` is given.
+pub(super) async fn check_empty(client: &Client, args: &args::Restore) -> Result<(), Failure> {
+    let found = first(client, args.common.request, Range::all()).await?;
+    if found.result.item().is_some() && !args.merge {
+        return Err(Failure::refused(
+            "the cluster that `quorate status` shows has keys. Start a new one, and name it with --server \
+             if it is elsewhere; or add --merge to write over keys of the same name",
+        ));
+    }
+    Ok(())
+}
+
 /// The keys to restore.
 struct Keys<'a> {
     source: Source,
@@ -260,9 +267,8 @@ struct Keys<'a> {
 
 /// Writes the keys, except those to skip.
 async fn write_keys(client: &Client, args: &args::Restore, keys: Keys<'_>) -> Result<(), Failure> {
-    let args::Restore { skip, holding, common, .. } = args;
     let Keys { mut source, file, all, resume, limits_hold } = keys;
-    let mut done = all.min(*skip);
+    let mut done = all.min(args.skip);
     for _ in 0..done {
         source.next_key(file)?;
     }
@@ -279,26 +285,37 @@ async fn write_keys(client: &Client, args: &args::Restore, keys: Keys<'_>) -> Re
             let why = format!("{} became shorter; {done} keys are restored", file.display());
             return Err(Failure::refused(why));
         }
-        let puts = batch.into_iter().map(|(key, value)| Operation::Put(Put::of(key, value)));
-        let options = ChangeOptions::default().timeout(common.request.timeout);
-        let txn = fenced(Txn::of(puts.collect::<Vec<_>>()), holding)?;
-        let outcome = loop {
-            match client.txn_with(txn.clone(), options).await {
-                Err(Error::Refused(_)) if Instant::now() < limits_hold => {
-                    tokio::time::sleep(RETRY_INTERVAL).await;
-                }
-                outcome => break outcome,
-            }
-        };
-        let committed = outcome.map_err(|error| {
-            let hint = format!("{done} keys are restored; go on with {resume} --skip {done}");
-            Failure::from(error).hint(hint)
-        })?;
-        if unfenced(&committed).is_none() {
-            return Err(Failure::new(Code::Unmet, LOCK_LOST));
-        }
+        let puts = batch.into_iter().map(|(key, value)| Put::of(key, value)).collect();
+        let hint = format!("{done} keys are restored; go on with {resume} --skip {done}");
+        write_batch(client, args, puts, limits_hold, &hint).await?;
         done += count;
-        progress(&format!("{done} of {all} keys"));
+        progress_bar(done, all, "keys");
     }
     Ok(())
+}
+
+/// Writes keys in one transaction. A refusal before `limits_hold` is retried. `resume` says how to go on after an error.
+pub(super) async fn write_batch(
+    client: &Client,
+    args: &args::Restore,
+    puts: Vec<Put>,
+    limits_hold: Instant,
+    resume: &str,
+) -> Result<(), Failure> {
+    let puts: Vec<_> = puts.into_iter().map(Operation::Put).collect();
+    let options = ChangeOptions::default().timeout(args.common.request.timeout);
+    let txn = fenced(Txn::of(puts), &args.holding)?;
+    let outcome = loop {
+        match client.txn_with(txn.clone(), options).await {
+            Err(Error::Refused(_)) if Instant::now() < limits_hold => {
+                tokio::time::sleep(RETRY_INTERVAL).await;
+            }
+            outcome => break outcome,
+        }
+    };
+    let committed = outcome.map_err(|error| Failure::from(error).hint(resume))?;
+    match unfenced(&committed) {
+        Some(_) => Ok(()),
+        None => Err(Failure::new(Code::Unmet, LOCK_LOST)),
+    }
 }

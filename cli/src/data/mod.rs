@@ -1,6 +1,7 @@
 //! The commands on keys, which applications and their developers type.
 //!
 //! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands.
+//! * `from_etcd`: the import of a running etcd.
 //! * `setup`: what a restore writes besides keys.
 //! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
@@ -9,10 +10,13 @@ mod txn;
 mod watch;
 pub(crate) mod lock;
 pub(crate) mod backup;
+mod from_etcd;
 mod setup;
 mod time;
 pub(crate) mod value;
 pub(crate) mod words;
+
+use std::path::Path;
 
 use quorate_client::Client;
 
@@ -26,11 +30,12 @@ use crate::supervisor::runtime::RuntimeFile;
 use crate::connect::STATUS_TIMEOUT;
 
 /// What a command reads from files and standard input, before it connects.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Input {
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
     txn: txn::Statements,
+    etcd: Option<from_etcd::Origin>,
 }
 
 impl Input {
@@ -46,9 +51,12 @@ impl Input {
             }
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
-            Data::Restore(args) if args.file.as_os_str() == "-" && !stdin_is_free => {
+            Data::Restore(args)
+                if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
+            {
                 return Err(Failure::usage("standard input has the commands here; name a file"));
             }
+            Data::Restore(args) => input.etcd = from_etcd::Origin::take(&args.etcd, stdin_is_free)?,
             _ => {}
         }
         Ok(input)
@@ -129,6 +137,12 @@ async fn run(
         }
         Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
         Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
-        Data::Restore(args) => return backup::restore(client, &args).await.map(|()| None),
+        Data::Restore(args) => {
+            match &input.etcd {
+                Some(origin) => from_etcd::import(client, &args, origin).await?,
+                None => backup::restore(client, &args).await?,
+            }
+            return Ok(None);
+        }
     }))
 }

@@ -81,6 +81,7 @@ fn entry(entry: &Entry) -> String {
         Command::Revoke { lease, .. } => format!("revoke {lease}"),
         Command::Compact { revision } => format!("compact r{revision}"),
         Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
+        Command::SkipTo { revision } => format!("skip to r{revision}"),
         Command::RaiseRules { to } => format!("raise the rules to {to}"),
     };
     let time = if entry.time.0 > 0 { format!(" at {}", entry.time.0) } else { String::new() };

@@ -91,6 +91,9 @@ pub(super) fn query(name: &str, who: Principal, args: &mut Args<'_>) -> ScriptRe
             Query::Read(who, Txn::of(vec![Operation::Get(get); times]))
         }
         "keep" => Query::KeepAlive { who, renew: !args.flag("ask"), lease: args.take()? },
-        _ => Query::Confirm,
+        _ => {
+            let node = args.key("by")?;
+            Query::Confirm(node.zip(args.key_as("follows", quorate_golden_scripts::promise)?))
+        }
     })
 }

@@ -1,80 +1,132 @@
 """Kubernetes' API server and its controllers, which keep their state in Quorate.
 
 Objects of many kinds are created, listed in pages, watched, changed with conditions and deleted. A deployment gets its
-replica set and pods. Then the coordinator of Quorate is killed in the middle of it all.
+replica set and pods. Then come kills of Quorate's coordinator, a partition, and more Secrets than fit into 128 MiB.
 """
 
+import base64
+import contextlib
 import json
-import os
 import pathlib
-import signal
-import subprocess
+import random
+import secrets
 import sys
+import threading
 import time
 
-quorate, endpoints, servers, binaries, directory = sys.argv[1:]
-home = pathlib.Path(directory)
-home.mkdir()
-PORT = 16443
-(home / "tokens").write_text("secret,admin,1,system:masters\n")
-subprocess.run(["openssl", "genrsa", "-out", home / "accounts.key", "2048"], check=True, capture_output=True)
-kubeconfig = home / "kubeconfig"
-kubeconfig.write_text(json.dumps({
-    "apiVersion": "v1",
-    "kind": "Config",
-    "clusters": [{
-        "name": "tried",
-        "cluster": {"server": f"https://127.0.0.1:{PORT}", "insecure-skip-tls-verify": True},
-    }],
-    "users": [{"name": "admin", "user": {"token": "secret"}}],
-    "contexts": [{"name": "tried", "context": {"cluster": "tried", "user": "admin"}}],
-    "current-context": "tried",
-}))
+from cluster import HUB, Cluster
+from common import FAILURES, call, request, run, running, say, until, wait
+
+TOKEN = secrets.token_hex()
+SHOP = "/api/v1/namespaces/shop/configmaps"
 
 
-KUBECTL = [f"{binaries}/kubectl", f"--kubeconfig={kubeconfig}"]
+class ApiServer:
+    """An API server that uses these machines of Quorate. It runs until the end of the `with` block."""
 
+    def __init__(self, port, machines):
+        self.port = port
+        self.machines = machines
+        self.url = f"https://127.0.0.1:{port}"
+        self.headers = {"Authorization": f"Bearer {TOKEN}"}
+        self.kubeconfig = pathlib.Path(f"kubeconfig-{port}")
+        self.kubeconfig.write_text(json.dumps({
+            "apiVersion": "v1",
+            "kind": "Config",
+            "clusters": [{"name": "tried", "cluster": {"server": self.url, "insecure-skip-tls-verify": True}}],
+            "users": [{"name": "admin", "user": {"token": TOKEN}}],
+            "contexts": [{"name": "tried", "context": {"cluster": "tried", "user": "admin", "namespace": "shop"}}],
+            "current-context": "tried",
+        }))
 
-def start(program, *flags):
-    log = open(home / f"{program}.log", "w")
-    return subprocess.Popen([f"{binaries}/{program}", *flags], stdout=log, stderr=log, cwd=home)
+    @contextlib.contextmanager
+    def running(self):
+        with running(
+            f"kube-apiserver-{self.port}.log",
+            "kube-apiserver",
+            f"--etcd-servers={','.join(machine.endpoint for machine in self.machines)}",
+            "--etcd-compaction-interval=10s",
+            f"--secure-port={self.port}",
+            "--bind-address=127.0.0.1",
+            f"--advertise-address={HUB}",
+            f"--cert-dir=certs-{self.port}",
+            "--token-auth-file=tokens",
+            "--authorization-mode=RBAC",
+            "--service-cluster-ip-range=10.96.0.0/24",
+            "--service-account-issuer=tried",
+            "--service-account-key-file=accounts.key",
+            "--service-account-signing-key-file=accounts.key",
+        ) as process:
+            yield
+            assert process.poll() is None, "the API server has ended"
 
+    def kubectl(self, *words, text=None):
+        return run("kubectl", f"--kubeconfig={self.kubeconfig}", "--cache-dir=cache", *words, text=text)
 
-def kubectl(*words, text=None):
-    done = subprocess.run([*KUBECTL, *words], input=text, capture_output=True, text=True, timeout=120)
-    assert done.returncode == 0, f"kubectl {' '.join(words)}: {done.stderr}"
-    return done.stdout
+    def apply(self, *objects):
+        return self.kubectl("apply", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
 
+    def call(self, method, path, body=None):
+        return call(method, self.url + path, body, self.headers)
 
-def get(*words):
-    return json.loads(kubectl("get", *words, "-o", "json"))
+    def get(self, path):
+        return self.call("GET", path)
 
-
-def apply(*objects):
-    kubectl("apply", "-f", "-", text=json.dumps({"apiVersion": "v1", "kind": "List", "items": objects}))
-
-
-def wait(what, condition, timeout=90):
-    begin = time.monotonic()
-    while True:
+    def refuses(self, path):
         try:
-            if condition():
-                break
-        except AssertionError as error:
-            trouble = error
-        else:
-            trouble = "not yet"
-        assert time.monotonic() < begin + timeout, f"after {timeout} s still not: {what}: {trouble}"
-        time.sleep(0.2)
-    print(f"kubernetes: {what} after {time.monotonic() - begin:.1f} s", flush=True)
+            with request("GET", self.url + path, headers=self.headers) as response:
+                return response.status == 429 or response.status >= 500
+        except ConnectionResetError:
+            # That is how it ends some requests that time out.
+            return True
+
+    def is_ready(self):
+        with request("GET", f"{self.url}/readyz", headers=self.headers) as response:
+            assert response.status == 200, [line for line in response if line.startswith(b"[-]")]
+        return True
+
+    def set(self, path, value):
+        """Changes the value of a ConfigMap. Repeating that is no further change."""
+        headers = {**self.headers, "Content-Type": "application/merge-patch+json"}
+        return call("PATCH", self.url + path, {"data": {"value": str(value)}}, headers)
+
+    def pods(self):
+        return self.kubectl("get", "pods", "-l", "app=web", "-o", "name").split()
 
 
-def deployment(name, replicas):
-    labels = {"app": name}
+class Watch:
+    """Collects the values of a ConfigMap, starting with the present one."""
+
+    def __init__(self, api, path):
+        collection, name = path.rsplit("/", 1)
+        url = f"{api.url}{collection}?watch=1&resourceVersion=0&fieldSelector=metadata.name={name}"
+        self.response = request("GET", url, headers=api.headers, timeout=None)
+        assert self.response.status == 200, self.response.read()
+        self.values = []
+        self.thread = threading.Thread(target=self.read, daemon=True)
+        self.thread.start()
+        until("a watch has its first value", lambda: self.values)
+
+    def read(self):
+        with contextlib.suppress(*FAILURES):
+            for event in map(json.loads, self.response):
+                if event["type"] != "ERROR":
+                    self.values.append(int(event["object"]["data"]["value"]))
+
+    def has_ended(self):
+        return not self.thread.is_alive()
+
+    def expect(self, values):
+        until(f"a watch sees {values[-1]}", lambda: values[-1] in self.values or self.has_ended())
+        assert self.values == list(values), f"the watch saw {self.values}; ended: {self.has_ended()}"
+
+
+def deployment(replicas):
+    labels = {"app": "web"}
     return {
         "apiVersion": "apps/v1",
         "kind": "Deployment",
-        "metadata": {"name": name, "namespace": "shop"},
+        "metadata": {"name": "web"},
         "spec": {
             "replicas": replicas,
             "selector": {"matchLabels": labels},
@@ -83,72 +135,35 @@ def deployment(name, replicas):
     }
 
 
-def config(number, value):
-    return {
-        "apiVersion": "v1",
-        "kind": "ConfigMap",
-        "metadata": {"name": f"c{number:04}", "namespace": "shop"},
-        "data": {"value": str(value)},
-    }
+def config(name):
+    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"value": "0"}}
 
 
-def pods(app):
-    return [pod["metadata"]["name"] for pod in get("pods", "-n", "shop", "-l", f"app={app}")["items"]]
-
-
-processes = [start(
-    "kube-apiserver",
-    f"--etcd-servers={','.join('http://' + endpoint for endpoint in endpoints.split(','))}",
-    "--etcd-compaction-interval=10s",
-    f"--secure-port={PORT}",
-    "--bind-address=127.0.0.1",
-    f"--cert-dir={home}/certs",
-    f"--token-auth-file={home}/tokens",
-    "--authorization-mode=RBAC",
-    "--service-cluster-ip-range=10.96.0.0/24",
-    "--service-account-issuer=tried",
-    f"--service-account-key-file={home}/accounts.key",
-    f"--service-account-signing-key-file={home}/accounts.key",
-)]
-try:
-    wait("the API server is ready", lambda: kubectl("get", "--raw", "/readyz") == "ok")
-    processes.append(start(
-        "kube-controller-manager",
-        f"--kubeconfig={kubeconfig}",
-        f"--service-account-private-key-file={home}/accounts.key",
-        "--use-service-account-credentials",
-        "--bind-address=127.0.0.1",
-    ))
-    kubectl("create", "namespace", "shop")
-    wait("a namespace has its service account", lambda: get("serviceaccounts", "-n", "shop")["items"])
-
+def lists_and_conditions(api):
+    api.apply(*[config(f"c{number:04}") for number in range(250)])
+    assert len(api.kubectl("get", "configmaps", "-o", "name", "--chunk-size=20").split()) >= 250
     # Pages of a list come from the revision of the first page.
-    apply(*[config(number, 0) for number in range(250)])
-    assert len(kubectl("get", "configmaps", "-n", "shop", "-o", "name", "--chunk-size=20").split()) >= 250
-    first = json.loads(kubectl("get", "--raw", "/api/v1/namespaces/shop/configmaps?limit=100"))
-    kubectl("delete", "configmap", "c0200", "-n", "shop")
-    more = first["metadata"]["continue"]
-    second = json.loads(kubectl("get", "--raw", f"/api/v1/namespaces/shop/configmaps?limit=500&continue={more}"))
+    first = api.get(f"{SHOP}?limit=100")
+    api.call("DELETE", f"{SHOP}/c0200")
+    second = api.get(f"{SHOP}?limit=500&continue={first['metadata']['continue']}")
     names = [item["metadata"]["name"] for page in (first, second) for item in page["items"]]
     assert "c0200" in names and len(names) == len(set(names)), names
     assert second["metadata"]["resourceVersion"] == first["metadata"]["resourceVersion"]
 
-    # A change with an old version is refused.
-    old = get("configmap", "c0001", "-n", "shop")
-    kubectl("annotate", "configmap", "c0001", "-n", "shop", "seen=yes")
-    try:
-        kubectl("replace", "-f", "-", text=json.dumps(old))
-        raise SystemExit("an old version was written")
-    except AssertionError as error:
-        assert "Conflict" in str(error) or "modified" in str(error), error
-    print("kubernetes: pages of a list belong together, and an old version is refused")
+    old = api.get(f"{SHOP}/c0001")
+    api.kubectl("annotate", "configmap", "c0001", "seen=yes")
+    with request("PUT", f"{api.url}{SHOP}/c0001", old, api.headers) as response:
+        assert response.status == 409, f"an old version was not refused: {response.read()}"
+    say("pages of a list belong together, and an old version is refused")
 
-    apply(deployment("web", 5))
-    wait("a deployment has its pods", lambda: len(pods("web")) == 5)
-    kubectl("delete", "pod", "-n", "shop", pods("web")[0], "--force", "--grace-period=0")
-    wait("a deleted pod is replaced", lambda: len(pods("web")) == 5)
 
-    kubectl("create", "-f", "-", text=json.dumps({
+def controllers_and_custom_resources(api):
+    api.apply(deployment(5))
+    wait("a deployment has its pods", lambda: len(api.pods()) == 5)
+    api.kubectl("delete", api.pods()[0], "--force", "--grace-period=0")
+    wait("a deleted pod is replaced", lambda: len(api.pods()) == 5)
+
+    api.apply({
         "apiVersion": "apiextensions.k8s.io/v1",
         "kind": "CustomResourceDefinition",
         "metadata": {"name": "cats.pets.example.com"},
@@ -163,37 +178,143 @@ try:
                 "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
             }],
         },
-    }))
-    cat = {"apiVersion": "pets.example.com/v1", "kind": "Cat", "metadata": {"name": "tom", "namespace": "shop"}}
-    wait("a custom resource is served", lambda: apply(cat) or get("cats", "-n", "shop")["items"])
+    })
+    cat = {"apiVersion": "pets.example.com/v1", "kind": "Cat", "metadata": {"name": "tom"}}
+    wait("a custom resource is served", lambda: api.apply(cat) and "tom" in api.kubectl("get", "cats"))
 
-    status = json.loads(subprocess.check_output([quorate, "status", "--server", servers, "-o", "json"]))
-    coordinator = next(node for node in status["nodes"] if node["role"] == "coordinator")
-    watch = ["get", "configmap", "c0000", "-n", "shop", "--watch", "-o", "jsonpath={.data.value}{'\\n'}"]
-    watching = subprocess.Popen([*KUBECTL, *watch], stdout=subprocess.PIPE, text=True)
-    assert watching.stdout.readline() == "0\n"
-    os.kill(coordinator["pid"], signal.SIGKILL)
+
+def kills_and_compaction(cluster, api):
+    path = f"{SHOP}/c0000"
+    watch = Watch(api, path)
+    revision = api.set(path, 1)["metadata"]["resourceVersion"]
+    value = 1
     slowest = 0
-    for value in range(1, 101):
-        begin = time.monotonic()
-        apply(config(0, value))
-        slowest = max(slowest, time.monotonic() - begin)
-    seen = [int(watching.stdout.readline()) for _ in range(100)]
-    watching.terminate()
-    assert seen == list(range(1, 101)), seen
-    print(f"kubernetes: the coordinator was killed, and all of 100 changes were made and watched, "
-          f"the slowest in {slowest:.1f} s")
-    apply(deployment("web", 8))
-    wait("the controllers still work", lambda: len(pods("web")) == 8)
+    for _ in range(3):
+        victim = cluster.coordinator()
+        errors = []
+        for step in range(50):
+            if step == 10:
+                # From another thread, so that it can hit a change under way.
+                threading.Timer(random.uniform(0, 0.02), victim.process.kill).start()
+            value += 1
+            begin = time.monotonic()
+            try:
+                api.set(path, value)
+            except FAILURES as error:
+                # As with etcd, the write that was sent to the killed machine has no known outcome.
+                errors.append(error)
+                assert step >= 10 and len(errors) == 1, errors
+                api.set(path, value)
+            slowest = max(slowest, time.monotonic() - begin)
+        victim.process.wait()
+        cluster.start(victim)
+    watch.expect(range(value + 1))
+    say(f"the coordinator was killed 3 times in {value} changes, and a watch saw each once; "
+        f"the slowest took {slowest:.1f} s")
+    api.apply(deployment(8))
+    wait("the controllers still work", lambda: len(api.pods()) == 8)
 
-    # The watches must survive a compaction, so wait for longer than its interval.
-    time.sleep(25)
-    assert all(process.poll() is None for process in processes), "a program of Kubernetes ended"
-    kubectl("delete", "namespace", "shop")
-    assert "shop" not in kubectl("get", "namespaces", "-o", "name")
-    print("kubernetes: a deleted namespace takes everything in it along")
-finally:
-    for process in reversed(processes):
-        process.terminate()
-    for process in processes:
-        process.wait()
+    def is_compacted():
+        query = {"key": base64.b64encode(b"any").decode(), "revision": revision}
+        with request("POST", f"{cluster.machines[0].endpoint}/v3/kv/range", query) as response:
+            return b"has been compacted" in response.read()
+
+    until("the API server compacts", is_compacted)
+    api.set(path, value + 1)
+    watch.expect(range(value + 2))
+    say("the watch goes on after a compaction")
+
+
+def with_controllers(cluster):
+    api = ApiServer(6443, cluster.machines)
+    with api.running():
+        wait("the API server is ready", api.is_ready)
+        with running(
+            "kube-controller-manager.log",
+            "kube-controller-manager",
+            f"--kubeconfig={api.kubeconfig}",
+            "--service-account-private-key-file=accounts.key",
+            "--use-service-account-credentials",
+            "--secure-port=0",
+        ) as controllers:
+            api.kubectl("create", "namespace", "shop")
+            wait("a namespace has its service account", lambda: api.kubectl("get", "serviceaccount", "default"))
+            lists_and_conditions(api)
+            controllers_and_custom_resources(api)
+            kills_and_compaction(cluster, api)
+            api.kubectl("delete", "namespace", "shop")
+            assert "shop" not in api.kubectl("get", "namespaces", "-o", "name")
+            assert not api.get(SHOP)["items"]
+            say("a deleted namespace takes everything in it along")
+            assert controllers.poll() is None, "the controller manager has ended"
+
+
+def partition(cluster):
+    """One API server uses only the coordinator's machine, as with kubeadm. That machine is cut off from the others."""
+    lonely = cluster.coordinator()
+    minority = ApiServer(6444, [lonely])
+    majority = ApiServer(6445, cluster.others(lonely))
+    collection = "/api/v1/namespaces/default/configmaps"
+    path = f"{collection}/split"
+    # Informers list like this. The API server answers from its cache, for as long as it trusts its watch.
+    cached = f"{collection}?resourceVersion=0&fieldSelector=metadata.name=split&timeout=2s"
+
+    def cached_values():
+        return [item["data"]["value"] for item in minority.get(cached)["items"]]
+
+    with minority.running(), majority.running():
+        wait("two API servers are ready", lambda: minority.is_ready() and majority.is_ready())
+        majority.call("POST", collection, config("split"))
+        until("the cache has the object", lambda: cached_values() == ["0"])
+        cut_watch = Watch(minority, path)
+        watch = Watch(majority, path)
+        with cluster.cut_off(lonely):
+            wait("the coordinator was cut off, and the majority writes", lambda: majority.set(path, 1))
+            # After the first "no leader", the API server tries for 30 s to watch again.
+            wait("the cut-off API server ends its watches", cut_watch.has_ended)
+            wait("it no longer serves its stale cache", lambda: minority.refuses(cached))
+            wait("it is not ready", lambda: minority.refuses("/readyz"))
+            assert minority.refuses(f"{path}?timeout=2s"), "a read was answered without a majority"
+            assert cut_watch.values == [0], cut_watch.values
+            majority.set(path, 2)
+        wait("the partition has healed, and it is current", lambda: minority.is_ready() and cached_values() == ["2"])
+        healed_watch = Watch(minority, path)
+        minority.set(path, 3)
+        healed_watch.expect([2, 3])
+        watch.expect([0, 1, 2, 3])
+        say("both API servers see a new change, and the majority's watch has missed none")
+
+
+def large_secrets(cluster):
+    """At its start, the API server reads all Secrets with one range: here 144 MB."""
+    collection = "/api/v1/namespaces/default/secrets"
+    names = [f"large-{number:03}" for number in range(160)]
+
+    def data(name):
+        return {"blob": base64.b64encode(random.Random(name).randbytes(900_000)).decode()}
+
+    api = ApiServer(6443, cluster.machines)
+    with api.running():
+        until("the API server is ready", api.is_ready)
+        for name in names:
+            api.call("POST", collection, {"metadata": {"name": name}, "data": data(name)})
+    with api.running():
+        wait("with 160 Secrets of 900 kB, a restarted API server is ready", api.is_ready)
+        items = api.get(collection)["items"]
+        assert [item["metadata"]["name"] for item in items] == names
+        assert all(item["data"] == data(item["metadata"]["name"]) for item in items), "a Secret has changed"
+        say("it lists them all")
+
+
+def main(parts):
+    pathlib.Path("tokens").write_text(f"{TOKEN},admin,1,system:masters\n")
+    run("openssl", "genrsa", "-out", "accounts.key", "2048")
+    with Cluster(sys.argv[1]) as cluster:
+        for part in parts:
+            # Each part starts on a healthy cluster.
+            cluster.coordinator()
+            part(cluster)
+
+
+if __name__ == "__main__":
+    main([with_controllers, partition, large_secrets])

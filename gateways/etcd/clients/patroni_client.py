@@ -15,6 +15,8 @@ import urllib.request
 
 import psycopg2
 
+from common import coordinator_pid, say, wait
+
 quorate, endpoints, server, directory = sys.argv[1:]
 binaries = str(max(pathlib.Path("/usr/lib/postgresql").glob("*/bin")))
 home = pathlib.Path(directory)
@@ -91,15 +93,6 @@ class Machine:
                 return cursor.fetchall() if cursor.description else None
 
 
-def wait(what, condition, timeout=90):
-    begin = time.monotonic()
-    while not condition():
-        assert time.monotonic() < begin + timeout, f"after {timeout} s still not: {what}"
-        time.sleep(0.1)
-    took = time.monotonic() - begin
-    print(f"patroni: {what} after {took:.1f} s", flush=True)
-
-
 machines = [Machine("pg1", 15432)]
 try:
     first = machines[0]
@@ -116,9 +109,7 @@ try:
     first.start()
     wait("the killed one is back, and follows", lambda: first.role() == "replica")
 
-    status = json.loads(subprocess.check_output([quorate, "status", "--server", server, "-o", "json"]))
-    coordinator = next(node for node in status["nodes"] if node["role"] == "coordinator")
-    os.kill(coordinator["pid"], signal.SIGKILL)
+    os.kill(coordinator_pid(quorate, server), signal.SIGKILL)
     written, end = 1, time.monotonic() + 1.5 * TTL
     while time.monotonic() < end:
         # Any error ends the test.
@@ -128,7 +119,7 @@ try:
         time.sleep(0.1)
     wait("the other one still follows", lambda: first.role() == "replica")
     assert second.run("SELECT count(*) FROM writes") == [(written,)]
-    print(f"patroni: the coordinator was killed, and PostgreSQL took {written - 1} writes without an error")
+    say(f"the coordinator was killed, and PostgreSQL took {written - 1} writes without an error")
 finally:
     for machine in machines:
         machine.stop()

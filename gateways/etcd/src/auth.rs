@@ -131,7 +131,10 @@ impl Auth {
         let Some(Token { claim, name, set_at, until_ms, mac }) = Token::parse(token) else {
             return Ok(None);
         };
-        let user = self.gateway.client.user(&name, options()).await.map_err(errors::of)?;
+        // Without a majority, a token is still good for serializable reads.
+        let level = if self.gateway.machine.has_leader() { Level::Majority } else { Level::Weak };
+        let user =
+            self.gateway.client.user(&name, options().level(level)).await.map_err(errors::of)?;
         let is_valid =
             user.is_some_and(|user| sign(&user, claim) == Some(mac)) && now_ms() < until_ms;
         Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))

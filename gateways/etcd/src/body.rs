@@ -3,6 +3,7 @@
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
+use prost::Message;
 use prost_reflect::MethodDescriptor;
 use quorate_transport::budget::Held;
 
@@ -102,4 +103,8 @@ impl Frames {
     pub(crate) fn into_held(self) -> Option<Held> {
         self.held
     }
+}
+
+pub(crate) fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
+    M::decode(bytes).map_err(|why| bad_request(&why))
 }

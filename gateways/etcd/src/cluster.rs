@@ -1,21 +1,30 @@
 //! Members and maintenance.
 
-use std::sync::Arc;
+use std::convert::Infallible;
+use std::net::IpAddr;
+use std::sync::{Arc, PoisonError};
+use std::time::Duration;
 
 use quorate_client::command::{Get, Range};
-use quorate_client::{ClusterStatus, ReadOptions, Revision};
+use quorate_client::{ClusterStatus, OperatorError, ReadOptions, Revision};
 use quorate_protocol::access::AUDIT;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::kv::Role;
-use quorate_protocol::rpc::registry::AdminCommand;
-use quorate_protocol::view::Registration;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
+use quorate_transport::own_node::Standing;
 use ring::digest::{Context, SHA256};
+use tokio::time::{Instant, sleep, timeout};
 
+use crate::auth::Auth;
 use crate::caller::Caller;
 use crate::convert::{signed, unsigned};
-use crate::rpc::{Replies, Requests};
+use crate::kv::read_options;
 use crate::status::{Code, Status};
+use crate::streams::{Replies, Requests};
 use crate::{TIMEOUT, VERSION, errors, pb};
+
+/// How long a list of the members waits for a silent one.
+const SURVEY_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The length of a snapshot without its checksum is a multiple of this.
 const PAGE_BYTES: usize = 512;
@@ -36,37 +45,91 @@ impl Caller {
         Ok(hash)
     }
 
+    /// Asks the other nodes for their ports of this API; the last answer of a silent one stays. Returns the registry's
+    /// status, if its leader answers.
+    async fn survey(&self) -> Option<ServerStatus> {
+        let ClusterStatus { server, nodes, .. } = self.client.status(SURVEY_TIMEOUT).await;
+        let answers =
+            nodes.iter().filter_map(|it| Some((it.node?, it.status.as_ref().ok()?.etcd_port?)));
+        self.machine.ports.lock().unwrap_or_else(PoisonError::into_inner).extend(answers);
+        server.ok().map(|(_, server)| server).filter(|server| server.leads)
+    }
+
+    /// Learns the ports whenever the cluster changes, so that they are known without a majority.
+    pub(crate) async fn follow_ports(&self) -> Infallible {
+        let mut standing = self.machine.node.standing();
+        loop {
+            // The sender lives as long as `self`.
+            let _ = standing.changed().await;
+            self.survey().await;
+        }
+    }
+
+    /// The members in the registry. Without that, those that the node of this machine knows, which may be a few seconds
+    /// out of date.
     async fn members(&self) -> Vec<pb::Member> {
-        let ClusterStatus { server, nodes, .. } = self.client.status(TIMEOUT / 5).await;
-        let server = server.ok().map(|(_, server)| server);
-        let view = server.as_ref().and_then(|server| server.active.as_ref());
+        let registry = if self.machine.has_leader() { self.survey().await } else { None };
+        let (view, nodes) = match registry {
+            Some(registry) => (registry.active, registry.nodes),
+            None => self.machine.node.with_standing(|it| (it.view.clone(), it.nodes.clone())),
+        };
+        let ports = self.machine.ports.lock().unwrap_or_else(PoisonError::into_inner);
         let scheme = if self.machine.has_tls { "https" } else { "http" };
-        let members = nodes.iter().filter_map(|report| {
-            let node = report.node?;
-            let known = server.as_ref().and_then(|server| server.nodes.get(&node));
-            let address = known.map_or(report.address.as_str(), Registration::for_clients);
-            let host = address.rsplit_once(':').map_or("", |(host, _)| host);
-            // If it does not answer, assume the port of this machine.
-            let port = report.status.as_ref().ok().and_then(|status| status.etcd_port);
-            let port = port.unwrap_or(self.machine.port);
-            Some(pb::Member {
+        let members = nodes.iter().filter(|(_, known)| !known.removed).map(|(node, known)| {
+            let host = known.for_clients().rsplit_once(':').map_or("", |(host, _)| host);
+            // If it has never answered, assume the port of this machine.
+            let port = ports.get(node).unwrap_or(&self.machine.port);
+            pb::Member {
                 id: u64::from(node.0),
                 name: node.to_string(),
-                peer_ur_ls: vec![format!("{scheme}://{}", report.address)],
+                peer_ur_ls: vec![format!("{scheme}://{}", known.address)],
                 client_ur_ls: vec![format!("{scheme}://{host}:{port}")],
-                is_learner: view.is_some_and(|view| !view.members.contains(node)),
-            })
+                is_learner: view.as_ref().is_some_and(|view| !view.members.contains(*node)),
+            }
         });
         members.collect()
+    }
+
+    /// The status of the node of this machine.
+    pub(crate) async fn own_status(&self) -> Result<NodeStatus, Status> {
+        let status = self.client.status_of(self.machine.node.address(), TIMEOUT / 5).await;
+        status.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
     }
 }
 
 pub(crate) async fn list(
     caller: Arc<Caller>,
-    _: pb::MemberListRequest,
+    request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
-    let (header, members) = (caller.newest_header().await?, caller.members().await);
-    Ok(pb::MemberListResponse { header, members })
+    caller.client.check_login(read_options(!request.linearizable)).await.map_err(errors::of)?;
+    Ok(pb::MemberListResponse { header: caller.plain_header(), members: caller.members().await })
+}
+
+/// Hands the coordinator's role to a member. Any machine may be asked.
+pub(crate) async fn move_leader(
+    caller: Arc<Caller>,
+    request: pb::MoveLeaderRequest,
+) -> Result<pb::MoveLeaderResponse, Status> {
+    caller.check_administrator().await?;
+    let to = u32::try_from(request.target_id).map(NodeId).map_err(|_| errors::bad_transferee())?;
+    let mut standing = caller.machine.node.standing();
+    let view = standing.borrow().view.clone().ok_or_else(errors::no_majority)?;
+    if !view.members.contains(to) {
+        return Err(errors::bad_transferee());
+    }
+    if view.coordinator != to {
+        let drain = AdminCommand::DrainNode { node: view.coordinator, to: Some(to) };
+        caller.client.admin(drain, TIMEOUT).await.map_err(errors::of_admin)?;
+        tracing::info!(target: AUDIT, who = %caller.who, what = format!("hand over to {to}"), "changed");
+        let coordinator = |it: &Standing| it.view.as_ref().map(|view| view.coordinator);
+        let moved = standing.wait_for(|it| coordinator(it) != Some(view.coordinator));
+        drop(timeout(TIMEOUT, moved).await.map_err(|_| errors::timed_out())?);
+        if coordinator(&standing.borrow()) != Some(to) {
+            let why = format!("{to} could not take over, so another member did");
+            return Err(Status::new(Code::FailedPrecondition, why));
+        }
+    }
+    Ok(pb::MoveLeaderResponse { header: caller.plain_header() })
 }
 
 pub(crate) async fn remove(
@@ -79,11 +142,22 @@ pub(crate) async fn remove(
     let (_, status) = status.map_err(|_| errors::timed_out())?;
     let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
     let (server, nodes) = (status.seat_beside(address), status.nodes.at(address));
-    let removed = caller.client.admin(AdminCommand::RemoveMachine { server, nodes }, TIMEOUT).await;
-    removed.map_err(errors::of_admin)?;
+    let (command, deadline) =
+        (AdminCommand::RemoveMachine { server, nodes }, Instant::now() + TIMEOUT);
+    loop {
+        match caller.client.admin(command.clone(), TIMEOUT).await {
+            // A leader of the registry that is to be removed steps down first.
+            Err(OperatorError::Unavailable { .. } | OperatorError::Unknown { .. })
+                if Instant::now() < deadline =>
+            {
+                sleep(SURVEY_TIMEOUT).await;
+            }
+            removed => break removed.map_err(errors::of_admin)?,
+        }
+    }
     // The registry only knows that a machine asked.
     tracing::info!(target: AUDIT, who = %caller.who, what = format!("remove {node}"), "changed");
-    let (header, members) = (caller.newest_header().await?, caller.members().await);
+    let (header, members) = (caller.plain_header(), caller.members().await);
     Ok(pb::MemberRemoveResponse { header, members })
 }
 
@@ -113,37 +187,42 @@ fn not_needed(what: &str) -> Status {
     Status::new(Code::Unimplemented, format!("{what}; see docs/operating.md of Quorate"))
 }
 
-/// There are no alarms: a full store refuses writes until there is room again.
+/// The only alarm is that of a full store. It ends by itself once there is room again.
 pub(crate) async fn alarm(
     caller: Arc<Caller>,
-    _: pb::AlarmRequest,
+    request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
-    Ok(pb::AlarmResponse { header: caller.newest_header().await?, alarms: Vec::new() })
+    let header = caller.plain_header();
+    let is_asked = request.action() == pb::alarm_request::AlarmAction::Get;
+    let is_full = is_asked && caller.own_status().await?.is_full();
+    let member_id = header.map_or(0, |header| header.member_id);
+    let alarm = pb::AlarmMember { member_id, alarm: pb::AlarmType::Nospace.into() };
+    Ok(pb::AlarmResponse { header, alarms: is_full.then_some(alarm).into_iter().collect() })
 }
 
+/// Like `quorate status`, it needs neither a login nor a majority.
 pub(crate) async fn status(
-    caller: Arc<Caller>,
+    auth: Arc<Auth>,
+    _: IpAddr,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
-    let node = caller.client.status_of(&caller.machine.node, TIMEOUT / 5).await;
-    let node = node.map_err(|error| Status::new(Code::Unavailable, error.to_string()))?;
-    let leader = node.view.as_ref().map(|view| u64::from(view.coordinator.0));
-    let epoch = node.view.as_ref().map_or(0, |view| view.epoch.0);
-    let header = pb::ResponseHeader {
-        cluster_id: caller.cluster_id(),
-        member_id: node.node.map_or(0, |node| u64::from(node.0)),
-        revision: signed(node.revision.0),
-        raft_term: epoch,
-    };
+    let gateway = &auth.gateway;
+    let node = gateway.own_status().await?;
+    let view = node.view.as_ref().filter(|_| gateway.machine.has_leader());
+    let header = gateway.header(node.revision.max(gateway.client.known_revision()));
+    let errors = [
+        view.is_none().then(|| errors::no_majority().message),
+        node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id)),
+    ];
     Ok(pb::StatusResponse {
         header: Some(header),
         version: VERSION.to_owned(),
         db_size: signed(node.state_bytes + node.log_bytes),
-        leader: leader.unwrap_or(0),
+        leader: view.map_or(0, |view| u64::from(view.coordinator.0)),
         raft_index: node.position.index.0,
-        raft_term: epoch,
+        raft_term: header.raft_term,
         raft_applied_index: node.applied.index.0,
-        errors: Vec::new(),
+        errors: errors.into_iter().flatten().collect(),
         db_size_in_use: signed(node.state_bytes),
         is_learner: matches!(node.role, Role::Learner | Role::Joining),
     })
@@ -154,7 +233,7 @@ pub(crate) async fn defragment(
     caller: Arc<Caller>,
     _: pb::DefragmentRequest,
 ) -> Result<pb::DefragmentResponse, Status> {
-    Ok(pb::DefragmentResponse { header: caller.newest_header().await? })
+    Ok(pb::DefragmentResponse { header: caller.plain_header() })
 }
 
 pub(crate) async fn hash(
@@ -190,7 +269,7 @@ pub(crate) async fn snapshot(
     replies: Replies<pb::SnapshotResponse>,
 ) -> Result<(), Status> {
     caller.check_administrator().await?;
-    let header = caller.newest_header().await?;
+    let header = caller.plain_header();
     // The size is not known in advance, so this only says whether something remains.
     let part = |blob: Vec<u8>, is_last: bool| pb::SnapshotResponse {
         header,

@@ -46,7 +46,7 @@ pub(crate) fn range(key: &[u8], end: &[u8]) -> Result<Range, Status> {
 }
 
 /// Whether the result must be sorted or filtered here. Then the store cannot apply the limit.
-fn needs_postprocessing(request: &pb::RangeRequest) -> bool {
+pub(crate) fn needs_postprocessing(request: &pb::RangeRequest) -> bool {
     let filters = [
         request.min_mod_revision,
         request.max_mod_revision,
@@ -72,21 +72,24 @@ pub(crate) fn get(request: &pb::RangeRequest) -> Result<Get, Status> {
     })
 }
 
-/// The response to a range request: sorts and filters what was read.
-pub(crate) fn got(request: &pb::RangeRequest, got: GetResult) -> pb::RangeResponse {
-    let count = got.count.unwrap_or(got.items.len() as u64);
-    let (mut items, mut more) = (got.items, got.more);
+/// Whether an item passes the filters of a request.
+pub(crate) fn passes(request: &pb::RangeRequest, item: &Item) -> bool {
+    let within = |revision: Revision, least: i64, most: i64| {
+        let revision = signed(revision.0);
+        (least == 0 || revision >= least) && (most == 0 || revision <= most)
+    };
+    within(item.modified, request.min_mod_revision, request.max_mod_revision)
+        && within(item.created, request.min_create_revision, request.max_create_revision)
+}
+
+/// Sorts and filters what was read for a request, applies its limit, and fills in the count.
+pub(crate) fn arrange(request: &pb::RangeRequest, got: &mut GetResult) {
+    let GetResult { items, more, count, .. } = got;
+    count.get_or_insert(items.len() as u64);
     if request.count_only {
-        (items, more) = (Vec::new(), false);
+        (*items, *more) = (Vec::new(), false);
     } else if needs_postprocessing(request) {
-        let within = |revision: Revision, least: i64, most: i64| {
-            let revision = signed(revision.0);
-            (least == 0 || revision >= least) && (most == 0 || revision <= most)
-        };
-        items.retain(|item| {
-            within(item.modified, request.min_mod_revision, request.max_mod_revision)
-                && within(item.created, request.min_create_revision, request.max_create_revision)
-        });
+        items.retain(|item| passes(request, item));
         let compare = |a: &Item, b: &Item| -> Ordering {
             match request.sort_target() {
                 SortTarget::Key => a.key.cmp(&b.key),
@@ -101,14 +104,24 @@ pub(crate) fn got(request: &pb::RangeRequest, got: GetResult) -> pb::RangeRespon
             _ => items.sort_by(compare),
         }
         let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0);
-        more = limit.is_some_and(|limit| items.len() > limit);
+        *more = limit.is_some_and(|limit| items.len() > limit);
         items.truncate(limit.unwrap_or(usize::MAX));
+        if request.keys_only {
+            items.iter_mut().for_each(|item| item.value = Value::default());
+        }
     }
-    let mut kvs: Vec<_> = items.into_iter().map(key_value).collect();
-    if request.keys_only {
-        kvs.iter_mut().for_each(|it| it.value.clear());
-    }
-    pb::RangeResponse { header: None, kvs, more, count: signed(count) }
+}
+
+/// The response to a range request, without its header.
+pub(crate) fn got(request: &pb::RangeRequest, mut got: GetResult) -> pb::RangeResponse {
+    arrange(request, &mut got);
+    let count = signed(got.count.unwrap_or(0));
+    pb::RangeResponse { more: got.more, count, ..page(got.items) }
+}
+
+/// A response that has nothing but these keys.
+pub(crate) fn page(items: Vec<Item>) -> pb::RangeResponse {
+    pb::RangeResponse { kvs: items.into_iter().map(key_value).collect(), ..Default::default() }
 }
 
 pub(crate) fn put(request: pb::PutRequest) -> Result<Put, Status> {

@@ -20,7 +20,11 @@ errors! {
     duplicate_key: InvalidArgument, "etcdserver: duplicate key given in txn request";
     too_many_operations: InvalidArgument, "etcdserver: too many operations in txn request";
     too_large: InvalidArgument, "etcdserver: request is too large";
-    range_too_large: ResourceExhausted, "etcdserver: the range comes to more than 128 MiB; ask for it in parts, with a limit";
+    range_too_large: ResourceExhausted, "etcdserver: the range is too large for one response; ask for it in parts, with a limit";
+    sort_too_large: ResourceExhausted, "etcdserver: the range has too many keys to sort or filter; ask for it in parts, by key";
+    answer_too_large: ResourceExhausted, "etcdserver: a transaction or a delete may return 16 MiB and look at 512 MiB; nothing was changed; read the keys with a range of their own";
+    no_majority: Unavailable, "etcdserver: no leader";
+    bad_transferee: FailedPrecondition, "etcdserver: bad leader transferee";
     compacted: OutOfRange, "etcdserver: mvcc: required revision has been compacted";
     future: OutOfRange, "etcdserver: mvcc: required revision is a future revision";
     no_space: ResourceExhausted, "etcdserver: mvcc: database space exceeded";
@@ -57,6 +61,7 @@ pub(crate) fn of(error: Error) -> Status {
         Error::Refused(Refused::Denied(Denial::LoginEnded { .. })) => bad_token(),
         Error::Refused(Refused::Denied(_)) => denied(),
         Error::Refused(Refused::Full { .. }) => no_space(),
+        Error::Refused(Refused::Invalid { why }) if why.contains("value_bytes_max") => too_large(),
         Error::Refused(refused) => Status::new(Code::InvalidArgument, refused.to_string()),
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. } => timed_out(),
     }
@@ -72,7 +77,7 @@ pub(crate) fn of_admin(error: OperatorError) -> Status {
 
 fn of_failure(failure: &CommandError) -> Status {
     match failure {
-        CommandError::TooLarge => too_large(),
+        CommandError::TooLarge => answer_too_large(),
         CommandError::Compacted { .. } => compacted(),
         CommandError::Future { .. } => future(),
         CommandError::NoLease { .. } => lease_not_found(),

@@ -1,17 +1,51 @@
 //! gRPC's frame around a message.
 
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
+use futures::stream::BoxStream;
 use prost::Message;
+
+use crate::status::Status;
 
 /// Before each message: whether it is compressed, and its length.
 pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// The longest message that gRPC's libraries take.
+pub(crate) const MESSAGE_BYTES_MAX: usize = i32::MAX as usize;
+
+/// A response, with its prefix.
+pub(crate) enum Framed {
+    Whole(Bytes),
+    /// A message of so many bytes. Each piece is made when the client has room for it.
+    Pieces {
+        bytes: usize,
+        pieces: BoxStream<'static, Result<Bytes, Status>>,
+    },
+}
+
+impl<M: Message> From<M> for Framed {
+    fn from(message: M) -> Self {
+        Self::Whole(frame(&message))
+    }
+}
+
+pub(crate) fn prefix(length: usize) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = u32::try_from(length).unwrap_or(u32::MAX).to_be_bytes();
+    [0, a, b, c, d]
+}
 
 /// Encodes a message, with its prefix.
 pub(crate) fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(PREFIX_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(u32::try_from(length).expect("answers are far shorter"));
+    bytes.extend_from_slice(&prefix(length));
     message.encode(&mut bytes).expect("there is room for it");
     bytes.freeze()
+}
+
+/// Splits whole frames that were joined.
+pub(crate) fn split(mut frames: Bytes) -> impl Iterator<Item = Bytes> {
+    std::iter::from_fn(move || {
+        let [_, length @ ..] = *frames.first_chunk::<PREFIX_BYTES>()?;
+        Some(frames.split_to(PREFIX_BYTES + u32::from_be_bytes(length) as usize))
+    })
 }

@@ -1,21 +1,18 @@
-//! Keys and values.
+//! Changes of keys, and transactions.
 
 use std::sync::Arc;
 
 use quorate_client::command::{
-    Answer, Command, Get, GetResult, Item, Operation, OperationResult, Range, Txn, TxnResult,
+    Answer, Command, Description, Get, Operation, OperationResult, Range, Txn, TxnResult,
 };
-use quorate_client::{ChangeOptions, EntryId, Error, Level, ReadOptions, Revision};
-use quorate_protocol::ids::NodeId;
-use tokio::sync::Semaphore;
+use quorate_client::{ChangeOptions, Error, Level, ReadOptions, Revision};
+use quorate_protocol::range_index::RangeIndex;
 
 use crate::caller::Caller;
 use crate::convert::{self, unsigned};
+use crate::pb::request_op::Request;
 use crate::status::Status;
 use crate::{TIMEOUT, errors, pb};
-
-/// The most bytes of one range.
-const RANGE_BYTES_MAX: usize = 128 << 20;
 
 impl Caller {
     /// Runs a transaction, as a read if it changes nothing. Returns its outcome and the response header.
@@ -24,24 +21,44 @@ impl Caller {
         txn: Txn,
         serializable: bool,
     ) -> Result<(TxnResult, pb::ResponseHeader), Status> {
-        if txn.is_read() {
-            let options = read_options(serializable);
-            let found = self.client.query(txn, options).await.map_err(errors::of)?;
-            let header = self.header(found.result.revision, found.applied, found.by);
-            return Ok((found.result, header));
+        if !txn.is_read() {
+            return self.change(Command::Txn(txn)).await;
         }
-        let (version, answer, by) = self.command(Command::Txn(txn)).await?;
-        let Answer::Txn(result) = answer else { return Err(errors::timed_out()) };
-        let header = self.header(result.revision, version, by);
+        // In a box, so that the future of a change has no room for it.
+        let found = Box::pin(self.client.query(txn, self.key_options(serializable, None)));
+        let found = found.await.map_err(errors::of)?;
+        let header = self.header(found.result.revision);
+        Ok((found.result, header))
+    }
+
+    /// The options for a read of keys, now or `at` a revision. It shows whatever this machine has shown or acknowledged.
+    pub(crate) fn key_options(&self, serializable: bool, at: Option<Revision>) -> ReadOptions {
+        let known = self.client.known_revision();
+        let options = read_options(serializable).at_least(at.map_or(known, |at| at.min(known)));
+        // A node without a leader is unlikely to get what it lacks, and the client should try another one.
+        if serializable && !self.machine.has_leader() {
+            options.timeout(TIMEOUT / 10)
+        } else {
+            options
+        }
+    }
+
+    /// Runs a command whose answer is that of a transaction.
+    pub(crate) async fn change(
+        &self,
+        command: Command,
+    ) -> Result<(TxnResult, pb::ResponseHeader), Status> {
+        let Answer::Txn(result) = self.command(command).await? else {
+            return Err(errors::timed_out());
+        };
+        let header = self.header(result.revision);
         Ok((result, header))
     }
 
-    pub(crate) async fn command(
-        &self,
-        command: Command,
-    ) -> Result<(EntryId, Answer, NodeId), Status> {
+    pub(crate) async fn command(&self, command: Command) -> Result<Answer, Status> {
         let options = ChangeOptions::default().timeout(TIMEOUT);
-        self.client.command(command, options).await.map_err(errors::of)
+        let (_, answer, _) = self.client.command(command, options).await.map_err(errors::of)?;
+        Ok(answer)
     }
 
     /// The newest revision, confirmed by a majority.
@@ -53,11 +70,6 @@ impl Caller {
     /// Asks the store whether the caller is an administrator.
     pub(crate) async fn check_administrator(&self) -> Result<(), Status> {
         self.client.check_administrator(read_options(false)).await.map_err(errors::of)
-    }
-
-    /// The header of a response that does not depend on keys.
-    pub(crate) async fn newest_header(&self) -> Result<Option<pb::ResponseHeader>, Status> {
-        Ok(Some(self.newest().await?.1))
     }
 }
 
@@ -77,41 +89,6 @@ fn revision_only(at: Revision) -> Txn {
 
 fn single_result(result: TxnResult) -> Result<OperationResult, Status> {
     result.results.into_iter().next().ok_or_else(errors::timed_out)
-}
-
-pub(crate) async fn range(
-    caller: Arc<Caller>,
-    request: pb::RangeRequest,
-) -> Result<pb::RangeResponse, Status> {
-    let get = convert::get(&request)?;
-    let limit = get.limit.map_or(usize::MAX, |limit| limit as usize);
-    let options = read_options(request.serializable);
-    // In pages, because etcd's clients expect longer lists than one transaction can return.
-    let mut listing = caller.client.list(get, options);
-    let mut items = listing.next().await.map_err(errors::of)?.unwrap_or_default();
-    let size = |page: &[Item]| page.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>();
-    let own;
-    let mut permits = Vec::new();
-    if !listing.is_complete() && items.len() < limit {
-        let _waits = caller.budget.try_hold(size(&items)).ok_or_else(errors::too_many_requests)?;
-        if caller.who.is_limited() {
-            own = caller.machine.long_list_of.get(caller.who.account(), || Semaphore::new(1));
-            permits.push(own.acquire().await);
-        }
-        permits.push(caller.machine.long_lists.acquire().await);
-    }
-    let mut bytes = 0;
-    while let Some(page) = listing.next().await.map_err(errors::of)? {
-        bytes += size(&page);
-        if bytes > RANGE_BYTES_MAX {
-            return Err(errors::range_too_large());
-        }
-        items.extend(page);
-    }
-    let first = listing.first().ok_or_else(errors::timed_out)?;
-    let header = Some(caller.header(first.result.revision, first.applied, first.by));
-    let got = GetResult { items, more: listing.more(), count: listing.count(), next: None };
-    Ok(pb::RangeResponse { header, ..convert::got(&request, got) })
 }
 
 pub(crate) async fn put(
@@ -144,8 +121,48 @@ pub(crate) async fn txn(
     request: pb::TxnRequest,
 ) -> Result<pb::TxnResponse, Status> {
     let txn = convert::txn(request.clone())?;
-    let (result, header) = caller.run(txn, false).await?;
+    check_changes_once(&txn)?;
+    let (result, header) = caller.run(txn, is_serializable(&request)).await?;
     Ok(convert::result(&request, result.succeeded, result.results, &header))
+}
+
+/// Whether it has operations, and all of them are serializable ranges.
+fn is_serializable(txn: &pb::TxnRequest) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure).peekable();
+    operations.peek().is_some()
+        && operations
+            .all(|it| matches!(&it.request, Some(Request::RequestRange(it)) if it.serializable))
+}
+
+/// Fails if a branch may put a key that another of its operations puts or deletes. As in etcd, it does not matter whether
+/// that branch would run, or whether the key exists.
+fn check_changes_once(txn: &Txn) -> Result<(), Status> {
+    for branch in [&txn.then, &txn.otherwise] {
+        // Each change, with the operation of this branch that it belongs to.
+        let mut changes = Vec::new();
+        for (at, operation) in branch.iter().enumerate() {
+            match operation.describe() {
+                Description::Keys(_) if branch.len() == 1 => {}
+                Description::Keys(footprint) => changes.push((at, footprint)),
+                Description::Nested(nested) => {
+                    check_changes_once(nested)?;
+                    changes.extend(nested.footprints().map(|footprint| (at, footprint)));
+                }
+            }
+        }
+        let mut changed = RangeIndex::default();
+        for (nth, (at, it)) in changes.iter().enumerate().filter(|(_, (_, it))| it.writes) {
+            changed.insert(it.range.clone().into_owned(), (*at, nth));
+        }
+        for (at, put) in changes.iter().filter(|(_, it)| it.grows) {
+            let mut is_duplicate = false;
+            changed.find(put.range.first(), |(other, _)| is_duplicate |= other != *at);
+            if is_duplicate {
+                return Err(errors::duplicate_key());
+            }
+        }
+    }
+    Ok(())
 }
 
 pub(crate) async fn compact(

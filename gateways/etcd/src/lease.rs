@@ -11,11 +11,12 @@ use tokio::time::Instant;
 
 use crate::caller::Caller;
 use crate::convert::{lease, lease_number, signed, unsigned};
-use crate::rpc::{Replies, Requests};
 use crate::status::{Code, Status};
+use crate::streams::{Replies, Requests};
 use crate::{TIMEOUT, errors, pb};
 
-/// The longest time that etcd gives a lease, in seconds.
+/// The shortest and the longest time that etcd gives a lease, in seconds.
+const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 
 /// The remaining time of a lease that has ended.
@@ -35,9 +36,7 @@ pub(crate) async fn grant(
     if ttl > TTL_MAX {
         return Err(errors::ttl_too_large());
     }
-    if ttl <= 0 {
-        return Err(Status::new(Code::InvalidArgument, "etcdserver: ttl is 0"));
-    }
+    let ttl = ttl.max(TTL_MIN);
     let id = match id {
         0 => {
             let mut random = [0; 8];
@@ -49,7 +48,7 @@ pub(crate) async fn grant(
     };
     let time = Millis(unsigned(ttl) * 1_000);
     caller.command(Command::Grant { lease: lease(id), ttl: time }).await?;
-    let header = caller.newest_header().await?;
+    let header = caller.plain_header();
     Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
 
@@ -58,8 +57,8 @@ pub(crate) async fn revoke(
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     let lease = lease(request.id);
-    caller.command(Command::Revoke { lease, granted_at: None }).await?;
-    Ok(pb::LeaseRevokeResponse { header: caller.newest_header().await? })
+    let (_, header) = caller.change(Command::Revoke { lease, granted_at: None }).await?;
+    Ok(pb::LeaseRevokeResponse { header: Some(header) })
 }
 
 /// Renews leases for their full time. The response for one that has ended is zero seconds.
@@ -71,7 +70,7 @@ pub(crate) async fn keep_alive(
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.next().await? {
         let ends = caller.client.keep_alive(lease(id), TIMEOUT).await.map_err(errors::of)?;
         let ttl = ends.map_or(0, seconds_until);
-        let header = caller.newest_header().await?;
+        let header = caller.plain_header();
         replies.send(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
     }
     Ok(())
@@ -82,7 +81,7 @@ pub(crate) async fn time_to_live(
     request: pb::LeaseTimeToLiveRequest,
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = request;
-    let header = caller.newest_header().await?;
+    let header = caller.plain_header();
     let ends = caller.client.lease_ends(lease(id), TIMEOUT).await.map_err(errors::of)?;
     let found = caller.lease_of(lease(id)).await?;
     let (Some(ends), Some(found)) = (ends, found) else {
@@ -102,7 +101,7 @@ pub(crate) async fn leases(
 ) -> Result<pb::LeaseLeasesResponse, Status> {
     let leases = caller.client.leases(None, TIMEOUT).await.map_err(errors::of)?;
     let leases = leases.iter().map(|it| pb::LeaseStatus { id: lease_number(it.lease) }).collect();
-    Ok(pb::LeaseLeasesResponse { header: caller.newest_header().await?, leases })
+    Ok(pb::LeaseLeasesResponse { header: caller.plain_header(), leases })
 }
 
 impl Caller {

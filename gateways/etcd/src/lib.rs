@@ -1,33 +1,43 @@
 //! The API of etcd, version 3: its clients run on Quorate with no change but the address.
 //!
-//! A thin translation on top of the client library, which finds the coordinator and retries changes under their tokens.
-//! So any machine answers, and a failover only delays a change.
+//! A thin translation on top of the client library. The node of this process answers reads and feeds the watches. Changes
+//! go to the coordinator, and are retried under their tokens. So any machine answers, and a failover only delays a change.
 //!
 //! * `convert`: from etcd's messages to the store's commands, and back.
 //! * `errors`: the codes and texts that etcd's clients match.
 //! * `auth`, `caller`: who calls. The store decides the rights.
-//! * `kv`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/etcd.md` has the intended differences from
-//!   etcd.
+//! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/etcd.md` has the intended
+//!   differences from etcd.
+//! * `health`, `counts`: what probes and Prometheus ask.
 //! * `methods`: the table of all methods.
-//! * `rpc`: gRPC over HTTP; `body`, `operations`: what a request may take; `gateway`: the same calls in JSON; `frame`, `status`: gRPC's envelopes.
+//! * `rpc`, `streams`, `response`: gRPC over HTTP; `body`, `operations`: what a request may take; `gateway`: the same
+//!   calls in JSON; `frame`, `status`: gRPC's envelopes; `authority`: a header that old clients get wrong.
+//! * [`source`]: the other direction: reads the keys of a running etcd, for `quorate import`.
 
 mod convert;
 mod errors;
 mod caller;
 mod auth;
 mod kv;
+mod range;
 mod watch;
 mod lease;
 mod lock;
 mod cluster;
 mod users;
+mod health;
+mod counts;
 mod methods;
 mod rpc;
+mod streams;
+mod response;
 mod body;
 mod operations;
 mod gateway;
 mod frame;
 mod status;
+mod authority;
+pub mod source;
 
 /// The messages, generated from `proto`. Public for tests only.
 #[doc(hidden)]
@@ -50,13 +60,14 @@ pub mod pb {
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use quorate_client::Client;
+use quorate_client::feed::Feed;
+use quorate_client::{Client, OwnNode};
 use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
@@ -65,7 +76,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 
 use self::auth::Auth;
+use self::authority::WithoutAuthority;
 use self::caller::{Caller, Machine};
+use self::counts::Counts;
 use self::rpc::Connection;
 
 /// The version of etcd that clients see. Kubernetes disables features for older ones.
@@ -87,13 +100,17 @@ const HTTP1_BUFFER_BYTES: usize = 32 << 10;
 /// The most requests and watches of one connection. Some clients have a stream for each watch.
 const STREAMS_MAX: u32 = 10_000;
 
+/// How many calls a client may have cancelled before they are read. With more, its connection ends. After a pause of this
+/// process, all that have timed out arrive at once.
+const CANCELLED_MAX: usize = 1_024;
+
 /// How often HTTP/2 connections are pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// How long the head of a request may take to arrive.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many long lists are built at once. Further ones wait, because each takes much memory.
+/// How many long lists are sorted, or turned into JSON, at once. Further ones wait, because each takes much memory.
 const LONG_LISTS_MAX: usize = 2;
 
 /// Returns the metrics of this machine, in the format of Prometheus.
@@ -101,8 +118,8 @@ pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = String> + Send>> 
 
 /// Serves etcd's clients until the process ends.
 ///
-/// `client` is the machine's, and calls on behalf of each caller. `node` is the address of this
-/// machine's node, and `cluster` what that node knows of its cluster.
+/// `client` is the machine's, and calls on behalf of each caller. `node` is this machine's
+/// node, and `cluster` what that node knows of its cluster.
 ///
 /// # Errors
 /// When the port cannot be used.
@@ -110,18 +127,29 @@ pub async fn serve(
     listener: TcpListener,
     cluster: KnownCluster,
     client: Client,
-    node: String,
+    node: OwnNode,
     metrics: Metrics,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let at = listener.local_addr()?;
     // Local clients need no certificate.
     let tls = cluster.credentials().tls.clone().filter(|_| !at.ip().is_loopback());
-    let (long_lists, long_list_of) = (Semaphore::new(LONG_LISTS_MAX), PerKey::default());
-    let (port, has_tls, budgets) = (at.port(), tls.is_some(), PerKey::default());
-    let machine =
-        Arc::new(Machine { cluster, node, port, has_tls, long_lists, long_list_of, budgets });
+    let feed = Feed::new(client.clone());
+    let machine = Arc::new(Machine {
+        cluster,
+        node,
+        feed: feed.clone(),
+        ports: Mutex::default(),
+        port: at.port(),
+        has_tls: tls.is_some(),
+        long_lists: Semaphore::new(LONG_LISTS_MAX),
+        long_list_of: PerKey::default(),
+        budgets: PerKey::default(),
+    });
     let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
     let (metrics, shared_calls) = (Arc::new(metrics), Arc::new(Budget::new(STRANGER_CALLS_MAX)));
+    let (counts, gateway) = (Arc::new(Counts::default()), auth.gateway.clone());
+    tokio::spawn(async move { feed.run().await });
+    tokio::spawn(async move { gateway.follow_ports().await });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
     // Without `writev`, hyper would copy each response into a buffer that counts for nobody.
@@ -130,11 +158,13 @@ pub async fn serve(
         .http2()
         .timer(TokioTimer::new())
         .keep_alive_interval(KEEPALIVE_INTERVAL)
+        .max_pending_accept_reset_streams(CANCELLED_MAX)
         .max_concurrent_streams(STREAMS_MAX);
     let serving = serve_each(listener, tls, CONNECTIONS_MAX, |socket, visitor| {
         let connection = Arc::new(Connection {
             auth: auth.clone(),
             metrics: metrics.clone(),
+            counts: counts.clone(),
             is_loopback: at.ip().is_loopback(),
             visitor,
             stranger_calls: [Arc::new(Budget::new(STRANGER_CALLS_OWN)), shared_calls.clone()],
@@ -145,7 +175,11 @@ pub async fn serve(
         });
         let server = server.clone();
         // A broken connection is normal: the client reconnects.
-        async move { drop(server.serve_connection(TokioIo::new(socket), service).await) }
+        async move {
+            drop(
+                server.serve_connection(TokioIo::new(WithoutAuthority::new(socket)), service).await,
+            );
+        }
     });
     match serving.await {}
 }

@@ -10,8 +10,8 @@ use quorate_client::{Error, Key, Lease, Revision, held_condition};
 use crate::caller::Caller;
 use crate::convert::{self, lease, signed, unsigned};
 use crate::pb::{v3electionpb as election, v3lockpb as lock};
-use crate::rpc::{Replies, Requests};
 use crate::status::{Code, Status};
+use crate::streams::{Replies, Requests};
 use crate::{errors, pb};
 
 /// The time to live of a lock whose caller names no lease.
@@ -184,7 +184,7 @@ async fn leader_of(
     name: &[u8],
 ) -> Result<(Option<election::LeaderResponse>, Revision), Status> {
     let (entries, as_of) = caller.client.lock_queue(name).await.map_err(errors::of)?;
-    let header = caller.newest_header().await?;
+    let header = Some(caller.header(as_of));
     let kv = entries.into_iter().next().map(convert::key_value);
     let leader = kv.map(|kv| election::LeaderResponse { header, kv: Some(kv) });
     Ok((leader, as_of))

@@ -1,6 +1,8 @@
 //! The methods, by their names in gRPC and in the JSON gateway.
 
+use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::Instant;
 
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, ORIGIN};
@@ -9,19 +11,22 @@ use hyper::{Request, StatusCode, Version};
 use quorate_transport::browser;
 use serde_json::json;
 
-use crate::caller::Caller;
-use crate::rpc::{
-    Call, Connection, Encoding, HttpResponse, ResponseFuture, json_error_response, json_response,
-    text_response,
+use crate::response::{
+    Encoding, GRPC_STATUS, HttpResponse, json_error_response, json_response, text_response,
 };
+use crate::rpc::{Call, Connection, ResponseFuture};
 use crate::status::{Code, Status};
-use crate::{VERSION, cluster, gateway, kv, lease, lock, users, watch};
+use crate::{VERSION, cluster, gateway, health, kv, lease, lock, range, users, watch};
+
+/// What the paths of the JSON gateway may begin with. Older releases of etcd had only the later ones.
+const GATEWAY_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
 /// The path in gRPC, the paths in the gateway below `/v3/`, and the handler.
 type Method = (&'static str, &'static [&'static str], fn(Call) -> ResponseFuture);
 
 const METHODS: &[Method] = &[
-    ("/etcdserverpb.KV/Range", &["kv/range"], |it| it.unary(kv::range)),
+    ("/etcdserverpb.KV/Range", &["kv/range"], |it| it.unary(range::range)),
+    ("/etcdserverpb.KV/RangeStream", &[], |it| it.stream(range::range_stream)),
     ("/etcdserverpb.KV/Put", &["kv/put"], |it| it.unary(kv::put)),
     ("/etcdserverpb.KV/Txn", &["kv/txn"], |it| it.counting_operations().unary(kv::txn)),
     ("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |it| it.unary(kv::delete_range)),
@@ -57,14 +62,19 @@ const METHODS: &[Method] = &[
         it.unary(cluster::promote)
     }),
     ("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |it| it.unary(cluster::alarm)),
-    ("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |it| it.unary(cluster::status)),
+    ("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |it| it.public(cluster::status)),
     ("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |it| {
         it.unary(cluster::defragment)
     }),
     ("/etcdserverpb.Maintenance/Hash", &[], |it| it.unary(cluster::hash)),
-    ("/etcdserverpb.Maintenance/HashKV", &["maintenance/hash"], |it| it.unary(cluster::hash_kv)),
+    ("/etcdserverpb.Maintenance/HashKV", &["maintenance/hash", "maintenance/hashkv"], |it| {
+        it.unary(cluster::hash_kv)
+    }),
     ("/etcdserverpb.Maintenance/Snapshot", &["maintenance/snapshot"], |it| {
         it.stream(cluster::snapshot)
+    }),
+    ("/etcdserverpb.Maintenance/MoveLeader", &["maintenance/transfer-leadership"], |it| {
+        it.unary(cluster::move_leader)
     }),
     ("/etcdserverpb.Auth/AuthEnable", &["auth/enable"], |it| it.unary(users::enable)),
     ("/etcdserverpb.Auth/AuthDisable", &["auth/disable"], |it| it.unary(users::disable)),
@@ -96,7 +106,8 @@ pub(crate) async fn answer(
     connection: Arc<Connection>,
     request: Request<Incoming>,
 ) -> HttpResponse {
-    let is_public = matches!(request.uri().path(), "/version" | "/health" | "/metrics");
+    let path = request.uri().path();
+    let is_public = matches!(path, "/version" | "/metrics") || health::is_probe(path);
     let response = route(connection.clone(), request).await;
     // What a method returns with success is counted already.
     if is_public || !response.status().is_success() {
@@ -117,24 +128,29 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
         return json_error_response(&Status::new(Code::PermissionDenied, why));
     }
     if is_grpc {
-        let Some((_, _, method)) = METHODS.iter().find(|(grpc, _, _)| *grpc == path) else {
+        let Some((path, _, method)) = METHODS.iter().find(|(grpc, _, _)| *grpc == path) else {
             let status = Status::new(Code::Unimplemented, format!("there is no {path}"));
             return Encoding::Protobuf.error_response(&status);
         };
-        return method(Call::new(connection, request, Encoding::Protobuf)).await;
+        let (counts, began) = (connection.counts.clone(), Instant::now());
+        let response = method(Call::new(connection, request, Encoding::Protobuf)).await;
+        let code =
+            response.headers().get(GRPC_STATUS).and_then(|it| it.to_str().ok()?.parse().ok());
+        counts.note(path, code.unwrap_or(0), began.elapsed());
+        return response;
     }
     match path {
         "/version" => {
             let version = json!({ "etcdserver": VERSION, "etcdcluster": VERSION });
             json_response(StatusCode::OK, &version)
         }
-        "/health" | "/metrics" => match connection.stranger_call() {
-            Ok(_call) if path == "/health" => health(&connection.auth.gateway).await,
-            Ok(_call) => text_response((connection.metrics)().await),
+        path if path == "/metrics" || health::is_probe(path) => match connection.stranger_call() {
+            Ok(_call) if path == "/metrics" => Box::pin(metrics(&connection)).await,
+            Ok(_call) => Box::pin(health::probe(&connection.auth.gateway, request.uri())).await,
             Err(status) => json_error_response(&status),
         },
         path => {
-            let named = path.strip_prefix("/v3/");
+            let named = GATEWAY_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix));
             let found = METHODS.iter().find(|it| named.is_some_and(|path| it.1.contains(&path)));
             let Some((grpc, _, method)) = found else {
                 return json_error_response(&Status::new(
@@ -143,6 +159,7 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
                 ));
             };
             // Pages can send these without asking first. `curl -d` sends the type of a form, so that one has to pass.
+            let kind = kind.to_ascii_lowercase();
             if request.method() != hyper::Method::POST
                 || kind.starts_with(b"text/")
                 || kind.starts_with(b"multipart/")
@@ -157,16 +174,25 @@ async fn route(connection: Arc<Connection>, request: Request<Incoming>) -> HttpR
 
 fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &'static str> {
     let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-    let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
+    // HTTP/2 has no authority here. Browsers speak it only with TLS, and this port has no pages that could be their origin.
+    let authority = request.uri().authority().filter(|_| request.version() != Version::HTTP_2);
+    let host = header(HOST).or(authority.map(Authority::as_str));
     browser::check(host, header(ORIGIN), is_loopback)
 }
 
-async fn health(gateway: &Caller) -> HttpResponse {
-    match gateway.newest().await {
-        Ok(_) => json_response(StatusCode::OK, &json!({ "health": "true", "reason": "" })),
-        Err(why) => {
-            let health = json!({ "health": "false", "reason": why.message });
-            json_response(StatusCode::SERVICE_UNAVAILABLE, &health)
+async fn metrics(connection: &Connection) -> HttpResponse {
+    let mut text = (connection.metrics)().await;
+    connection.counts.render(&mut text, |path| {
+        let method = gateway::method(path);
+        match (method.is_client_streaming(), method.is_server_streaming()) {
+            (true, _) => "bidi_stream",
+            (false, true) => "server_stream",
+            (false, false) => "unary",
         }
-    }
+    });
+    let name = "etcd_debugging_mvcc_watcher_total";
+    let watches = connection.auth.gateway.machine.feed.watches();
+    let _ = writeln!(text, "# HELP {name} Watches on this port that have caught up.");
+    let _ = writeln!(text, "# TYPE {name} gauge\n{name} {watches}");
+    text_response(StatusCode::OK, text)
 }

@@ -1,37 +1,35 @@
-//! Calls over HTTP: gRPC, and the JSON gateway.
-//!
-//! Both carry the same messages to the same methods. In gRPC each message is preceded by its length, and the trailers
-//! have a status. In JSON the status is that of HTTP.
+//! Calls over HTTP: gRPC, and the JSON gateway. Both carry the same messages to the same methods.
 
-use std::convert::Infallible;
 use std::future::ready;
-use std::marker::PhantomData;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
-use hyper::StatusCode;
-use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
-use hyper::{Request, Response};
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt as _, TryFutureExt as _, stream};
+use hyper::body::Incoming;
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
+use hyper::{Request, StatusCode};
 use prost::Message;
-use prost_reflect::MethodDescriptor;
 use quorate_client::command::OPERATIONS_MAX;
 use quorate_transport::budget::{Budget, Held};
 use quorate_transport::port::Visitor;
-use serde_json::{Value, json};
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::auth::{Auth, Credentials};
-use crate::body::{CALL_BYTES, Frames};
+use crate::body::{CALL_BYTES, Frames, decode};
 use crate::caller::Caller;
-use crate::frame::{PREFIX_BYTES, frame};
-use crate::status::{Code, Status, bad_request};
-use crate::{Metrics, TIMEOUT, errors, gateway, operations};
+use crate::counts::Counts;
+use crate::frame::Framed;
+use crate::response::{Encoding, GRPC, HttpResponse, ResponseBody, counted, holding};
+use crate::status::Status;
+use crate::streams::{PIECES_QUEUED_MAX, Replies, Requests};
+use crate::{Metrics, TIMEOUT, errors, operations};
+
+/// The longest response in JSON. It is built in memory, several times over.
+const JSON_BYTES_MAX: usize = 128 << 20;
 
 /// The longest request. etcd takes less by default.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -48,24 +46,16 @@ const TOKEN_BYTES_MAX: usize = 128;
 /// About how much memory a decoded operation takes, in all its copies.
 const OPERATION_BYTES: usize = 1 << 10;
 
-/// The most queued responses of a stream. Then the method waits for the client.
-const RESPONSES_QUEUED_MAX: usize = 16;
-
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
-
-pub(crate) type HttpResponse = Response<ResponseBody>;
-
 pub(crate) type ResponseFuture = Pin<Box<dyn Future<Output = HttpResponse> + Send>>;
 
 /// Turns an encoded request into a length-prefixed response.
-type Handled = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
+type Handled = Pin<Box<dyn Future<Output = Result<Framed, Status>> + Send>>;
 
 /// A client's connection, and what all of them share.
 pub(crate) struct Connection {
     pub(crate) auth: Arc<Auth>,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) counts: Arc<Counts>,
     pub(crate) is_loopback: bool,
     pub(crate) visitor: Arc<Visitor>,
     /// For calls whose caller is not known: the few that this connection may always have, and those that all share.
@@ -86,7 +76,7 @@ impl Connection {
     pub(crate) fn for_stranger(&self, mut response: HttpResponse) -> HttpResponse {
         let ResponseBody::One(Some(body), _) = response.body_mut() else { return response };
         match self.stranger_call() {
-            Ok(held) => *body = Bytes::from_owner(Counted { response: body.clone(), _held: held }),
+            Ok(held) => *body = holding(body.clone(), held),
             Err(status) => {
                 let is_grpc = response.headers().get(CONTENT_TYPE) == Some(&GRPC);
                 response = Encoding::Protobuf.error_response(&status);
@@ -99,34 +89,16 @@ impl Connection {
     }
 }
 
-/// A response that holds a part of a budget.
-struct Counted {
-    response: Bytes,
-    _held: Held,
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.response
-    }
-}
-
 /// A call that has arrived. Nothing of its body was read.
 pub(crate) struct Call {
     connection: Arc<Connection>,
     credentials: Credentials,
     body: Incoming,
     encoding: Encoding,
+    /// The client would rather go to another machine than wait at one without a leader.
+    requires_leader: bool,
     /// How many operations a request has.
     operations: fn(&[u8]) -> usize,
-}
-
-/// How messages are encoded.
-#[derive(Clone, Debug)]
-pub(crate) enum Encoding {
-    Protobuf,
-    /// The descriptor has the types of the messages.
-    Json(MethodDescriptor),
 }
 
 impl Call {
@@ -140,7 +112,10 @@ impl Call {
         let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
         let token = token.map(|token| token[..token.len().min(TOKEN_BYTES_MAX)].to_owned());
         let credentials = (connection.visitor.principal.clone(), token);
-        Self { connection, credentials, body, encoding, operations: |_| 0 }
+        let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
+            .iter()
+            .any(|name| head.headers.get(*name).is_some_and(|value| value == "true"));
+        Self { connection, credentials, body, encoding, requires_leader, operations: |_| 0 }
     }
 
     /// The request is a transaction.
@@ -151,6 +126,14 @@ impl Call {
     /// Finds out who calls, and only then gives out the body.
     async fn admit(self) -> Result<(Arc<Caller>, Frames), Status> {
         let Connection { auth, visitor, .. } = &*self.connection;
+        let machine = &auth.gateway.machine;
+        if !machine.has_leader() {
+            if self.requires_leader {
+                return Err(errors::no_majority());
+            }
+            let _call = self.connection.stranger_call()?;
+            machine.check_caught_up().await?;
+        }
         let caller = match auth.known(&self.credentials).await {
             Some(caller) => caller,
             None => {
@@ -170,7 +153,7 @@ impl Call {
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
-        Resp: Message,
+        Resp: Into<Framed> + 'static,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
         self.respond(Box::new(|caller, request| handle(request, |request| method(caller, request))))
@@ -183,6 +166,7 @@ impl Call {
     ) -> ResponseFuture {
         let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
         let (encoding, operations) = (self.encoding.clone(), self.operations);
+        let requires_leader = self.requires_leader;
         Box::pin(async move {
             let result = async {
                 let (caller, mut frames) = self.admit().await?;
@@ -194,11 +178,29 @@ impl Call {
                 }
                 frames.hold(request.len() + count * OPERATION_BYTES)?;
                 let _held = frames.into_held();
-                let response = encoding.encode(handler(caller.clone(), request).await?)?;
-                counted(response, &caller.budget)
+                let response = tokio::select! {
+                    biased;
+                    response = handler(caller.clone(), request) => response?,
+                    // Not "no leader": a change may have been made.
+                    () = async { Box::pin(caller.machine.leader_lost()).await }, if requires_leader => {
+                        return Err(errors::timed_out());
+                    }
+                };
+                match (response, &encoding) {
+                    (Framed::Pieces { pieces, .. }, Encoding::Protobuf) => {
+                        let count = move |piece: Result<_, _>| counted(piece?, &caller.budget);
+                        Ok(encoding.many(pieces.map(count).boxed()))
+                    }
+                    (response, _) => {
+                        let message = encoding.encode(whole(response, &caller).await?)?;
+                        Ok(encoding.one(counted(message, &caller.budget)?))
+                    }
+                }
             };
-            encoding
-                .respond(result.await.inspect_err(|status| auth.note_failure(&credentials, status)))
+            result.await.unwrap_or_else(|status| {
+                auth.note_failure(&credentials, &status);
+                encoding.error_response(&status)
+            })
         })
     }
 
@@ -209,7 +211,7 @@ impl Call {
     ) -> ResponseFuture
     where
         Req: Message + Default + 'static,
-        Resp: Message,
+        Resp: Into<Framed> + 'static,
         F: Future<Output = Result<Resp, Status>> + Send + 'static,
     {
         let Self { connection, body, encoding, .. } = self;
@@ -223,9 +225,13 @@ impl Call {
                 let request = Bytes::copy_from_slice(&request?.unwrap_or_default());
                 drop(frames);
                 let (auth, from) = (connection.auth.clone(), connection.visitor.address.ip());
-                encoding.encode(handle(request, |request| method(auth, from, request)).await?)
+                let response = handle(request, |request| method(auth, from, request)).await?;
+                encoding.encode(whole(response, &connection.auth.gateway).await?)
             };
-            let response = encoding.respond(result.await);
+            let response = match result.await {
+                Ok(message) => encoding.one(message),
+                Err(status) => encoding.error_response(&status),
+            };
             if response.status().is_success() {
                 connection.for_stranger(response)
             } else {
@@ -240,32 +246,26 @@ impl Call {
         method: impl FnOnce(Arc<Caller>, Requests<Req>, Replies<Resp>) -> F + Send + 'static,
     ) -> ResponseFuture
     where
-        Req: 'static,
-        Resp: 'static,
+        Req: Message + Default + 'static,
+        Resp: Message + 'static,
         F: Future<Output = Result<(), Status>> + Send,
     {
         let (auth, credentials) = (self.connection.auth.clone(), self.credentials.clone());
-        let encoding = self.encoding.clone();
+        let (encoding, requires_leader) = (self.encoding.clone(), self.requires_leader);
         Box::pin(async move {
             let (caller, frames) = match self.admit().await {
                 Ok(admitted) => admitted,
                 Err(status) => return encoding.error_response(&status),
             };
-            let (sender, mut rest) = mpsc::channel(RESPONSES_QUEUED_MAX);
-            let (budget, overflow) = (caller.budget.clone(), Arc::new(Notify::new()));
-            let replies = Replies {
-                sender: sender.clone(),
-                encoding: encoding.clone(),
-                budget,
-                overflow: overflow.clone(),
-                of: PhantomData,
-            };
+            let (sender, mut rest) = mpsc::channel(PIECES_QUEUED_MAX);
+            let replies = Replies::new(sender.clone(), encoding.clone(), caller.budget.clone());
             tokio::spawn(async move {
+                let machine = caller.machine.clone();
                 let ended = tokio::select! {
                     biased;
+                    ended = method(caller, Requests::new(frames), replies) => ended,
                     () = sender.closed() => return,
-                    () = overflow.notified() => Err(errors::unread()),
-                    ended = method(caller, Requests { frames, of: PhantomData }, replies) => ended,
+                    () = machine.leader_lost(), if requires_leader => Err(errors::no_majority()),
                 };
                 if let Err(status) = ended {
                     auth.note_failure(&credentials, &status);
@@ -278,265 +278,44 @@ impl Call {
                 Encoding::Protobuf => None,
                 Encoding::Json(_) => rest.recv().await,
             };
-            match first.transpose() {
-                Err(status) => encoding.error_response(&status),
-                Ok(first) => encoding.response(ResponseBody::Many {
-                    first,
-                    rest: Some(rest),
-                    encoding: encoding.clone(),
-                }),
+            if let Some(Err(status)) = &first {
+                return encoding.error_response(status);
             }
+            let rest = stream::poll_fn(move |cx| rest.poll_recv(cx));
+            encoding.many(stream::iter(first).chain(rest).boxed())
         })
     }
 }
 
 /// Decodes a request, calls a method, and encodes its response.
-fn handle<Req: Message + Default, Resp: Message, F>(
+fn handle<Req: Message + Default, Resp: Into<Framed> + 'static, F>(
     request: Bytes,
     method: impl FnOnce(Req) -> F,
 ) -> Handled
 where
     F: Future<Output = Result<Resp, Status>> + Send + 'static,
 {
+    // Not an async block: that would have room for the method's future twice.
     match decode(request).map(method) {
         Err(status) => Box::pin(ready(Err(status))),
-        Ok(response) => Box::pin(async { Ok(frame(&response.await?)) }),
+        Ok(response) => Box::pin(response.map_ok(Into::into)),
     }
 }
 
-/// Makes a response count for its user until it has left this process. A short one is never refused.
-fn counted(response: Bytes, budget: &Arc<Budget>) -> Result<Bytes, Status> {
-    let held = match response.len() {
-        bytes if bytes <= CALL_BYTES => budget.hold(bytes + CALL_BYTES / 4),
-        bytes => budget.try_hold(bytes).ok_or_else(errors::unread)?,
+/// Joins the pieces of a response. That takes much memory, so only a few do it at once.
+async fn whole(response: Framed, caller: &Caller) -> Result<Bytes, Status> {
+    let (bytes, mut pieces) = match response {
+        Framed::Whole(message) => return Ok(message),
+        Framed::Pieces { bytes, .. } if bytes > JSON_BYTES_MAX => {
+            return Err(errors::range_too_large());
+        }
+        Framed::Pieces { bytes, pieces } => (bytes, pieces),
     };
-    Ok(Bytes::from_owner(Counted { response, _held: held }))
-}
-
-fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, Status> {
-    M::decode(bytes).map_err(|why| bad_request(&why))
-}
-
-impl Encoding {
-    fn json(&self) -> Option<MethodDescriptor> {
-        if let Self::Json(method) = self { Some(method.clone()) } else { None }
+    let _held = caller.budget.try_hold(bytes).ok_or_else(errors::too_many_requests)?;
+    let _turn = caller.machine.long_lists.acquire().await;
+    let mut message = BytesMut::with_capacity(bytes);
+    while let Some(piece) = pieces.next().await {
+        message.extend_from_slice(&piece?);
     }
-
-    /// Encodes a single response.
-    fn encode(&self, frame: Bytes) -> Result<Bytes, Status> {
-        match self {
-            Self::Protobuf => Ok(frame),
-            Self::Json(method) => gateway::encode(method, &frame[PREFIX_BYTES..]),
-        }
-    }
-
-    /// The trailers of a successful call.
-    fn trailers(&self) -> Option<HeaderMap> {
-        matches!(self, Self::Protobuf).then(|| {
-            let mut trailers = HeaderMap::with_capacity(2);
-            trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
-            trailers
-        })
-    }
-
-    /// Encodes a response of a stream.
-    fn stream_message(&self, frame: Bytes) -> Bytes {
-        match (self, self.encode(frame)) {
-            (Self::Protobuf, Ok(bytes)) => bytes,
-            (_, Ok(json)) => [b"{\"result\":", &json[..], b"}\n"].concat().into(),
-            (_, Err(status)) => gateway::error_line(&status),
-        }
-    }
-
-    /// The response to a call with one request.
-    fn respond(&self, result: Result<Bytes, Status>) -> HttpResponse {
-        match result {
-            Ok(bytes) => self.response(ResponseBody::One(Some(bytes), self.trailers())),
-            Err(status) => self.error_response(&status),
-        }
-    }
-
-    /// Ends a stream.
-    fn stream_end(&self, failed: Option<&Status>) -> Option<Frame<Bytes>> {
-        if let (Self::Json(_), Some(status)) = (self, failed) {
-            return Some(Frame::data(gateway::error_line(status)));
-        }
-        let mut trailers = self.trailers()?;
-        if let Some(status) = failed {
-            add_status(status, &mut trailers);
-        }
-        Some(Frame::trailers(trailers))
-    }
-
-    fn response(&self, body: ResponseBody) -> HttpResponse {
-        let mut response = Response::new(body);
-        let kind = match self {
-            Self::Protobuf => GRPC,
-            Self::Json(_) => gateway::JSON,
-        };
-        response.headers_mut().insert(CONTENT_TYPE, kind);
-        response
-    }
-
-    pub(crate) fn error_response(&self, status: &Status) -> HttpResponse {
-        match self {
-            Self::Protobuf => {
-                let mut response = self.response(ResponseBody::One(None, None));
-                add_status(status, response.headers_mut());
-                response
-            }
-            Self::Json(_) => json_error_response(status),
-        }
-    }
-}
-
-pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
-    let Status { code, message } = status;
-    let body = json!({ "error": message, "message": message, "code": *code as u16 });
-    json_response(gateway::http_code(*code), &body)
-}
-
-pub(crate) fn text_response(text: String) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::One(Some(text.into()), None));
-    let kind = HeaderValue::from_static("text/plain; version=0.0.4");
-    response.headers_mut().insert(CONTENT_TYPE, kind);
-    response
-}
-
-pub(crate) fn json_response(code: StatusCode, body: &Value) -> HttpResponse {
-    let mut response = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
-    *response.status_mut() = code;
-    response.headers_mut().insert(CONTENT_TYPE, gateway::JSON);
-    response
-}
-
-/// Adds an error to the headers or trailers of a response.
-fn add_status(status: &Status, headers: &mut HeaderMap) {
-    headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
-    let mut text = String::with_capacity(status.message.len());
-    for byte in status.message.bytes() {
-        match byte {
-            b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
-            _ => text.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    headers.insert(GRPC_MESSAGE, HeaderValue::try_from(text).expect("it is all in ASCII"));
-}
-
-/// The requests of a stream.
-pub(crate) struct Requests<Req> {
-    frames: Frames,
-    of: PhantomData<fn() -> Req>,
-}
-
-impl<Req: Message + Default> Requests<Req> {
-    /// The next request; `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Req>, Status> {
-        self.frames.next().await?.map(decode).transpose()
-    }
-}
-
-/// Sends the responses of a stream.
-pub(crate) struct Replies<Resp> {
-    sender: mpsc::Sender<Result<Bytes, Status>>,
-    encoding: Encoding,
-    budget: Arc<Budget>,
-    /// Ends the stream, because the budget is used up.
-    overflow: Arc<Notify>,
-    of: PhantomData<fn(Resp)>,
-}
-
-impl<Resp> Clone for Replies<Resp> {
-    fn clone(&self) -> Self {
-        Self {
-            sender: self.sender.clone(),
-            encoding: self.encoding.clone(),
-            budget: self.budget.clone(),
-            overflow: self.overflow.clone(),
-            of: PhantomData,
-        }
-    }
-}
-
-/// The client has disconnected.
-#[derive(Debug)]
-pub(crate) struct ClientGone;
-
-impl From<ClientGone> for Status {
-    fn from(ClientGone: ClientGone) -> Self {
-        Self::new(Code::Unavailable, "the client is gone")
-    }
-}
-
-impl<Resp: Message> Replies<Resp> {
-    /// Queues a response. Waits while the queue is full.
-    pub(crate) async fn send(&self, response: &Resp) -> Result<(), ClientGone> {
-        let Ok(message) = counted(self.encoding.stream_message(frame(response)), &self.budget)
-        else {
-            self.overflow.notify_one();
-            // Nothing may follow the gap. The end of the stream cancels this.
-            return std::future::pending().await;
-        };
-        self.sender.send(Ok(message)).await.map_err(|_| ClientGone)
-    }
-
-    /// Waits until the client disconnects.
-    pub(crate) async fn closed(&self) {
-        self.sender.closed().await;
-    }
-}
-
-/// The body of a response.
-pub(crate) enum ResponseBody {
-    /// A message and its trailers, until they are sent.
-    One(Option<Bytes>, Option<HeaderMap>),
-    Many {
-        /// The first message, if it has arrived already.
-        first: Option<Bytes>,
-        /// The further messages; `None` after the last one.
-        rest: Option<mpsc::Receiver<Result<Bytes, Status>>>,
-        encoding: Encoding,
-    },
-}
-
-impl Body for ResponseBody {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let frame = match self.get_mut() {
-            Self::One(bytes, trailers) => {
-                bytes.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers))
-            }
-            Self::Many { first, rest, encoding } => {
-                let next = match (first.take(), &mut *rest) {
-                    (Some(first), _) => Some(Ok(first)),
-                    (None, Some(rest)) => std::task::ready!(rest.poll_recv(cx)),
-                    (None, None) => return Poll::Ready(None),
-                };
-                match next {
-                    Some(Ok(bytes)) => Some(Frame::data(bytes)),
-                    last => {
-                        *rest = None;
-                        encoding.stream_end(last.and_then(Result::err).as_ref())
-                    }
-                }
-            }
-        };
-        Poll::Ready(frame.map(Ok))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        matches!(self, Self::One(None, None))
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        match self {
-            Self::One(Some(bytes), None) => SizeHint::with_exact(bytes.len() as u64),
-            _ => SizeHint::new(),
-        }
-    }
+    Ok(message.freeze())
 }

@@ -4,8 +4,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use quorate_client::Key;
+use quorate_client::command::Command;
 use quorate_client::command::Range;
-use quorate_client::command::{Answer, Command};
 use quorate_protocol::access::{AccessChange, Grant, Name, Password, Role};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -19,10 +19,11 @@ use crate::status::{Code, Status};
 use crate::{convert, errors, pb};
 
 impl Caller {
-    async fn change(&self, change: AccessChange) -> Result<Option<pb::ResponseHeader>, Status> {
-        let (entry_id, answer, by) = self.command(Command::Access(vec![change])).await?;
-        let Answer::Txn(result) = answer else { return Err(errors::timed_out()) };
-        Ok(Some(self.header(result.revision, entry_id, by)))
+    async fn change_access(
+        &self,
+        change: AccessChange,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        Ok(Some(self.change(Command::Access(vec![change])).await?.1))
     }
 
     async fn new_password(&self, user: &Name, password: &str) -> Result<Password, Status> {
@@ -71,7 +72,7 @@ pub(crate) async fn enable(
     _: pb::AuthEnableRequest,
 ) -> Result<pb::AuthEnableResponse, Status> {
     let change = AccessChange::Switch { on: true };
-    Ok(pb::AuthEnableResponse { header: caller.change(change).await? })
+    Ok(pb::AuthEnableResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn disable(
@@ -79,7 +80,7 @@ pub(crate) async fn disable(
     _: pb::AuthDisableRequest,
 ) -> Result<pb::AuthDisableResponse, Status> {
     let change = AccessChange::Switch { on: false };
-    Ok(pb::AuthDisableResponse { header: caller.change(change).await? })
+    Ok(pb::AuthDisableResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn status(
@@ -87,7 +88,7 @@ pub(crate) async fn status(
     _: IpAddr,
     _: pb::AuthStatusRequest,
 ) -> Result<pb::AuthStatusResponse, Status> {
-    let (header, enabled) = (auth.gateway.newest_header().await?, auth.is_on().await?);
+    let (header, enabled) = (auth.gateway.plain_header(), auth.is_on().await?);
     Ok(pb::AuthStatusResponse { header, enabled, auth_revision: 1 })
 }
 
@@ -97,7 +98,7 @@ pub(crate) async fn authenticate(
     request: pb::AuthenticateRequest,
 ) -> Result<pb::AuthenticateResponse, Status> {
     let token = auth.log_in(&request.name, &request.password, from).await?;
-    Ok(pb::AuthenticateResponse { header: auth.gateway.newest_header().await?, token })
+    Ok(pb::AuthenticateResponse { header: auth.gateway.plain_header(), token })
 }
 
 pub(crate) async fn add_user(
@@ -110,7 +111,7 @@ pub(crate) async fn add_user(
         false => Some(caller.new_password(&user, &request.password).await?),
     };
     let change = AccessChange::AddUser { user, password };
-    Ok(pb::AuthUserAddResponse { header: caller.change(change).await? })
+    Ok(pb::AuthUserAddResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn get_user(
@@ -120,7 +121,7 @@ pub(crate) async fn get_user(
     let user = caller.client.user(&name(&request.name)?, read_options(false)).await;
     let user = user.map_err(errors::of)?.ok_or_else(errors::no_such_user)?;
     let roles = user.roles.iter().map(Name::to_string).collect();
-    Ok(pb::AuthUserGetResponse { header: caller.newest_header().await?, roles })
+    Ok(pb::AuthUserGetResponse { header: caller.plain_header(), roles })
 }
 
 pub(crate) async fn list_users(
@@ -129,7 +130,7 @@ pub(crate) async fn list_users(
 ) -> Result<pb::AuthUserListResponse, Status> {
     let users = caller.client.users(read_options(false)).await.map_err(errors::of)?;
     let users = users.iter().map(|(name, _)| name.to_string()).collect();
-    Ok(pb::AuthUserListResponse { header: caller.newest_header().await?, users })
+    Ok(pb::AuthUserListResponse { header: caller.plain_header(), users })
 }
 
 pub(crate) async fn delete_user(
@@ -137,7 +138,7 @@ pub(crate) async fn delete_user(
     request: pb::AuthUserDeleteRequest,
 ) -> Result<pb::AuthUserDeleteResponse, Status> {
     let change = AccessChange::RemoveUser { user: name(&request.name)?, now: Timestamp(now_ms()) };
-    Ok(pb::AuthUserDeleteResponse { header: caller.change(change).await? })
+    Ok(pb::AuthUserDeleteResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn change_password(
@@ -147,7 +148,7 @@ pub(crate) async fn change_password(
     let user = name(&request.name)?;
     let password = Some(caller.new_password(&user, &request.password).await?);
     let change = AccessChange::SetPassword { user, password };
-    Ok(pb::AuthUserChangePasswordResponse { header: caller.change(change).await? })
+    Ok(pb::AuthUserChangePasswordResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn grant_role(
@@ -156,7 +157,7 @@ pub(crate) async fn grant_role(
 ) -> Result<pb::AuthUserGrantRoleResponse, Status> {
     let change =
         AccessChange::SetRole { user: name(&request.user)?, role: name(&request.role)?, has: true };
-    Ok(pb::AuthUserGrantRoleResponse { header: caller.change(change).await? })
+    Ok(pb::AuthUserGrantRoleResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn revoke_role(
@@ -168,7 +169,7 @@ pub(crate) async fn revoke_role(
         role: name(&request.role)?,
         has: false,
     };
-    Ok(pb::AuthUserRevokeRoleResponse { header: caller.change(change).await? })
+    Ok(pb::AuthUserRevokeRoleResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn add_role(
@@ -176,7 +177,7 @@ pub(crate) async fn add_role(
     request: pb::AuthRoleAddRequest,
 ) -> Result<pb::AuthRoleAddResponse, Status> {
     let change = AccessChange::AddRole { role: name(&request.name)? };
-    Ok(pb::AuthRoleAddResponse { header: caller.change(change).await? })
+    Ok(pb::AuthRoleAddResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn get_role(
@@ -189,7 +190,7 @@ pub(crate) async fn get_role(
     let role = role.or(name.is_root().then(Role::default)).ok_or_else(errors::no_such_role)?;
     let mut perm: Vec<_> = role.grants.iter().map(permission).collect();
     perm.sort_by(|a, b| a.key.cmp(&b.key));
-    Ok(pb::AuthRoleGetResponse { header: caller.newest_header().await?, perm })
+    Ok(pb::AuthRoleGetResponse { header: caller.plain_header(), perm })
 }
 
 pub(crate) async fn list_roles(
@@ -198,7 +199,7 @@ pub(crate) async fn list_roles(
 ) -> Result<pb::AuthRoleListResponse, Status> {
     let roles = caller.client.roles(read_options(false)).await.map_err(errors::of)?;
     let roles = roles.iter().map(|(name, _)| name.to_string()).collect();
-    Ok(pb::AuthRoleListResponse { header: caller.newest_header().await?, roles })
+    Ok(pb::AuthRoleListResponse { header: caller.plain_header(), roles })
 }
 
 pub(crate) async fn delete_role(
@@ -206,7 +207,7 @@ pub(crate) async fn delete_role(
     request: pb::AuthRoleDeleteRequest,
 ) -> Result<pb::AuthRoleDeleteResponse, Status> {
     let change = AccessChange::RemoveRole { role: name(&request.role)? };
-    Ok(pb::AuthRoleDeleteResponse { header: caller.change(change).await? })
+    Ok(pb::AuthRoleDeleteResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn allow(
@@ -217,7 +218,7 @@ pub(crate) async fn allow(
     let (read, write) = (perm.perm_type() != Type::Write, perm.perm_type() != Type::Read);
     let grant = Grant { keys: keys(&perm.key, &perm.range_end)?, read, write };
     let change = AccessChange::Allow { role: name(&request.name)?, grant };
-    Ok(pb::AuthRoleGrantPermissionResponse { header: caller.change(change).await? })
+    Ok(pb::AuthRoleGrantPermissionResponse { header: caller.change_access(change).await? })
 }
 
 pub(crate) async fn disallow(
@@ -226,5 +227,5 @@ pub(crate) async fn disallow(
 ) -> Result<pb::AuthRoleRevokePermissionResponse, Status> {
     let keys = keys(&request.key, &request.range_end)?;
     let change = AccessChange::Disallow { role: name(&request.role)?, keys };
-    Ok(pb::AuthRoleRevokePermissionResponse { header: caller.change(change).await? })
+    Ok(pb::AuthRoleRevokePermissionResponse { header: caller.change_access(change).await? })
 }

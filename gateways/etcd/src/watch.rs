@@ -1,342 +1,394 @@
 //! Watches, many on one stream.
 //!
-//! Each watch is a task that fetches changes only after it has sent the previous ones. So a slow client causes
-//! back-pressure, and no growing buffers. A progress notification for a revision is sent only after all events up to
-//! that revision.
+//! One task serves a stream: it takes what the [feed](quorate_client::feed) has for its watches, and sends that before it
+//! takes more. So everything is sent in the order in which it was decided. A progress notice follows all events up to its
+//! revision, and precedes all later ones.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use quorate_client::command::{Get, KeyChange, Operation, Range, Txn, WatchPosition};
-use quorate_client::{Changes, Error, Refused, Revision};
+use quorate_client::command::{KeyChange, Range};
+use quorate_client::feed::{Delivery, Fed, Subscriber, WatchId};
+use quorate_client::{Error, Refused, Revision};
 use quorate_transport::budget::Held;
-use tokio::sync::{mpsc, oneshot};
-use tokio::task::AbortHandle;
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::caller::Caller;
+use crate::caller::{Caller, EncodedEvent};
 use crate::convert::{self, signed, unsigned};
+use crate::frame::prefix;
 use crate::kv::read_options;
 use crate::pb::event::EventType;
 use crate::pb::watch_create_request::FilterType;
 use crate::pb::watch_request::RequestUnion;
-use crate::rpc::{ClientGone, Replies, Requests};
 use crate::status::Status;
+use crate::streams::{Replies, Requests};
 use crate::{errors, pb};
 
-/// The most watches of one stream.
-const WATCHES_MAX: usize = 10_000;
+/// What a watch counts for its user: this, and its range.
+const WATCH_BYTES: usize = 1 << 10;
 
-/// What a watch counts for its user: this, and so many copies of its range.
-const WATCH_BYTES: usize = 4 << 10;
-const RANGE_COPIES: usize = 4;
-
-/// The interval of progress notifications for an idle watch, if the client asks for them.
+/// The interval of progress notices for an idle watch, if the client asks for them.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The size at which a response is split, if the client accepts fragments.
-const FRAGMENT_BYTES: usize = 1 << 20;
+/// How long a new watch waits for a majority to confirm the present revision. Then it begins at that of this machine.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The id that means all watches of a stream.
-const ALL: i64 = -1;
+/// A longer response is split: between two revisions, or anywhere if the client accepts fragments.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+/// The most bytes of changes whose encoding is kept for other watches.
+const SHARED_BYTES_MAX: usize = 8 << 20;
+
+/// Short responses are joined up to this length, so that the connection handles them at once.
+const PIECE_BYTES: usize = 32 << 10;
+
+/// The id that means all watches of a stream, or none.
+const ALL: WatchId = -1;
 
 pub(crate) async fn watch(
     caller: Arc<Caller>,
     mut requests: Requests<pb::WatchRequest>,
     replies: Replies<pb::WatchResponse>,
 ) -> Result<(), Status> {
-    let mut watches = Watches { caller, replies, open: BTreeMap::new(), next_id: 0 };
-    while let Some(request) = requests.next().await? {
-        match request.request_union {
-            Some(RequestUnion::CreateRequest(request)) => watches.create(request).await?,
-            Some(RequestUnion::CancelRequest(request)) => watches.cancel(request.watch_id).await?,
-            Some(RequestUnion::ProgressRequest(_)) => watches.progress().await?,
-            None => {}
+    let mut stream = WatchStream::new(caller, replies);
+    let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // The client may close its half of the stream, and still expect events.
+    let mut has_requests = true;
+    loop {
+        tokio::select! {
+            () = stream.subscriber.ready() => stream.deliver().await?,
+            request = requests.next(), if has_requests => match request? {
+                // In a box: every idle stream would have room for this future.
+                Some(request) => Box::pin(stream.handle(request)).await?,
+                None => has_requests = false,
+            },
+            _ = ticks.tick(), if stream.wants_progress => Box::pin(stream.notify_idle()).await?,
         }
+        stream.answer_progress().await?;
+        stream.flush().await?;
     }
-    // The client may have closed its half of the stream only, and still expects events.
-    watches.replies.closed().await;
-    Ok(())
 }
 
 /// The watches of one stream. Dropping it ends them.
-struct Watches {
+struct WatchStream {
     caller: Arc<Caller>,
     replies: Replies<pb::WatchResponse>,
-    open: BTreeMap<i64, OpenWatch>,
-    next_id: i64,
+    subscriber: Subscriber<EncodedEvent>,
+    open: BTreeMap<WatchId, Watch>,
+    next_id: WatchId,
+    /// Some watch has asked for progress notices.
+    wants_progress: bool,
+    /// How many requests for progress have no answer yet, and the revision of this machine when the last one came.
+    progress_asked: (u64, Revision),
+    /// Responses that are not queued yet.
+    output: BytesMut,
 }
 
-struct OpenWatch {
-    task: AbortHandle,
-    _held: Held,
-    /// Asks the task to send all events up to a revision, and to signal when that is done.
-    flush: mpsc::Sender<(Revision, oneshot::Sender<()>)>,
-}
-
-impl Drop for OpenWatch {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
-}
-
-impl Watches {
-    async fn create(&mut self, request: pb::WatchCreateRequest) -> Result<(), Status> {
-        self.open.retain(|_, open| !open.task.is_finished());
-        let (newest, header) = self.caller.newest().await?;
-        let refuse = |why: &str| pb::WatchResponse {
-            header: Some(header),
-            watch_id: ALL,
-            created: true,
-            canceled: true,
-            cancel_reason: why.to_owned(),
-            ..Default::default()
-        };
-        // An empty key means the first possible key.
-        let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key };
-        let range = convert::range(key, &request.range_end)?;
-        let id = if request.watch_id == 0 { self.allocate_id() } else { request.watch_id };
-        let look = Get { limit: Some(0), ..Get::of(range.clone()) };
-        let looked =
-            self.caller.client.query(Txn::of([Operation::Get(look)]), read_options(true)).await;
-        let bytes = WATCH_BYTES + RANGE_COPIES * (key.len() + request.range_end.len());
-        let Some(held) = self.caller.budget.try_hold(bytes) else {
-            return self.send(refuse("the watches of this user take too much memory")).await;
-        };
-        let refusal = if matches!(looked, Err(Error::Refused(Refused::Denied(_)))) {
-            Some("etcdserver: permission denied")
-        } else if self.open.contains_key(&id) {
-            Some("mvcc: duplicate watch ID provided on the WatchStream")
-        } else if self.open.len() >= WATCHES_MAX {
-            Some("too many watches on one stream")
-        } else {
-            None
-        };
-        if let Some(why) = refusal {
-            return self.send(refuse(why)).await;
-        }
-        let created = pb::WatchResponse {
-            header: Some(header),
-            watch_id: id,
-            created: true,
-            ..Default::default()
-        };
-        self.send(created).await?;
-        let start = unsigned(request.start_revision);
-        let after = if start == 0 { newest } else { Revision(start - 1) };
-        let (flush, flushes) = mpsc::channel(1);
-        let watch = Watch {
-            id,
-            changes: changes(&self.caller, range, after, request.prev_kv),
-            no_puts: request.filters().any(|it| it == FilterType::Noput),
-            no_deletes: request.filters().any(|it| it == FilterType::Nodelete),
-            header,
-            replies: self.replies.clone(),
-            caller: self.caller.clone(),
-            wants_progress: request.progress_notify,
-            accepts_fragments: request.fragment,
-        };
-        let task = tokio::spawn(watch.run(flushes)).abort_handle();
-        self.open.insert(id, OpenWatch { task, _held: held, flush });
-        Ok(())
-    }
-
-    fn allocate_id(&mut self) -> i64 {
-        while self.open.contains_key(&self.next_id) {
-            self.next_id += 1;
-        }
-        let id = self.next_id;
-        self.next_id += 1;
-        id
-    }
-
-    async fn cancel(&mut self, id: i64) -> Result<(), Status> {
-        if self.open.remove(&id).is_none() {
-            return Ok(());
-        }
-        let (_, header) = self.caller.newest().await?;
-        self.send(pb::WatchResponse {
-            header: Some(header),
-            watch_id: id,
-            canceled: true,
-            ..Default::default()
-        })
-        .await
-    }
-
-    /// Sends the newest revision, after all watches have sent their events up to it.
-    async fn progress(&mut self) -> Result<(), Status> {
-        let (newest, header) = self.caller.newest().await?;
-        self.open.retain(|_, open| !open.task.is_finished());
-        let mut flushed = Vec::new();
-        for open in self.open.values() {
-            let (done, receiver) = oneshot::channel();
-            if open.flush.send((newest, done)).await.is_ok() {
-                flushed.push(receiver);
-            }
-        }
-        for receiver in flushed {
-            // This fails if the watch has ended meanwhile.
-            let _ = receiver.await;
-        }
-        self.send(pb::WatchResponse { header: Some(header), watch_id: ALL, ..Default::default() })
-            .await
-    }
-
-    async fn send(&self, response: pb::WatchResponse) -> Result<(), Status> {
-        Ok(self.replies.send(&response).await?)
-    }
-}
-
-fn changes(caller: &Caller, range: Range, after: Revision, previous: bool) -> Changes {
-    let changes = caller.client.changes(range, after);
-    if previous { changes.with_previous() } else { changes }
-}
-
-/// One watch.
+/// What a client wants of one watch.
 struct Watch {
-    id: i64,
-    changes: Changes,
     no_puts: bool,
     no_deletes: bool,
-    header: pb::ResponseHeader,
-    replies: Replies<pb::WatchResponse>,
-    caller: Arc<Caller>,
+    wants_previous: bool,
     wants_progress: bool,
     /// Whether the client accepts a revision in several responses.
     accepts_fragments: bool,
+    /// It has had no event since the last tick.
+    is_idle: bool,
+    _held: Held,
 }
 
-/// Why a watch ends.
-enum End {
-    /// The client is gone.
-    Gone,
-    Failed(Error),
-}
-
-impl Watch {
-    async fn run(mut self, mut flushes: mpsc::Receiver<(Revision, oneshot::Sender<()>)>) {
-        let result = self.forward(&mut flushes).await;
-        let (why, oldest) = match result {
-            // As in etcd: `compact_revision` is the reason.
-            Err(End::Failed(Error::Compacted { oldest })) => (String::new(), signed(oldest.0)),
-            Err(End::Failed(error)) => (errors::of(error).message, 0),
-            Err(End::Gone) | Ok(()) => return,
-        };
-        let last = pb::WatchResponse {
-            header: Some(self.header),
-            watch_id: self.id,
-            canceled: true,
-            compact_revision: oldest,
-            cancel_reason: why,
-            ..Default::default()
-        };
-        // This fails only if the client has disconnected.
-        let _ = self.replies.send(&last).await;
+impl WatchStream {
+    fn new(caller: Arc<Caller>, replies: Replies<pb::WatchResponse>) -> Self {
+        let feed = caller.machine.feed.clone();
+        Self {
+            subscriber: Subscriber::new(feed, caller.client.clone(), caller.budget.clone()),
+            caller,
+            replies,
+            open: BTreeMap::new(),
+            next_id: 0,
+            wants_progress: false,
+            progress_asked: Default::default(),
+            output: BytesMut::new(),
+        }
     }
 
-    async fn forward(
+    async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
+        let now = self.caller.client.known_revision();
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(request)) => match self.create(&request).await {
+                Ok(()) => {}
+                Err(NotCreated::Failed(status)) => return Err(status),
+                Err(NotCreated::Refused(cancel_reason)) => {
+                    let refusal = self.response(ALL, now);
+                    let (created, canceled) = (true, true);
+                    self.put(&pb::WatchResponse { created, canceled, cancel_reason, ..refusal });
+                }
+            },
+            Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id, now),
+            Some(RequestUnion::ProgressRequest(_)) => {
+                self.progress_asked = (self.progress_asked.0 + 1, now);
+            }
+            None => {}
+        }
+        Ok(())
+    }
+
+    async fn create(&mut self, request: &pb::WatchCreateRequest) -> Result<(), NotCreated> {
+        let refused = |why: &str| NotCreated::Refused(why.to_owned());
+        // An empty key means the first possible key.
+        let key = if request.key.is_empty() { &b"\0"[..] } else { &request.key };
+        let range = convert::range(key, &request.range_end).map_err(NotCreated::Failed)?;
+        if request.start_revision < 0 {
+            return Err(refused(&errors::compacted().message));
+        }
+        if matches!(&range, Range::Span(from, Some(to)) if from >= to) {
+            return Err(refused("mvcc: watcher range is empty"));
+        }
+        if request.watch_id == ALL
+            || self.open.contains_key(&request.watch_id) && request.watch_id != 0
+        {
+            return Err(refused("mvcc: duplicate watch ID provided on the WatchStream"));
+        }
+        let held = self.caller.budget.try_hold(WATCH_BYTES + range.bytes());
+        let held = held.ok_or_else(|| refused("the watches of this user take too much memory"))?;
+        let id = if request.watch_id == 0 { self.free_id() } else { request.watch_id };
+        let start =
+            (request.start_revision > 0).then(|| Revision(unsigned(request.start_revision)));
+        let (now, ended) = match self.subscribe(id, range, start).await {
+            Ok(now) => (now, None),
+            Err(compacted @ Error::Compacted { .. }) => {
+                (self.caller.client.known_revision(), Some(compacted))
+            }
+            Err(refusal @ Error::Refused(_)) => return Err(refused(&errors::of(refusal).message)),
+            Err(error) => return Err(NotCreated::Failed(errors::of(error))),
+        };
+        self.next_id += i64::from(id == self.next_id);
+        self.put(&pb::WatchResponse { created: true, ..self.response(id, now) });
+        self.wants_progress |= request.progress_notify;
+        let watch = Watch {
+            no_puts: request.filters().any(|it| it == FilterType::Noput),
+            no_deletes: request.filters().any(|it| it == FilterType::Nodelete),
+            wants_previous: request.prev_kv,
+            wants_progress: request.progress_notify,
+            accepts_fragments: request.fragment,
+            is_idle: true,
+            _held: held,
+        };
+        self.open.insert(id, watch);
+        if let Some(why) = ended {
+            self.end(id, why);
+        }
+        Ok(())
+    }
+
+    /// A watch from now on must not show a change that another machine has acknowledged already. So it needs the
+    /// confirmed revision, if there is a majority to confirm it.
+    async fn subscribe(
         &mut self,
-        flushes: &mut mpsc::Receiver<(Revision, oneshot::Sender<()>)>,
-    ) -> Result<(), End> {
-        let mut ticks = tokio::time::interval(PROGRESS_INTERVAL);
-        ticks.tick().await;
-        let mut is_idle = true;
-        loop {
-            tokio::select! {
-                changes = self.changes.next() => {
-                    is_idle = false;
-                    let changes = changes.map_err(End::Failed)?;
-                    // The batch may end within a revision. Finish that with `flush`: `next` would keep waiting if the
-                    // remaining changes are all outside the range.
-                    let WatchPosition { revision, changes: partial } = self.changes.position();
-                    let through = if partial == 0 { revision } else { revision.next() };
-                    self.flush(through, changes).await?;
-                }
-                Some((through, done)) = flushes.recv() => {
-                    self.flush(through, Vec::new()).await?;
-                    // This fails if the stream has ended.
-                    let _ = done.send(());
-                }
-                _ = ticks.tick(), if self.wants_progress => {
-                    if is_idle && let Ok((newest, header)) = self.caller.newest().await {
-                        self.flush(newest, Vec::new()).await?;
-                        self.header = header;
-                        self.send(Vec::new(), newest, false).await?;
-                    }
-                    is_idle = true;
-                }
+        id: WatchId,
+        range: Range,
+        start: Option<Revision>,
+    ) -> Result<Revision, Error> {
+        if start.is_none() && self.caller.machine.has_leader() {
+            let confirmed = read_options(false).timeout(CONFIRM_TIMEOUT);
+            match self.subscriber.add(id, range.clone(), None, confirmed).await {
+                Err(Error::Unavailable { .. }) => {}
+                added => return added,
             }
+        }
+        self.subscriber.add(id, range, start, read_options(true)).await
+    }
+
+    fn cancel(&mut self, id: WatchId, now: Revision) {
+        if self.open.remove(&id).is_some() {
+            self.subscriber.remove(id);
+            self.put(&pb::WatchResponse { canceled: true, ..self.response(id, now) });
         }
     }
 
-    /// Sends the `pending` changes, and all further ones up to a revision. Does not split a revision.
-    async fn flush(&mut self, through: Revision, mut pending: Vec<KeyChange>) -> Result<(), End> {
-        loop {
-            // Only the last revision may be incomplete.
-            let whole = self.changes.position().revision;
-            let incomplete = pending.split_off(pending.partition_point(|it| it.revision <= whole));
-            self.send_changes(pending).await?;
-            pending = incomplete;
-            match self.changes.next_until(through).await.map_err(End::Failed)? {
-                Some(changes) => pending.extend(changes),
-                None => return self.send_changes(pending).await,
-            }
+    fn free_id(&mut self) -> WatchId {
+        while self.open.contains_key(&self.next_id) {
+            self.next_id += 1;
         }
+        self.next_id
     }
 
-    async fn send_changes(&mut self, changes: Vec<KeyChange>) -> Result<(), End> {
-        let Some(last) = changes.last().map(|change| change.revision) else { return Ok(()) };
-        let (no_puts, no_deletes) = (self.no_puts, self.no_deletes);
-        let wanted = changes.into_iter().filter(|change| match change.item {
+    /// Sends what the feed has.
+    async fn deliver(&mut self) -> Result<(), Status> {
+        let deliveries = self.subscriber.take().await;
+        let header = self.caller.header(Revision(0));
+        for delivery in deliveries {
+            match delivery {
+                Delivery::Changes(id, changes) => self.send_changes(id, &changes, header).await?,
+                Delivery::Ended(id, why) => self.end(id, why),
+            }
+        }
+        Ok(())
+    }
+
+    async fn send_changes(
+        &mut self,
+        watch_id: WatchId,
+        changes: &[Arc<Fed<EncodedEvent>>],
+        header: pb::ResponseHeader,
+    ) -> Result<(), Status> {
+        let Some(watch) = self.open.get_mut(&watch_id) else { return Ok(()) };
+        let Watch { no_puts, no_deletes, wants_previous, accepts_fragments, .. } = *watch;
+        let is_wanted = |fed: &&Arc<Fed<EncodedEvent>>| match fed.change.item {
             Some(_) => !no_puts,
             None => !no_deletes,
-        });
-        let mut events = Vec::new();
-        let mut bytes = 0;
-        for event in wanted.map(event) {
-            let length = event.encoded_len();
-            let is_full = !events.is_empty() && bytes + length > FRAGMENT_BYTES;
-            if self.accepts_fragments && is_full {
-                self.send(std::mem::take(&mut events), last, true).await?;
-                bytes = 0;
+        };
+        let wanted: Vec<_> = changes.iter().filter(is_wanted).collect();
+        watch.is_idle &= wanted.is_empty();
+        // Only the history has so much at once. It is for this watch alone, and each event is encoded when it is sent.
+        let is_shared = wanted.iter().map(|fed| fed.bytes()).sum::<usize>() <= SHARED_BYTES_MAX;
+        let encode = |fed| encoded(fed, wants_previous, is_shared);
+        let mut rest = &wanted[..];
+        while !rest.is_empty() {
+            let revision_at = |at: usize| rest.get(at).map(|fed| fed.change.revision);
+            let (mut count, mut bytes) = (0, 0);
+            for fed in rest {
+                let length = encode(fed).len();
+                let may_split = count > 0
+                    && (accepts_fragments || revision_at(count) != revision_at(count - 1));
+                if may_split && bytes + length > RESPONSE_BYTES {
+                    break;
+                }
+                count += 1;
+                bytes += length;
             }
-            bytes += length;
-            events.push(event);
+            if bytes > self.replies.message_bytes_max() {
+                let why = "a revision is too large for one response; ask for fragments".to_owned();
+                self.subscriber.remove(watch_id);
+                self.end(watch_id, Error::Refused(Refused::Invalid { why }));
+                return Ok(());
+            }
+            let revision = rest[count - 1].change.revision;
+            let fragment = revision_at(count) == Some(revision);
+            let header = Some(pb::ResponseHeader { revision: signed(revision.0), ..header });
+            self.begin(
+                &pb::WatchResponse { header, watch_id, fragment, ..Default::default() },
+                bytes,
+            );
+            for fed in &rest[..count] {
+                self.output.extend_from_slice(&encode(fed));
+                if self.output.len() >= RESPONSE_BYTES && self.replies.takes_parts() {
+                    self.flush().await?;
+                }
+            }
+            if self.output.len() >= PIECE_BYTES {
+                self.flush().await?;
+            }
+            rest = &rest[count..];
         }
-        if events.is_empty() { Ok(()) } else { self.send(events, last, false).await }
+        Ok(())
     }
 
-    /// Sends one response. `fragment` tells the client that the next response continues this one.
-    async fn send(
-        &self,
-        events: Vec<pb::Event>,
-        revision: Revision,
-        fragment: bool,
-    ) -> Result<(), End> {
-        let header = pb::ResponseHeader { revision: signed(revision.0), ..self.header };
-        let response = pb::WatchResponse {
-            header: Some(header),
-            watch_id: self.id,
-            events,
-            fragment,
-            ..Default::default()
-        };
-        self.replies.send(&response).await.map_err(|ClientGone| End::Gone)
+    /// Tells the client why a watch has ended.
+    fn end(&mut self, id: WatchId, why: Error) {
+        self.open.remove(&id);
+        let mut last = self.response(id, self.caller.client.known_revision());
+        match why {
+            // As in etcd, that is all the reason.
+            Error::Compacted { oldest } => last.compact_revision = signed(oldest.0),
+            error => last.cancel_reason = errors::of(error).message,
+        }
+        self.put(&pb::WatchResponse { canceled: true, ..last });
+    }
+
+    /// Answers the requests for progress, once all watches have come that far.
+    async fn answer_progress(&mut self) -> Result<(), Status> {
+        let (count, at_least) = self.progress_asked;
+        if count > 0
+            && let Some(revision) = self.subscriber.progress(at_least)
+        {
+            self.progress_asked.0 = 0;
+            for _ in 0..count {
+                self.put(&self.response(ALL, revision));
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Tells the idle watches how far they are, if they want to know.
+    async fn notify_idle(&mut self) -> Result<(), Status> {
+        self.deliver().await?;
+        let mut idle = Vec::new();
+        for (id, watch) in &mut self.open {
+            if watch.wants_progress && watch.is_idle {
+                idle.extend(self.subscriber.progress_of(*id).map(|revision| (*id, revision)));
+            }
+            watch.is_idle = true;
+        }
+        for (id, revision) in idle {
+            self.put(&self.response(id, revision));
+        }
+        Ok(())
+    }
+
+    fn response(&self, watch_id: WatchId, revision: Revision) -> pb::WatchResponse {
+        let header = Some(self.caller.header(revision));
+        pb::WatchResponse { header, watch_id, ..Default::default() }
+    }
+
+    /// Adds a response without events to the output.
+    fn put(&mut self, response: &pb::WatchResponse) {
+        self.begin(response, 0);
+    }
+
+    /// Adds a response to the output. So many bytes of events must follow.
+    fn begin(&mut self, response: &pb::WatchResponse, event_bytes: usize) {
+        let length = response.encoded_len() + event_bytes;
+        let prefix = prefix(length);
+        self.output.reserve(prefix.len() + length.min(RESPONSE_BYTES));
+        self.output.extend_from_slice(&prefix);
+        response.encode(&mut self.output).expect("there is room for it");
+    }
+
+    async fn flush(&mut self) -> Result<(), Status> {
+        if self.output.is_empty() {
+            return Ok(());
+        }
+        self.replies.send_frames(Bytes::from(std::mem::take(&mut self.output))).await
     }
 }
 
-fn event(change: KeyChange) -> pb::Event {
+/// Why there is no new watch.
+enum NotCreated {
+    /// The client gets this reason, and the stream goes on.
+    Refused(String),
+    /// The stream ends, and the client may try another machine.
+    Failed(Status),
+}
+
+/// A change as a field of a response. If it `is_shared`, it is encoded once for all watches.
+fn encoded(fed: &Fed<EncodedEvent>, with_previous: bool, is_shared: bool) -> Cow<'_, [u8]> {
+    let encode = || {
+        let events = vec![event(&fed.change, with_previous)];
+        pb::WatchResponse { events, ..Default::default() }.encode_to_vec()
+    };
+    match is_shared {
+        true => Cow::Borrowed(fed.encoded[usize::from(with_previous)].get_or_init(encode)),
+        false => Cow::Owned(encode()),
+    }
+}
+
+fn event(change: &KeyChange, with_previous: bool) -> pb::Event {
     let kind = if change.item.is_some() { EventType::Put } else { EventType::Delete };
-    let kv = match change.item {
-        Some(item) => convert::key_value(item),
+    let kv = match &change.item {
+        Some(item) => convert::key_value(item.clone()),
         None => pb::KeyValue {
             key: change.key.as_bytes().to_vec(),
             mod_revision: signed(change.revision.0),
             ..Default::default()
         },
     };
-    let prev_kv = change.previous.map(convert::key_value);
+    let prev_kv = change.previous.clone().filter(|_| with_previous).map(convert::key_value);
     pb::Event { r#type: kind.into(), kv: Some(kv), prev_kv }
 }

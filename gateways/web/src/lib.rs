@@ -144,12 +144,18 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
     match serving.await {}
 }
 
-/// The metrics of this machine, in the text format of Prometheus.
-pub async fn metrics(client: &Client, node: &str) -> String {
+/// The metrics of this machine, in the text format of Prometheus. For the etcd port, give the version of etcd that it
+/// reports: then some figures are there under etcd's names too.
+pub async fn metrics(client: &Client, node: &str, etcd_version: Option<&str>) -> String {
     let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
     let own = client.status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) = tokio::join!(own, metrics, client.status(CLUSTER_TIMEOUT));
-    metrics::render(own.as_ref().ok(), metrics.as_ref().ok(), &cluster)
+    let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
+    let mut text = metrics::render(own, metrics, &cluster);
+    if let Some(version) = etcd_version {
+        metrics::etcd::render(&mut text, version, own, metrics);
+    }
+    text
 }
 
 struct HttpState {
@@ -184,7 +190,7 @@ impl HttpState {
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
                 let _turn = self.scrapers.acquire().await;
-                page(metrics(&self.client, &self.node).await, "text/plain; version=0.0.4")
+                page(metrics(&self.client, &self.node, None).await, "text/plain; version=0.0.4")
             }
             "/" => page(HTML, "text/html; charset=utf-8"),
             "/dashboard.css" => page(CSS, "text/css; charset=utf-8"),

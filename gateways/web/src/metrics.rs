@@ -1,6 +1,12 @@
 //! The metrics of one machine, in the text format of Prometheus. No label has a key.
+//!
+//! * `process`: what every program reports about its process.
+//! * `etcd`: some of the same figures under etcd's names.
 
-use std::fmt::Write as _;
+pub(super) mod etcd;
+mod process;
+
+use std::fmt::{Display, Write as _};
 
 use quorate_client::ClusterStatus;
 use quorate_client::Health;
@@ -14,9 +20,9 @@ pub(super) fn render(
     cluster: &ClusterStatus,
 ) -> String {
     let mut text = String::new();
+    process::render(&mut text);
     let mut gauge = |name: &str, help: &str, value: u64| {
-        describe(&mut text, name, help, "gauge");
-        let _ = writeln!(text, "quorate_{name} {value}");
+        render_one(&mut text, &format!("quorate_{name}"), help, "gauge", value);
     };
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
     let view = server.and_then(|server| server.active.as_ref());
@@ -78,11 +84,10 @@ pub(super) fn render(
         ("denied_total", "Requests that the user may not make.", metrics.denied),
         ("elections_total", "Changes of the coordinator that this node saw.", counts.elections),
     ] {
-        describe(&mut text, name, help, "counter");
-        let _ = writeln!(text, "quorate_{name} {value}");
+        render_one(&mut text, &format!("quorate_{name}"), help, "counter", value);
     }
     render_costs(&mut text, node, metrics);
-    describe(&mut text, "requests_total", "Requests that this node answered.", "counter");
+    describe(&mut text, "quorate_requests_total", "Requests that this node answered.", "counter");
     for (operation, result, count) in &counts.requests {
         let labels = format!("operation={operation:?},outcome={result:?}");
         let _ = writeln!(text, "quorate_requests_total{{{labels}}} {count}");
@@ -95,7 +100,7 @@ pub(super) fn render(
         ("commit_seconds", "Batches, until a majority had them.", &metrics.commit),
         ("apply_seconds", "Applying committed entries.", &metrics.apply),
     ] {
-        render_histogram(&mut text, name, help, histogram);
+        render_histogram(&mut text, &format!("quorate_{name}"), help, histogram);
     }
     text
 }
@@ -104,7 +109,7 @@ pub(super) fn render(
 fn render_costs(text: &mut String, node: Option<&NodeStatus>, metrics: &Metrics) {
     describe(
         text,
-        "state_part_bytes",
+        "quorate_state_part_bytes",
         "About how much memory each part of the state takes.",
         "gauge",
     );
@@ -113,21 +118,32 @@ fn render_costs(text: &mut String, node: Option<&NodeStatus>, metrics: &Metrics)
     }
     describe(
         text,
-        "user_work_total",
+        "quorate_user_work_total",
         "The work for the five costliest users, as bytes hashed.",
         "counter",
     );
     for UserCost { user, work, .. } in &metrics.costliest {
         let _ = writeln!(text, "quorate_user_work_total{{user={user:?}}} {work}");
     }
-    describe(text, "user_bytes", "The memory for their leases and stored answers.", "gauge");
+    describe(
+        text,
+        "quorate_user_bytes",
+        "The memory for their leases and stored answers.",
+        "gauge",
+    );
     for UserCost { user, bytes, .. } in &metrics.costliest {
         let _ = writeln!(text, "quorate_user_bytes{{user={user:?}}} {bytes}");
     }
 }
 
 fn describe(text: &mut String, name: &str, help: &str, kind: &str) {
-    let _ = writeln!(text, "# HELP quorate_{name} {help}\n# TYPE quorate_{name} {kind}");
+    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
+}
+
+/// A metric with one value and no labels.
+fn render_one(text: &mut String, name: &str, help: &str, kind: &str, value: impl Display) {
+    describe(text, name, help, kind);
+    let _ = writeln!(text, "{name} {value}");
 }
 
 fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histogram) {
@@ -137,10 +153,10 @@ fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histo
         total += count;
         let end = BUCKETS_US.get(at).map(|us| (*us as f64 / 1e6).to_string());
         let end = end.unwrap_or_else(|| "+Inf".to_owned());
-        let _ = writeln!(text, "quorate_{name}_bucket{{le=\"{end}\"}} {total}");
+        let _ = writeln!(text, "{name}_bucket{{le=\"{end}\"}} {total}");
     }
-    let _ = writeln!(text, "quorate_{name}_sum {}", histogram.sum_us as f64 / 1e6);
-    let _ = writeln!(text, "quorate_{name}_count {total}");
+    let _ = writeln!(text, "{name}_sum {}", histogram.sum_us as f64 / 1e6);
+    let _ = writeln!(text, "{name}_count {total}");
 }
 
 /// The data for the charts of the dashboard.

@@ -31,6 +31,8 @@ pub enum Event {
         /// Whether the log has room for them. Always set for our own coordinator, which checks before it orders.
         room: bool,
     },
+    /// A coordinator has told a gateway of this process, or our nearby reads, that this entry is committed.
+    Committed(EntryId),
     /// From a coordinator that takes over: give me entries.
     Pull(CallId, Pull),
     /// From a coordinator: copy a state.

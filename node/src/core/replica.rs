@@ -206,6 +206,12 @@ impl Replica {
         }
     }
 
+    /// Its promise, unless it would refuse that coordinator's appends.
+    pub(crate) fn follows(&self) -> Option<Promise> {
+        let promised = self.log.meta.promised;
+        self.refusal(self.incarnation(), promised).is_none().then_some(promised)
+    }
+
     /// Why this node refuses what a coordinator asks under `promise`, if it does.
     fn refusal(&self, incarnation: Incarnation, promise: Promise) -> Option<ReplicaRefused> {
         if !self.ready {
@@ -222,7 +228,10 @@ impl Replica {
     }
 
     pub(super) fn prepare(&mut self, call: CallId, prepare: Prepare, effects: &mut Vec<Effect>) {
-        if let Some(refused) = self.refusal(prepare.incarnation, prepare.promise) {
+        // With the data of an older incarnation we hold nothing of this one. That is an answer too.
+        let is_outdated = self.incarnation() < prepare.incarnation;
+        let incarnation = prepare.incarnation.min(self.incarnation());
+        if let Some(refused) = self.refusal(incarnation, prepare.promise) {
             let reply = ReplicaResponse::Prepare(Err(refused));
             return effects.push(Effect::Reply(call, reply));
         }
@@ -230,10 +239,14 @@ impl Replica {
         let mut ops = Vec::new();
         self.raise_promise(prepare.promise, &mut ops);
         self.submit(ops, Vec::new(), effects);
-        let prepared = Prepared {
-            position: self.log.epochs.last(),
-            log_base: self.log.epochs.base(),
-            applied: self.applied,
+        let prepared = if is_outdated {
+            Prepared { position: EntryId::ZERO, log_base: EntryId::ZERO, applied: EntryId::ZERO }
+        } else {
+            Prepared {
+                position: self.log.epochs.last(),
+                log_base: self.log.epochs.base(),
+                applied: self.applied,
+            }
         };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }

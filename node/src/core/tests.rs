@@ -13,6 +13,7 @@
 //! prepare CALL e4/n3 [incarnation=]
 //! append CALL e3/n1 prev=3.6 [3.7..3.8] [committed=3.6] [round=] [incarnation=]
 //!     [full=]                     `full`: our log has no room
+//! committed 3.6                   a gateway knows that this entry is committed
 //! pull CALL e4/n1 after=3.5 [incarnation=]
 //! copy-from CALL e3/n1 source=n3 [differs=] [incarnation=]
 //! copied VERSION [incarnation=] | failed
@@ -226,6 +227,7 @@ impl Runner {
             }
             "applied" => Event::Applied(args.word().map(parse).transpose()?.unwrap_or(self.apply)),
             "checkpoint" => Event::Checkpointed(args.take()?),
+            "committed" => Event::Committed(args.take()?),
             "damaged" => Event::Damaged,
             "dropped" => Event::LogDropped(args.take()?),
             "copied" => {

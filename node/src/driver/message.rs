@@ -67,7 +67,7 @@ pub enum Input {
     LogRead { then: ReadPurpose, batch: Option<Bytes> },
     /// The result of a step of the checkpoint with this number.
     CheckpointReply(u64, CheckpointReply),
-    /// Another node's heartbeat arrived, or its address refuses connections.
+    /// Another node's heartbeat arrived, or its address refuses connections, or a gateway knows of a commit.
     Heard(Event),
     /// The answer to [`Output::ApplyMore`].
     ApplyMore,

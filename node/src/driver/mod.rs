@@ -12,7 +12,7 @@
 //! * `requests`: incoming calls.
 //! * `effects`: carries out what the cores ask for.
 //! * `apply`: applies entries to the state.
-//! * `reads`: reads that any node answers, and watches.
+//! * `reads`: reads that any node answers; `watches`: calls that wait for changes.
 //! * `copies`: state copies, both ends.
 //! * `checkpoints`: when the state is saved, and when the log is shortened.
 
@@ -21,6 +21,7 @@ mod requests;
 mod effects;
 mod apply;
 mod reads;
+mod watches;
 mod copies;
 mod checkpoints;
 #[cfg(test)]
@@ -47,6 +48,7 @@ use checkpoints::Checkpoints;
 use copies::Copies;
 use message::CoordinatorEvent;
 use reads::Reads;
+use watches::Watches;
 
 pub use crate::core::event::CallId;
 pub use message::{
@@ -123,6 +125,7 @@ pub struct Driver {
     next_own_call: u64,
     applying: apply::Applying,
     reads: Reads,
+    watches: Watches,
     copies: Copies,
     checkpoints: Checkpoints,
     log_bytes: u64,
@@ -155,6 +158,7 @@ impl Driver {
             next_own_call: OWN_CALLS,
             applying: apply::Applying::default(),
             reads: Reads::default(),
+            watches: Watches::default(),
             copies: Copies::default(),
             checkpoints: Checkpoints::default(),
             log_bytes,
@@ -294,6 +298,7 @@ impl Driver {
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Tick));
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
         self.expire_reads();
+        self.expire_watches();
         self.expire_copies();
         self.maintain_log();
         if let Some(store) = &mut self.store {

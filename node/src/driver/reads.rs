@@ -1,11 +1,8 @@
-//! Reads that any node answers, and watches.
+//! Reads that any node answers.
 //!
 //! A *weak* read is answered from our own state, as soon as that has applied the revision asked for. A *nearby* read is
 //! as strong as one at the coordinator: the coordinator confirms an entry and its fingerprint, and we answer once our
 //! own state has applied that entry with the same fingerprint. Reads that arrive meanwhile share the next confirmation.
-//!
-//! A *watch* waits for changes after a position. It only sees applied entries, and those are committed. If our
-//! state is [behind](Driver::is_behind), no watch waits here: the changes may never come.
 //!
 //! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
 
@@ -13,17 +10,16 @@ use std::mem;
 
 use quorate_coordinator::event::Query;
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::SYSTEM_KEYS_ARE_RESERVED;
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::kv::{KvResponse, Level, Read, ReadReply, Refused, Watch, WatchReply};
+use quorate_protocol::rpc::kv::{KvResponse, Level, Read, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};
-use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::time::Moment;
 use quorate_store::{Action, Shares, Store};
 
-use super::{CallId, CallPurpose, Driver, Response};
+use super::{CallId, CallPurpose, Driver, Response, Work};
+use crate::core::event::Event;
 
-/// How many reads, and how many watches, may wait here. Others are refused with `Busy`.
+/// How many reads may wait here. Others are refused with `Busy`.
 const WAITING_MAX: usize = 1 << 16;
 
 /// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
@@ -41,18 +37,7 @@ pub(super) struct WaitingRead {
 /// Reads that wait together.
 type Waiting = Vec<WaitingRead>;
 
-/// A watch that waits.
-#[derive(Debug)]
-struct Watcher {
-    call: CallId,
-    who: Principal,
-    watch: Watch,
-    deadline: Moment,
-    /// The revision of the state in which its rights were last checked.
-    checked_at: Option<Revision>,
-}
-
-/// The reads and watches that wait.
+/// The reads that wait.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     /// Weak reads, until our own state has the revision.
@@ -65,7 +50,6 @@ pub(super) struct Reads {
     last_ask: u64,
     /// Nearby reads, until our own state has applied the confirmed entry.
     pub(super) confirmed: Vec<(Confirmed, Waiting)>,
-    watches: Vec<Watcher>,
     /// What each user has cost with these reads.
     pub(super) shares: Shares,
 }
@@ -80,12 +64,6 @@ impl Reads {
 }
 
 impl Driver {
-    /// How many watches wait for changes.
-    #[must_use]
-    pub fn watchers(&self) -> usize {
-        self.reads.watches.len()
-    }
-
     /// Whether our state may be too old to wait for its next change.
     #[must_use]
     pub fn is_behind(&self) -> bool {
@@ -169,7 +147,8 @@ impl Driver {
                 self.reads.asked = Some((coordinator, waiting));
                 self.reads.last_ask += 1;
                 let then = CallPurpose::Confirmed(self.reads.last_ask);
-                self.call(coordinator, ReplicaRequest::Confirm {}, then);
+                let follower = self.node.replica().follows().map(|promise| (self.me(), promise));
+                self.call(coordinator, ReplicaRequest::Confirm { follower }, then);
             }
             _ => self.refuse_reads(waiting, &Refused::NotServing),
         }
@@ -187,6 +166,8 @@ impl Driver {
         let Some((_, waiting)) = self.reads.asked.take_if(|_| is_current) else { return };
         match answer {
             Some(Response::Replica(ReplicaResponse::Confirm(Ok(confirmed)))) => {
+                // Without a round, no append may have said so yet.
+                self.work.push_back(Work::Node(Event::Committed(confirmed.applied)));
                 self.reads.confirmed.push((confirmed, waiting));
                 self.answer_confirmed();
             }
@@ -223,84 +204,6 @@ impl Driver {
         }
     }
 
-    pub(super) fn watch(&mut self, call: CallId, who: Principal, watch: Watch, deadline: Moment) {
-        let user = who.account();
-        let refused = if watch.range.first().is_system() {
-            Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
-        } else if self.reads.watches.len() >= WAITING_MAX
-            || self.reads.shares.must_wait(&user, self.now)
-        {
-            Some(Refused::Busy)
-        } else {
-            // Only a machine's rights do not depend on the state.
-            (who != Principal::Machine && self.caught_up_store().is_none())
-                .then_some(Refused::Behind)
-        };
-        if let Some(refused) = refused {
-            return self.answer_watch(call, WatchReply::Refused(refused));
-        }
-        // An empty answer must arrive before the caller's timeout.
-        let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
-        self.reads.watches.push(Watcher { call, who, watch, deadline, checked_at: None });
-        // It pays for searching the past. Later changes cost it little.
-        let cost = |driver: &Self| driver.store.as_ref().map_or(0, Store::cost);
-        let cost_before = cost(self);
-        self.answer_watches(self.reads.watches.len() - 1);
-        self.reads.shares.charge(&user, cost(self) - cost_before, self.now);
-    }
-
-    fn answer_watch(&mut self, call: CallId, reply: WatchReply) {
-        self.answer(call, Response::Kv(KvResponse::Watch(reply)));
-    }
-
-    /// Answers the watches from this position on, if there is anything new for them.
-    fn answer_watches(&mut self, from: usize) {
-        for mut watcher in self.reads.watches.split_off(from) {
-            match self.changes(&mut watcher) {
-                Ok(Some(reply)) => self.answer_watch(watcher.call, reply),
-                Ok(None) => self.reads.watches.push(watcher),
-                Err(refused) => self.answer_watch(watcher.call, WatchReply::Refused(refused)),
-            }
-        }
-    }
-
-    /// The reply to a watch, if there is anything new for it. Advances its position.
-    fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
-        let store = self.store.as_ref().ok_or(Refused::Damaged)?;
-        let Watcher { who, watch, checked_at, .. } = watcher;
-        let may_have_ended = |at: Revision| {
-            at < store.access_changed() && !mutant::is_on(Mutant::WatchWithoutRights)
-        };
-        if checked_at.is_none_or(may_have_ended) {
-            store.authorize(who, Action::Read(&watch.range))?;
-            *checked_at = Some(store.revision());
-        }
-        // Nothing is new, or the client has seen a newer revision on another node.
-        if store.revision() <= watch.after.revision {
-            return Ok(None);
-        }
-        if store.is_busy() {
-            return Err(Refused::Busy);
-        }
-        // A watcher that has part of a revision may wait for the rest. Answer it even if no change follows.
-        let has_part = watch.after.changes > 0;
-        let changes = store.changes_after(watch.after, &watch.range, self.part_bytes);
-        if store.is_damaged() {
-            return Err(Refused::Damaged);
-        }
-        let (mut changes, up_to) = match changes {
-            Ok(found) => found,
-            Err(oldest) => return Ok(Some(WatchReply::Compacted { oldest })),
-        };
-        watch.after = up_to;
-        if !watch.previous {
-            changes.iter_mut().for_each(|change| change.previous = None);
-        }
-        // A long search ends early. Then the watcher continues from there.
-        let is_due = !changes.is_empty() || has_part || store.revision() > up_to.revision;
-        Ok(is_due.then_some(WatchReply::Changes { changes, up_to }))
-    }
-
     /// Our state has applied more, or was replaced.
     pub(super) fn state_changed(&mut self) {
         let revision = self.store.as_ref().map_or(Revision(u64::MAX), Store::revision);
@@ -310,10 +213,10 @@ impl Driver {
         }
         self.answer_confirmed();
         self.ask_coordinator();
-        self.answer_watches(0);
+        self.wake_watchers();
     }
 
-    /// Refuses reads whose deadline has passed, and answers idle watches with their position.
+    /// Refuses reads whose deadline has passed.
     pub(super) fn expire_reads(&mut self) {
         let now = self.now;
         let reads = &mut self.reads;
@@ -326,18 +229,6 @@ impl Driver {
         reads.confirmed.retain(|(_, waiting)| !waiting.is_empty());
         for call in late {
             self.refuse_read(call, Refused::NotServing);
-        }
-        if !self.reads.watches.is_empty() && self.is_behind() {
-            for Watcher { call, .. } in mem::take(&mut self.reads.watches) {
-                self.answer_watch(call, WatchReply::Refused(Refused::Behind));
-            }
-        }
-        let is_late = |watcher: &mut Watcher| now >= watcher.deadline;
-        for Watcher { call, watch, .. } in
-            self.reads.watches.extract_if(.., is_late).collect::<Vec<_>>()
-        {
-            let (changes, up_to) = (Vec::new(), watch.after);
-            self.answer_watch(call, WatchReply::Changes { changes, up_to });
         }
     }
 }

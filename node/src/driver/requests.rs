@@ -55,7 +55,9 @@ impl Driver {
                 self.answer(call, Response::Replica(ReplicaResponse::ReportNode(())));
                 return self.work.push_back(Work::Coordinator(CoordinatorEvent::Reported(report)));
             }
-            ReplicaRequest::Confirm {} => return self.query(call, Query::Confirm, deadline),
+            ReplicaRequest::Confirm { follower } => {
+                return self.query(call, Query::Confirm(follower), deadline);
+            }
         };
         self.work.push_back(Work::Node(event));
     }
@@ -260,6 +262,7 @@ impl Driver {
             certificate: None,
             revoked: Vec::new(),
             etcd_port: None,
+            is_behind: self.is_behind(),
         }
     }
 }

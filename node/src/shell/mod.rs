@@ -15,13 +15,14 @@
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
 //! * `heartbeats`: heartbeats, on a thread of their own.
 //! * `registry`: calls to the server.
-//! * `serve`: incoming connections; `clients`: the calls of clients.
+//! * `serve`: incoming connections; `clients`: the calls of clients; `gateways`: those of this process.
 //! * `trace`: spans, events and log lines; `meter`: how long things take.
 
 mod heartbeats;
 pub(crate) mod directory;
 pub mod identity;
 mod clients;
+mod gateways;
 mod inbox;
 mod job_thread;
 mod log_thread;
@@ -49,7 +50,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
 use quorate_transport::budget::{Budget, PerKey};
-use quorate_transport::{KnownCluster, Link, Listener, Responder, Service, trace_context};
+use quorate_transport::{KnownCluster, Link, Listener, OwnNode, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -87,8 +88,8 @@ const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Config {
     pub servers: Vec<String>,
-    /// The address that others use for this node.
-    pub advertise: String,
+    /// The address that others use for this node, and the way to it for the gateways of this process.
+    pub own: OwnNode,
     /// The address that clients from outside use, if that is another one.
     pub public_address: Option<String>,
     pub data: PathBuf,
@@ -168,7 +169,7 @@ async fn run_once(
     let (inbox, inputs) = Inbox::new();
     let (disk_id, dir) = (directory.disk_id, directory.path().to_owned());
     let myself = NodeIdentity {
-        address: config.advertise.clone(),
+        address: config.own.address().to_owned(),
         public_address: config.public_address.clone(),
         disk_id,
         certificate: cluster.credentials().tls.as_ref().and_then(|tls| tls.serial()),
@@ -196,6 +197,7 @@ async fn run_once(
         cluster,
         inbox,
         directory,
+        own: config.own.clone(),
         etcd_port: config.etcd_port,
         links: BTreeMap::new(),
         source: None,
@@ -217,7 +219,9 @@ async fn run_once(
         let _sentinel = sentinel;
         accepting.await;
     });
+    shell.open_for_gateways();
     let outcome = shell.run(inputs, stop).await;
+    shell.own.close();
     connections.abort();
     shell.log_thread.close();
     shell.checkpoint_thread.close();
@@ -244,6 +248,7 @@ struct Shell {
     cluster: KnownCluster,
     inbox: Inbox,
     directory: Directory,
+    own: OwnNode,
     etcd_port: Option<u16>,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
@@ -299,6 +304,7 @@ impl Shell {
             let outputs = self.driver.settle(&mut self.timeline);
             outputs.into_iter().for_each(|output| self.carry_out(output));
             self.heartbeats.beats.publish(self.driver.beat());
+            self.publish_standing();
             match self.failed.take() {
                 // Do not open the files again just to stop.
                 Some(Error::Damaged(_)) if self.driver.is_stopping() => return Ok(()),

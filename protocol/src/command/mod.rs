@@ -67,6 +67,9 @@ pub enum Command {
     /// All later entries follow this version of the rules, unless the state has a newer one. A node that does not know
     /// it stops here.
     RaiseRules { to: u32 },
+    /// Begins a new history at this revision, unless the store is there already. So clients that remember the revisions of
+    /// another store are told that those are compacted.
+    SkipTo { revision: Revision },
 }
 
 impl Command {

@@ -124,6 +124,9 @@ pub struct Watch {
     pub after: WatchPosition,
     /// Whether to return the previous items as well.
     pub previous: bool,
+    /// For a reader that keeps up with the node, such as a gateway's feed. It is answered at each new revision, even
+    /// without a change in its range. And it gets compacted changes, as long as the node has not freed them.
+    pub eager: bool,
 }
 
 /// The answer to a watch.
@@ -135,6 +138,8 @@ pub enum WatchReply {
         changes: Vec<KeyChange>,
         /// The position for the next call.
         up_to: WatchPosition,
+        /// No user or role has changed between this revision and `up_to`.
+        access_changed: Revision,
     },
     /// The node no longer has the history after that position. Read the range, then watch from there.
     Compacted { oldest: Revision },
@@ -368,6 +373,8 @@ pub struct NodeStatus {
     pub revoked: Vec<Serial>,
     /// The port of its etcd API, if it serves one.
     pub etcd_port: Option<u16>,
+    /// It hears no serving coordinator, so its state may be old.
+    pub is_behind: bool,
 }
 
 /// About how many bytes each part of a state takes.

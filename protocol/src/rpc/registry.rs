@@ -195,8 +195,8 @@ pub enum AdminCommand {
         #[serde(deserialize_with = "list::at_most::<_, _, REVOKED_MAX>")]
         revoked: Vec<Serial>,
     },
-    /// Let another node coordinate, because this one is about to be stopped.
-    DrainNode { node: NodeId },
+    /// Let another node coordinate in place of this one: `to`, if that can.
+    DrainNode { node: NodeId, to: Option<NodeId> },
     /// Revoke a certificate of a machine, or of root.
     Revoke { serial: Serial },
     /// Give a seat to the server at this address, which runs and asks for one.
@@ -212,7 +212,8 @@ impl fmt::Display for AdminCommand {
             Self::AbandonData { .. } => f.write_str("abandon data"),
             Self::ReplaceServer { old, new } => write!(f, "replace machine {old:?} by {new:?}"),
             Self::Rebuild { .. } => f.write_str("rebuild the registry"),
-            Self::DrainNode { node } => write!(f, "drain {node}"),
+            Self::DrainNode { node, to: None } => write!(f, "drain {node}"),
+            Self::DrainNode { node, to: Some(to) } => write!(f, "hand over from {node} to {to}"),
             Self::Revoke { serial } => write!(f, "revoke certificate {serial}"),
             Self::AddServer { address } => write!(f, "add machine {address:?}"),
             Self::RemoveMachine { server: Some(at), nodes } => {

@@ -20,8 +20,9 @@ pub trait Replica {
     /// From the coordinator, if its log no longer has what the receiver lacks: copy a state.
     async fn copy_from(order: CopyOrder) -> Result<(), ReplicaRefused>;
     /// From any node to the coordinator: confirms the state of the majority. The node can then answer
-    /// majority reads from its own state.
-    async fn confirm() -> Result<Confirmed, Refused>;
+    /// majority reads from its own state. `follower` is the node itself, with its promise at the time of the call, if it
+    /// may count in a quorum.
+    async fn confirm(follower: Option<(NodeId, Promise)>) -> Result<Confirmed, Refused>;
     /// From any node to the coordinator: another node is silent.
     async fn report_node(report: NodeReport);
 }
@@ -34,7 +35,7 @@ pub struct Prepare {
     pub promise: Promise,
 }
 
-/// The promise is durable. Describes the node's log and state.
+/// The promise is durable. Describes the node's log and state, which are empty if its data is of an older incarnation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Prepared {
     /// The last entry of its durable log.

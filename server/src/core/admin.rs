@@ -38,7 +38,7 @@ impl Core {
                 Ok(())
             }
             AdminCommand::Revoke { serial } => self.revoke(serial),
-            AdminCommand::DrainNode { node } => self.drain_node(node),
+            AdminCommand::DrainNode { node, to } => self.drain_node(node, to),
             AdminCommand::Rebuild { cluster, incarnation, epoch, nodes, .. } => {
                 // The command goes to every server, so it may arrive when the new registry is there.
                 if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
@@ -67,15 +67,19 @@ impl Core {
         self.change().settings.revoke(serial).map_err(|why| RegistryError::BadCommand { why })
     }
 
-    /// If `node` coordinates, makes another member take over. `node` stays a member.
-    fn drain_node(&mut self, node: NodeId) -> Result<(), RegistryError> {
+    /// If `node` coordinates, makes another member take over. `node` stays a member, and its vote goes to `to`.
+    fn drain_node(&mut self, node: NodeId, to: Option<NodeId>) -> Result<(), RegistryError> {
         let active = self.state.active.as_ref().filter(|view| view.coordinator == node);
         let Some(epoch) = active.map(|view| view.epoch) else { return Ok(()) };
         if self.state.members().len() == 1 {
             let why = format!("{node} is the only member: nobody can take over");
             return Err(RegistryError::BadCommand { why });
         }
-        self.resign(&Resignation { epoch, node, leaving: true })
+        self.resign(&Resignation { epoch, node, leaving: true })?;
+        if let Some((election, to)) = self.election.as_mut().zip(to) {
+            election.votes.insert(node, to);
+        }
+        Ok(())
     }
 
     /// The machine at `new` takes the place of the one at `old`, also in the size of the cluster.

@@ -16,7 +16,7 @@ pub(super) enum Standing {
     Leaving,
     /// It lost data it had acknowledged: it counts in no quorum.
     LostData,
-    /// Its data is of an older incarnation. It may be a member of the new view, but has nothing to take over.
+    /// Its data is of an older incarnation. It counts as a node with an empty log, but cannot coordinate.
     Outdated,
     /// It has not registered.
     Unready,
@@ -29,7 +29,7 @@ pub(super) enum Standing {
 impl Standing {
     /// Whether the node can answer the takeover, if it is a member.
     pub(super) fn counts(self) -> bool {
-        matches!(self, Self::Fit | Self::Leaving)
+        matches!(self, Self::Fit | Self::Leaving | Self::Outdated)
     }
 }
 

@@ -16,6 +16,7 @@
 //! progress EPOCH NODE           activate EPOCH NODE
 //! live EPOCH NODE [n1=1.5 …]    set NAME VALUE
 //! remove NODE…                  replace SERVER SERVER
+//! drain NODE [to=n2]
 //! nodes, coordinator, settings, status, check-in NODE
 //! answer NODE… [position=1.2 promised=e1/n1 incarnation=inc0 marked= leaving= unregistered=
 //!               disk=z survey=3]
@@ -314,6 +315,9 @@ impl Runner {
             "check-in" => RegistryRequest::CheckIn { node: args.take()? },
             "remove" => RegistryRequest::Admin {
                 command: AdminCommand::RemoveMachine { server: None, nodes: args.rest()? },
+            },
+            "drain" => RegistryRequest::Admin {
+                command: AdminCommand::DrainNode { node: args.take()?, to: args.key("to")? },
             },
             "replace" => RegistryRequest::Admin {
                 command: AdminCommand::ReplaceServer { old: args.take()?, new: args.take()? },

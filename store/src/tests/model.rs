@@ -192,7 +192,10 @@ impl Model {
                 self.oldest = self.oldest.max(*revision).min(self.revision);
                 return Answer::Done;
             }
-            Command::Barrier(_) | Command::Access(_) | Command::RaiseRules { .. } => {
+            Command::Barrier(_)
+            | Command::Access(_)
+            | Command::RaiseRules { .. }
+            | Command::SkipTo { .. } => {
                 unreachable!("the scripts test these")
             }
         };

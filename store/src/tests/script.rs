@@ -195,7 +195,11 @@ impl Runner {
         let position = WatchPosition { revision, changes: args.key("part")?.unwrap_or(0) };
         let bytes_max = args.key("bytes")?.unwrap_or(usize::MAX);
         let mut output = String::new();
-        match self.store.changes_after(position, &range, bytes_max) {
+        let found = match args.flag("eager") {
+            true => self.store.unfreed_changes_after(position, &range, bytes_max),
+            false => self.store.changes_after(position, &range, bytes_max),
+        };
+        match found {
             Ok((changes, WatchPosition { revision, changes: part })) => {
                 for changed in &changes {
                     write!(output, "{}", print::changed(changed))?;
@@ -256,6 +260,7 @@ impl Runner {
                     output = self.apply(Command::Access(changes));
                 }
             }
+            "skip-to" => output = self.apply(Command::SkipTo { revision: args.take()? }),
             "raise" => output = self.apply(Command::RaiseRules { to: args.take()? }),
             "by" => self.author = Some(access::author(args, &self.store)?),
             "time" => self.time = Timestamp(args.take()?),
@@ -344,6 +349,8 @@ impl Runner {
                     answer_bytes: args.key("bytes")?.unwrap_or(default.answer_bytes),
                 });
             }
+            "keep-for-watchers" => self.store.keep_for_watchers(args.take()?),
+            "free" => self.store.free_history(),
             "snapshot" => {
                 let id = self.store.snapshot().ok_or("not now")?;
                 self.snapshots.insert(args.take()?, (id, Vec::new()));

@@ -243,7 +243,8 @@ impl Client {
         }
         if reads && (watches_on || rng.percent(15)) {
             let range = random_range(env.keys, rng);
-            return Some(Task::Watch(Watch { range, after: self.watched, previous: true }));
+            let (after, eager) = (self.watched, rng.percent(25));
+            return Some(Task::Watch(Watch { range, after, previous: true, eager }));
         }
         let Some(born) = self.born else { return Some(Task::Born) };
         let request = RequestNumber(self.next);
@@ -427,7 +428,7 @@ impl Client {
     fn receive_watch(&mut self, watch: Watch, reply: WatchReply, env: &mut Env<'_>) {
         let Some(pending) = &self.pending else { return };
         match reply {
-            WatchReply::Changes { changes, up_to } => {
+            WatchReply::Changes { changes, up_to, .. } => {
                 if let Some(last) = changes.last() {
                     let (who, newest) = (pending.author.who.clone(), env.checks.applied.newest());
                     env.checks.rights.watched(who, watch.range.clone(), last.revision, newest);

@@ -24,6 +24,7 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
     let seen = |event| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
+    assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
     assert!(seen("rights of a reader checked") > 500, "{figures}");
 }

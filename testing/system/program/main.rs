@@ -3,6 +3,7 @@
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
+//! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
 //! * [`tidy`]: rules about the source text.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
@@ -21,8 +22,10 @@ mod dashboard;
 mod data;
 mod etcd;
 mod http;
+mod import;
 mod locks;
 mod machines;
+mod metrics;
 mod recipes;
 mod secure;
 mod terminal;

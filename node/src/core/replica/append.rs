@@ -49,12 +49,7 @@ impl Replica {
         }
         self.write_fresh(append, prev, fresh, effects);
         self.proven = self.proven.max(last);
-        if self.log.epochs.holds(append.committed) {
-            // The log holds the committed entry itself, so everything up to it is equal, even if it was not sent again.
-            self.proven = self.proven.max(append.committed);
-        }
-        self.committed = self.committed.max(append.committed);
-        self.apply(effects);
+        self.commit(append.committed, effects);
         match append.round {
             Some(number) => {
                 let (promise, at) = (append.promise, append.committed);
@@ -65,6 +60,23 @@ impl Replica {
                 self.reply_durably(call, ReplicaResponse::Append(held), effects);
             }
         }
+    }
+
+    /// A client was told that an entry is committed. If that is an entry of the coordinator that we follow, this says the
+    /// same as its next append will.
+    pub(in crate::core) fn told_committed(&mut self, entry_id: EntryId, effects: &mut Vec<Effect>) {
+        if self.follows().is_some_and(|promised| promised.epoch == entry_id.epoch) {
+            self.commit(entry_id, effects);
+        }
+    }
+
+    fn commit(&mut self, committed: EntryId, effects: &mut Vec<Effect>) {
+        if self.log.epochs.holds(committed) {
+            // The log holds the committed entry itself, so everything up to it is equal, even if it was not sent again.
+            self.proven = self.proven.max(committed);
+        }
+        self.committed = self.committed.max(committed);
+        self.apply(effects);
     }
 
     /// Whether entries of an earlier coordinator follow `append.prev`. They may be what fills the log, and they are

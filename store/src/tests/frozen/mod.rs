@@ -94,7 +94,7 @@ fn renew() {
 }
 
 /// How many kinds [`kinds`] tells apart.
-const KINDS: usize = 18;
+const KINDS: usize = 19;
 
 /// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -119,6 +119,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::Revoke { .. } => vec![3],
         Command::Compact { .. } => vec![4],
         Command::RaiseRules { .. } => vec![5],
+        Command::SkipTo { .. } => vec![KINDS - 1],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }

@@ -168,7 +168,7 @@ pub(crate) fn requests(seeds: &Seeds) {
 fn kv_requests(seeds: &Seeds) {
     let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3) };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
-    let watch = Watch { range: Range::prefix(&Key::from("k")), after, previous: true };
+    let watch = Watch { range: Range::prefix(&Key::from("k")), after, previous: true, eager: false };
     let mut requests = vec![
         KvRequest::Read { read, user: Some(user()) },
         KvRequest::Watch { watch, user: None },
@@ -231,7 +231,7 @@ fn replica_requests(seeds: &Seeds) {
             ReplicaRequest::Append { append },
             ReplicaRequest::Pull { pull },
             ReplicaRequest::CopyFrom { order },
-            ReplicaRequest::Confirm {},
+            ReplicaRequest::Confirm { follower: None },
         ],
     );
 }
@@ -392,7 +392,7 @@ fn kv_answers(seeds: &Seeds) {
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
             KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome }),
             KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed }),
-            KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to }),
+            KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to, access_changed: Revision(2) }),
             KvResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
             KvResponse::Coordinator(coordinator_info()),
         ],

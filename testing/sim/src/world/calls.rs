@@ -102,7 +102,7 @@ impl World {
         }
         for at in arrivals {
             let (context, request) = (context.clone(), request.clone());
-            let due = Due::Request { call, context, to, life, disk_id, generation, request };
+            let due = Due::Request { context, to, life, disk_id, generation, request };
             self.schedule(at, due);
         }
     }
@@ -125,10 +125,8 @@ impl World {
         }
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the fields of `Due::Request`")]
     pub(super) fn request_arrives(
         &mut self,
-        call: CallId,
         context: Context,
         to: Endpoint,
         life: u64,
@@ -157,7 +155,7 @@ impl World {
             return self.send_failure(context, to, failure);
         }
         if let Some(until) = self.paused_until(to) {
-            let due = Due::Request { call, context, to, life, disk_id, generation, request };
+            let due = Due::Request { context, to, life, disk_id, generation, request };
             return self.schedule(until, due);
         }
         if let Endpoint::Host(host) = to
@@ -165,6 +163,9 @@ impl World {
         {
             return self.send_failure(context, to, CommandError::Lost);
         }
+        // A shell numbers the calls that arrive, so a duplicate is a call of its own.
+        let call = CallId(self.next_call);
+        self.next_call += 1;
         self.inbound.insert(call, context);
         match (to, request) {
             (Endpoint::Seat(seat), request) => {

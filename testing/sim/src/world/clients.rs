@@ -1,7 +1,10 @@
 //! Wakes the clients, sends their requests, and delivers the answers.
 
-use quorate_node::driver;
+use quorate_node::core::event::Event;
+use quorate_node::driver::{self, Input};
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
 
 use super::{CLIENT_TIMEOUT_MS, Due, World};
@@ -73,10 +76,38 @@ impl World {
         response: Option<Response>,
     ) {
         let failed = response.is_none();
+        if let Some(Response::Node(response)) = &response
+            && let driver::Response::Kv(KvResponse::Change(reply)) = &**response
+            && let ChangeReply::Applied { entry_id, .. } = *reply
+            && self.rng.percent(50)
+        {
+            let host = self.rng.between(1, self.hosts.len() as u64) as u32;
+            let delay_ms = if self.rng.percent(70) { 0 } else { self.rng.below(2_000) };
+            self.after_ms(delay_ms, Due::Committed { host, entry_id });
+        }
         self.with_client(client, |client, env| client.receive(attempt, response, env));
         let think_ms = self.plan.think_ms;
         let pause =
             if failed { 25 } else { self.clients[client].pause_ms(think_ms, &mut self.rng) };
         self.wake(client, pause);
+    }
+
+    /// Does what a gateway does with an acknowledged change. It is harsher than a real one: the word may be late, and
+    /// even reach a later process of the machine.
+    pub(super) fn tell_committed(&mut self, host: u32, entry_id: EntryId) {
+        let applied = |world: &Self| {
+            let process = world.hosts.get(&host)?.process.as_ref()?;
+            Some(process.driver.node().replica().applied())
+        };
+        let Some(before) = applied(self) else { return };
+        let life = self.hosts[&host].life;
+        self.when_awake(host, life, Due::Committed { host, entry_id }, |world| {
+            world.with(host, |process, checks, now, _| {
+                process.take(now, Input::Heard(Event::Committed(entry_id)), checks);
+            });
+        });
+        if applied(self) > Some(before) {
+            self.figures.count("applied at a gateway's word");
+        }
     }
 }

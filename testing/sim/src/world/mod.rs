@@ -50,7 +50,6 @@ const CLIENT_TIMEOUT_MS: u64 = 1_500;
 #[derive(Debug)]
 pub(crate) enum Due {
     Request {
-        call: CallId,
         context: Context,
         to: Endpoint,
         life: u64,
@@ -102,6 +101,11 @@ pub(crate) enum Due {
     Client {
         client: usize,
         wake: u64,
+    },
+    /// A gateway tells its node of a commit.
+    Committed {
+        host: u32,
+        entry_id: EntryId,
     },
     Fault,
     Amnesia {
@@ -343,8 +347,8 @@ impl World {
         (self.now, self.checks.now) = (at.0, at.0);
         self.figures.steps += 1;
         match due {
-            Due::Request { call, context, to, life, disk_id, generation, request } => {
-                self.request_arrives(call, context, to, life, disk_id, generation, request);
+            Due::Request { context, to, life, disk_id, generation, request } => {
+                self.request_arrives(context, to, life, disk_id, generation, request);
             }
             Due::Response { context, from, generation, response } => {
                 self.response_arrives(context, from, generation, response);
@@ -396,6 +400,7 @@ impl World {
                     self.client_acts(client);
                 }
             }
+            Due::Committed { host, entry_id } => self.tell_committed(host, entry_id),
             Due::Fault => self.fault(),
             // Skipped if another loss came first: only one node may lose data at a time.
             Due::Amnesia { lags, damages } if damages == self.damages => self.amnesia(lags),

@@ -183,10 +183,13 @@ fn the_keys_of_etcd_watches_count_for_their_user() {
     alone(async {
         let machine = Machine::with_passwords().await;
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
-        let create = web::key(&format!("app/{}", "x".repeat(2 << 20)));
+        // A key is limited by a setting, but the end of a range is not.
+        let mut create = web::key("app/");
+        create["range_end"] = web::key(&format!("app/{}", "x".repeat(2 << 20)))["key"].take();
         let mut open = Vec::new();
         let refusal = loop {
-            assert!(open.len() < 12, "she has {} watches with keys of 2 MiB", open.len());
+            // If only her requests counted, she could have 23.
+            assert!(open.len() < 16, "she has {} watches with keys of 2 MiB", open.len());
             let mut connection = Connection::open(&machine.etcd);
             connection.send_etcd("watch", &alice, &serde_json::json!({ "create_request": create }));
             let line = connection.line_with(&["{"]);

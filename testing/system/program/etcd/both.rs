@@ -3,7 +3,6 @@
 use std::fmt::Debug;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Instant;
 
 use quorate_etcd::pb;
 use quorate_etcd::pb::{v3electionpb, v3lockpb};
@@ -11,8 +10,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_prost::prost::Message;
 
+use super::calls::connect;
 use super::{Server, call_with_token, start_quorate};
-use crate::common::{TIMEOUT, free_pair, free_pairs};
+use crate::common::{free_pair, free_pairs};
 
 pub(crate) trait Request: Message + Clone + Debug + 'static {}
 
@@ -150,15 +150,4 @@ fn start_etcd(dir: &Path, port: u16) -> Option<Server> {
         .args(["--initial-cluster", &cluster, "--data-dir"])
         .arg(dir.join("etcd"));
     etcd.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(Server)
-}
-
-async fn connect(port: u16) -> Channel {
-    let endpoint = Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Ok(channel) = endpoint.connect().await {
-            return channel;
-        }
-        assert!(Instant::now() < deadline, "port {port} stays closed");
-    }
 }

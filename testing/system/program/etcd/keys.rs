@@ -2,16 +2,22 @@
 
 use futures::StreamExt as _;
 use quorate_etcd::pb;
+use quorate_etcd::pb::request_op::Request as Operation;
 use quorate_etcd::pb::response_op;
 use quorate_protocol::seeded::SeededRng;
 use tonic::transport::Channel;
 
 use super::both::{Both, Outcome};
+use super::calls::{error, range_stream};
 use super::random::{LEASES, RandomRequests};
 use super::watch;
 
 /// How many requests are compared.
 const REQUESTS: usize = 3_000;
+
+/// How the errors end that depend on the state. One put can have the first two at once.
+const FAULTS: &[&str] = &["key not found", "lease not found", "compacted", "a future revision"];
+const PUT_FAULTS: &[&str] = FAULTS.split_at(2).0;
 
 /// The events of all keys from one revision to another, or the reason and the compact revision if the watch is
 /// canceled.
@@ -60,12 +66,40 @@ fn strip_txn(answer: &mut pb::TxnResponse) {
     }
 }
 
-/// If both the key and the lease of a write are missing, either error is right.
-fn is_either_right<T>(answers: &[Outcome<T>; 2]) -> bool {
-    let missing = ["etcdserver: key not found", "etcdserver: requested lease not found"];
-    answers
-        .iter()
-        .all(|answer| matches!(answer, Err((_, message)) if missing.contains(&message.as_str())))
+/// Whether both answers are among these errors. A request with several faults may fail for any of them.
+fn is_either_right<T>(answers: &[Outcome<T>; 2], faults: &[&str]) -> bool {
+    let is_fault = |message: &str| faults.iter().any(|fault| message.ends_with(fault));
+    answers.iter().all(|answer| answer.as_ref().is_err_and(|(_, message)| is_fault(message)))
+}
+
+/// Whether a branch has several operations, at any depth.
+fn has_several(txn: &pb::TxnRequest) -> bool {
+    [&txn.success, &txn.failure].into_iter().any(|branch| match &branch[..] {
+        [pb::RequestOp { request: Some(Operation::RequestTxn(nested)) }] => has_several(nested),
+        operations => operations.len() > 1,
+    })
+}
+
+/// Compares Quorate's `Range`, and its `RangeStream`, with etcd's `Range`.
+async fn compare_range(both: &Both, request: pb::RangeRequest) -> Option<pb::ResponseHeader> {
+    let [etcd, whole] =
+        both.ask::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request.clone()).await;
+    let streamed = match range_stream(&both.channels[1], request.clone()).await {
+        Ok((merged, _)) => {
+            let revision = merged.header.unwrap().revision;
+            let header = Some(pb::ResponseHeader { revision, ..Default::default() });
+            Ok(pb::RangeResponse { header, ..merged })
+        }
+        failed => Err(error(failed)),
+    };
+    assert_eq!(whole, streamed, "whole and then as a stream: {request:?} (seed {})", both.seed);
+    let mut answers = [etcd, whole];
+    for answer in answers.iter_mut().flatten() {
+        if request.sort_target != 0 {
+            answer.kvs.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+    }
+    both.same(&request, answers)?.header
 }
 
 /// Grants, queries or revokes a lease. Returns the newest revision if a revocation may have raised it.
@@ -99,11 +133,11 @@ async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> 
 async fn it_answers_as_etcd_does() {
     let Some(both) = Both::start().await else { return };
     let mut random = RandomRequests(SeededRng::new(both.seed));
-    let (mut newest, mut compacted) = (1, 1);
+    let (mut newest, mut compacted) = (1, 0);
     for at in 0..REQUESTS {
         if at % 100 == 99 && newest > 1 {
-            let mut from = (newest - random.below(60) as i64).max(2);
-            // At the compacted revision, some versions of etcd lose deletes; Quorate refuses.
+            let mut from = (newest - random.below(60) as i64).max(1);
+            // At the compacted revision, etcd 3.4 loses deletes and previous values.
             from += i64::from(from == compacted);
             let [etcd, quorate] = &both.channels;
             let events = [history(etcd, from, newest).await, history(quorate, from, newest).await];
@@ -111,23 +145,12 @@ async fn it_answers_as_etcd_does() {
             assert!(events[0].is_ok() || from < compacted, "{from}: {:?}", events[0]);
         }
         let header = match random.below(12) {
-            0..=3 => {
-                let request = random.range(newest);
-                let mut answers = both
-                    .ask::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", request.clone())
-                    .await;
-                for answer in answers.iter_mut().flatten() {
-                    if request.sort_target != 0 {
-                        answer.kvs.sort_by(|a, b| a.key.cmp(&b.key));
-                    }
-                }
-                both.same(&request, answers).and_then(|answer| answer.header)
-            }
+            0..=3 => compare_range(&both, random.range(newest)).await,
             4..=6 => {
                 let request = random.put();
                 let answers =
                     both.ask::<_, pb::PutResponse>("/etcdserverpb.KV/Put", request.clone()).await;
-                if is_either_right(&answers) {
+                if is_either_right(&answers, PUT_FAULTS) {
                     continue;
                 }
                 both.same(&request, answers).and_then(|answer| answer.header)
@@ -142,7 +165,10 @@ async fn it_answers_as_etcd_does() {
                 let mut answers =
                     both.ask::<_, pb::TxnResponse>("/etcdserverpb.KV/Txn", request.clone()).await;
                 answers.iter_mut().flatten().for_each(strip_txn);
-                if is_either_right(&answers) {
+                if is_either_right(
+                    &answers,
+                    if has_several(&request) { FAULTS } else { PUT_FAULTS },
+                ) {
                     continue;
                 }
                 both.same(&request, answers).and_then(|answer| answer.header)

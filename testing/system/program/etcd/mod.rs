@@ -1,13 +1,24 @@
 //! The etcd API: users and roles, locks and watches.
 //!
-//! The modules [`keys`], [`elections`] and [`users`] send random requests to etcd, too, and compare the answers. They
-//! are skipped if there is no etcd (`apt-get install etcd-server`).
+//! The modules [`keys`], [`elections`] and [`users`] send random requests to etcd, too, and compare the answers;
+//! [`corners`] does that with rare ones. They are skipped if there is no etcd (`apt-get install etcd-server`).
+//!
+//! [`ranges`], [`watches`], [`machines`] and [`port`] test Quorate alone, with the helpers in [`calls`].
+//!
+//! [`concurrent`] checks what many clients see while machines are killed.
 
 mod both;
+mod calls;
+mod concurrent;
+mod corners;
 mod elections;
 mod keys;
+mod machines;
+mod port;
 mod random;
+mod ranges;
 mod users;
+mod watches;
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -64,7 +75,7 @@ async fn call_with_token<Req: Message + 'static, Resp: Message + Default + 'stat
     method: &'static str,
     request: Req,
 ) -> Result<Resp, Status> {
-    let mut client = Grpc::new(channel.clone());
+    let mut client = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
     client.ready().await.unwrap();
     let (path, codec) = (PathAndQuery::from_static(method), ProstCodec::default());
     let mut request = request.into_request();
@@ -103,25 +114,6 @@ fn post(port: u16, path: &str, token: &str, body: &Json) -> TcpStream {
     )
     .unwrap();
     stream
-}
-
-#[test]
-fn the_etcd_port_serves_health_version_and_metrics() {
-    let dir = tempfile::tempdir().unwrap();
-    let port = free_pair();
-    let _quorate = start_quorate(dir.path(), port);
-    for (path, said) in [
-        ("health", "\"health\":\"true\""),
-        ("version", "\"etcdserver\":\"3.5"),
-        ("metrics", "\nquorate_coordinates 1\n"),
-    ] {
-        let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        write!(stream, "GET /{path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains(said), "{path}: {answer}");
-    }
 }
 
 #[test]

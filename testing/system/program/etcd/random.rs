@@ -79,20 +79,30 @@ impl RandomRequests {
 
     pub(crate) fn txn(&mut self, newest: i64, depth: u32) -> pb::TxnRequest {
         let compares = (0..self.below(3)).map(|_| self.compare(newest)).collect();
-        // Only one operation in each branch: etcd refuses some double changes of a key before it checks the conditions,
-        // and Quorate when the second change runs.
-        let mut operations = || {
-            let puts = self.one_in(2);
-            let request = match self.below(4) {
-                0 if depth < 2 => request_op::Request::RequestTxn(self.txn(newest, depth + 1)),
-                1 | 0 => request_op::Request::RequestRange(self.range(newest)),
-                _ if puts => request_op::Request::RequestPut(self.put()),
-                _ => request_op::Request::RequestDeleteRange(self.delete()),
-            };
-            vec![pb::RequestOp { request: Some(request) }]
-        };
-        let (success, failure) = (operations(), operations());
+        let (success, failure) = (self.branch(newest, depth), self.branch(newest, depth));
         pb::TxnRequest { compare: compares, success, failure }
+    }
+
+    /// etcd 3.4 overlooks that a put is a duplicate of a delete without an end, or of one in a later nested transaction.
+    /// So such a delete is alone in its branch, and a branch has one nested transaction at most.
+    fn branch(&mut self, newest: i64, depth: u32) -> Vec<pb::RequestOp> {
+        let count = if self.one_in(2) { 1 } else { self.below(4) };
+        let mut may_nest = depth < 2;
+        let mut operation = || match self.below(5) {
+            0 if std::mem::take(&mut may_nest) => {
+                request_op::Request::RequestTxn(self.txn(newest, depth + 1))
+            }
+            0 | 1 => request_op::Request::RequestRange(self.range(newest)),
+            2 | 3 => request_op::Request::RequestPut(self.put()),
+            _ => {
+                let mut delete = self.delete();
+                if delete.range_end == [0] && (count > 1 || depth > 0) {
+                    delete.range_end = b"\xff\x01".to_vec();
+                }
+                request_op::Request::RequestDeleteRange(delete)
+            }
+        };
+        (0..count).map(|_| pb::RequestOp { request: Some(operation()) }).collect()
     }
 
     pub(crate) fn compare(&mut self, newest: i64) -> pb::Compare {

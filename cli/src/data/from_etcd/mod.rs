@@ -1,0 +1,324 @@
+//! `quorate import --from-etcd`.
+//!
+//! It reads and checks all keys before it writes any. So a compaction, or a key that this cluster refuses, leaves the
+//! cluster as it was, and etcd needs to keep the revision only briefly.
+//!
+//! A key keeps its lease: without it, a lock would be held for ever, and without the key, a leader would be forgotten.
+//! The lease gets the same id and its full time, as after a failover. So its owner can go on renewing it.
+
+mod spool;
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::command::{Command, CommandError};
+use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision, put_bytes};
+use quorate_etcd::source::{Certificates, Endpoint, Source, SourceError, SourceKey};
+use quorate_protocol::settings::Patterns;
+use quorate_protocol::time::Millis;
+use serde_json::json;
+
+use self::spool::{Spool, Spooled};
+use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, write_batch};
+use crate::args::{self, Format};
+use crate::common::exit::Failure;
+use crate::common::output::{escaped, print_data, print_message, progress, progress_bar};
+use crate::common::password::ask_password;
+
+const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
+
+/// How far the revisions here begin above etcd's, which may have gone on since it was read. A client that remembers one of
+/// etcd's is told that it is compacted, and reads again.
+const REVISION_GAP: u64 = 1_000_000_000;
+
+/// How many leases are looked up, or granted, at once.
+const LEASE_CALLS_MAX: usize = 64;
+
+/// How many refused keys are named. The others are counted.
+const NAMED_MAX: usize = 100;
+
+/// How much of a refused key is shown.
+const KEY_CHARS_MAX: usize = 120;
+
+/// The etcd to copy.
+pub(crate) struct Origin {
+    endpoint: Endpoint,
+    /// A name and its password.
+    login: Option<(String, String)>,
+}
+
+impl Origin {
+    /// Checks the options and reads the certificates. May ask for the password.
+    pub(crate) fn take(
+        args: &args::FromEtcd,
+        stdin_is_free: bool,
+    ) -> Result<Option<Self>, Failure> {
+        let Some(url) = &args.from_etcd else { return Ok(None) };
+        let client = args.etcd_cert.as_deref().zip(args.etcd_key.as_deref());
+        let authority = args.etcd_cacert.as_deref();
+        let certificates = authority.map(|authority| Certificates { authority, client });
+        let endpoint = Endpoint::new(url, certificates).map_err(Failure::usage)?;
+        let Some(user) = &args.etcd_user else { return Ok(Some(Self { endpoint, login: None })) };
+        if user.contains(':') {
+            return Err(Failure::usage(format!(
+                "--etcd-user takes only the name; the password is asked for, or taken from \
+                 {PASSWORD_VARIABLE}"
+            )));
+        }
+        if !stdin_is_free && std::env::var_os(PASSWORD_VARIABLE).is_none() {
+            let why = format!("standard input has the commands here; set {PASSWORD_VARIABLE}");
+            return Err(Failure::usage(why));
+        }
+        let password = ask_password(&format!("Password for {user} at etcd"), PASSWORD_VARIABLE)?;
+        Ok(Some(Self { endpoint, login: Some((user.clone(), password)) }))
+    }
+
+    /// Says what went wrong with this etcd, and what to do.
+    fn explain(&self, error: &SourceError) -> Failure {
+        let why = format!("cannot read the etcd at {}: {error}", self.endpoint);
+        let failure = match error {
+            SourceError::Unreachable(_) | SourceError::Unavailable(_) => Failure::unavailable(why)
+                .hint("check the URL, and that etcd serves; for a slow one, raise --timeout"),
+            SourceError::NotEtcd(_) => Failure::unavailable(why).hint(
+                "check that it runs, that this is its port for clients, and whether it wants \
+                 https with --etcd-cacert, --etcd-cert and --etcd-key",
+            ),
+            SourceError::Tls(_) => Failure::unavailable(why).hint(
+                "check that it serves https, that --etcd-cacert signed its certificate for this \
+                 host, and whether it wants --etcd-cert and --etcd-key",
+            ),
+            SourceError::Compacted { .. } => Failure::refused(why).hint(
+                "run it again; if that happens again, stop what compacts, such as kube-apiserver",
+            ),
+            _ if error.is_about_login() => Failure::refused(why)
+                .hint("--etcd-user must name a user who may read these keys, with its password"),
+            SourceError::Refused(_) | SourceError::TooLarge => Failure::refused(why),
+        };
+        failure.hint("nothing was imported")
+    }
+}
+
+/// What was read from etcd.
+struct Snapshot {
+    revision: Revision,
+    /// The keys to write, in the order of writing.
+    spool: Spool,
+    /// Their leases, with the time that each was granted for.
+    leases: BTreeMap<LeaseId, Duration>,
+    /// How many keys are left out because their lease ended after `revision`.
+    expired: usize,
+    refused: RefusedKeys,
+}
+
+/// The keys that this cluster does not take.
+#[derive(Default)]
+struct RefusedKeys {
+    count: usize,
+    /// The first ones, with the reason.
+    named: Vec<(Key, String)>,
+}
+
+impl RefusedKeys {
+    fn add(&mut self, key: &Key, why: String) {
+        self.count += 1;
+        if self.named.len() < NAMED_MAX {
+            // A copy, which does not keep its page in memory.
+            self.named.push((key.as_bytes().into(), why));
+        }
+    }
+
+    fn print(&self) {
+        for (key, why) in &self.named {
+            let key = escaped(key.as_bytes());
+            let cut = if key.chars().count() > KEY_CHARS_MAX { "..." } else { "" };
+            print_message(&format!("{key:.KEY_CHARS_MAX$}{cut}: {why}"));
+        }
+        if self.count > self.named.len() {
+            print_message(&format!("{} more are refused", self.count - self.named.len()));
+        }
+    }
+}
+
+pub(crate) async fn import(
+    client: &Client,
+    args: &args::Restore,
+    origin: &Origin,
+) -> Result<(), Failure> {
+    check_empty(client, args).await?;
+    let settings = client.settings(args.common.request.timeout).await?;
+    // The user may just have raised a limit for this import.
+    let limits_hold = Instant::now() + SETTINGS_DELAY;
+    let patterns = Patterns::compile(&settings).map_err(Failure::refused)?;
+    let snapshot = read(origin, args, &patterns).await;
+    progress("");
+    let snapshot = snapshot?;
+    snapshot.refused.print();
+    if snapshot.refused.count > 0 && !args.etcd.skip_refused {
+        return Err(Failure::refused(format!(
+            "nothing was imported, because this cluster refuses {} of the keys\nchange a limit with \
+             `quorate settings set`, or add --skip-refused to import the others",
+            snapshot.refused.count
+        )));
+    }
+    if !args.merge {
+        let revision = Revision(snapshot.revision.0.saturating_add(REVISION_GAP));
+        let options = ChangeOptions::default().timeout(args.common.request.timeout);
+        client.command(Command::SkipTo { revision }, options).await?;
+    }
+    let written = write(client, args, &snapshot, limits_hold).await;
+    progress("");
+    written?;
+    report(&snapshot, args.common.request.format())
+}
+
+async fn read(
+    origin: &Origin,
+    args: &args::Restore,
+    patterns: &Patterns,
+) -> Result<Snapshot, Failure> {
+    let explain = |error| origin.explain(&error);
+    let timeout = args.common.request.timeout;
+    let source = Source::connect(&origin.endpoint, origin.login.clone(), timeout).await;
+    let source = source.map_err(explain)?;
+    let mut pages = source.list(&args.etcd.prefix.as_deref().unwrap_or_default().into());
+    let (mut spool, mut refused) = (Spool::new()?, RefusedKeys::default());
+    while let Some(page) = pages.next().await.map_err(explain)? {
+        let mut accepted = Vec::new();
+        for found in page {
+            match check(&found, patterns) {
+                Ok(()) => accepted.push(found),
+                Err(why) => refused.add(&found.key, why),
+            }
+        }
+        spool.append(&accepted)?;
+        progress_bar((spool.keys.len() + refused.count) as u64, pages.count(), "keys read");
+    }
+    let leases = read_leases(&source, &spool.keys).await.map_err(explain)?;
+    let before = spool.keys.len();
+    spool.keys.retain(|key| key.lease == LeaseId::NONE || leases.contains_key(&key.lease));
+    let expired = before - spool.keys.len();
+    // A lease runs from its grant, so the shortest come last. `None`, for no lease, is first.
+    spool.keys.sort_by_key(|key| (leases.get(&key.lease).map(Reverse), key.lease));
+    Ok(Snapshot { revision: pages.revision(), spool, leases, expired, refused })
+}
+
+/// Why this cluster would refuse a key.
+fn check(SourceKey { key, value, .. }: &SourceKey, patterns: &Patterns) -> Result<(), String> {
+    if key.is_system() {
+        return Err(
+            r"the key is refused: those that begin with \xff\xff belong to the store".to_owned()
+        );
+    }
+    patterns.check_key(key).map_err(|why| format!("the key is refused: {why}"))?;
+    patterns.check_value(value).map_err(|why| format!("the value is refused: {why}"))
+}
+
+/// The leases of these keys that have not ended.
+async fn read_leases(
+    source: &Source,
+    keys: &[Spooled],
+) -> Result<BTreeMap<LeaseId, Duration>, SourceError> {
+    let all = leases_of(keys);
+    let asked = all.iter().map(async |&lease| (lease, source.lease_ttl(lease).await));
+    let mut answers = stream::iter(asked).buffer_unordered(LEASE_CALLS_MAX).zip(stream::iter(1..));
+    let mut leases = BTreeMap::new();
+    while let Some(((lease, ttl), done)) = answers.next().await {
+        leases.extend(ttl?.map(|ttl| (lease, ttl)));
+        progress_bar(done, all.len() as u64, "leases read");
+    }
+    Ok(leases)
+}
+
+fn leases_of(keys: &[Spooled]) -> BTreeSet<LeaseId> {
+    keys.iter().map(|key| key.lease).filter(|lease| *lease != LeaseId::NONE).collect()
+}
+
+async fn write(
+    client: &Client,
+    args: &args::Restore,
+    Snapshot { spool, leases, .. }: &Snapshot,
+    limits_hold: Instant,
+) -> Result<(), Failure> {
+    let (all, mut done) = (spool.keys.len(), 0);
+    while done < all {
+        let resume = format!("{done} of {all} keys are imported; run it again with --merge");
+        let batch = first_batch(&spool.keys[done..]);
+        let timeout = args.common.request.timeout;
+        let grants = leases_of(batch).into_iter().map(|it| grant(client, it, leases[&it], timeout));
+        let granted = stream::iter(grants).buffer_unordered(LEASE_CALLS_MAX).try_collect::<()>();
+        granted.await.map_err(|error| Failure::from(error).hint(&resume))?;
+        let puts = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
+        write_batch(client, args, puts, limits_hold, &resume).await?;
+        done += batch.len();
+        progress_bar(done as u64, all as u64, "keys written");
+    }
+    Ok(())
+}
+
+/// The first keys, as many as one transaction takes.
+fn first_batch(keys: &[Spooled]) -> &[Spooled] {
+    let (mut count, mut bytes) = (0, 0);
+    while count < keys.len().min(BATCH_KEYS as usize) && bytes < BATCH_BYTES {
+        bytes += keys[count].bytes as usize;
+        count += 1;
+    }
+    &keys[..count]
+}
+
+/// Grants a lease, or renews it if an earlier batch or import has granted it.
+async fn grant(
+    client: &Client,
+    lease: LeaseId,
+    ttl: Duration,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let ttl = Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    let options = ChangeOptions::default().timeout(timeout);
+    match client.command(Command::Grant { lease, ttl }, options).await {
+        Err(Error::Failed(CommandError::LeaseExists { .. })) => {
+            client.keep_alive(lease, timeout).await.map(drop)
+        }
+        granted => granted.map(drop),
+    }
+}
+
+fn report(snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
+    let Snapshot { revision, spool, leases, expired, refused } = snapshot;
+    let keys = spool.keys.len();
+    let leased = spool.keys.iter().filter(|key| key.lease != LeaseId::NONE).count();
+    print_message(&format!("{keys} keys as of etcd's revision {revision} are imported"));
+    if let Some(shortest) = leases.values().min() {
+        print_message(&format!(
+            "{leased} of them have a lease, with its id and its full time as in etcd; they expire \
+             unless it is renewed here, the first in {shortest:?}"
+        ));
+    }
+    if *expired > 0 {
+        print_message(&format!("{expired} keys are left out: their leases ended meanwhile"));
+    }
+    if refused.count > 0 {
+        print_message(&format!("{} refused keys are left out", refused.count));
+    }
+    print_message(
+        "the keys have new revisions here; etcd's history, users and roles are not imported",
+    );
+    if format == Format::Text {
+        return Ok(());
+    }
+    let named = refused.named.iter().map(|(key, why)| {
+        let mut fields = json!({ "why": why });
+        put_bytes(&mut fields, "key", key.as_bytes());
+        fields
+    });
+    let result = json!({
+        "keys": keys,
+        "etcd_revision": revision.0,
+        "leased": leased,
+        "expired": expired,
+        "refused": refused.count,
+        "refused_keys": named.collect::<Vec<_>>(),
+    });
+    print_data(format!("{result}\n"))
+}

@@ -1,0 +1,345 @@
+//! The watches of one consumer, and how far each has come.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::command::{
+    CommandError, Get, OPERATIONS_MAX, Operation, Range, Txn, WatchPosition,
+};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::{Level, Refused, Watch};
+use quorate_transport::budget::{Budget, Held};
+use tokio::sync::Notify;
+
+use super::dispatch::{Fed, Feed, Lags, Letters, MAILBOX_BYTES_MAX, MailboxId, WatchId};
+use crate::client::Client;
+use crate::error::Error;
+use crate::options::ReadOptions;
+use crate::watch::Polled;
+
+/// How long one call to the node may take. Then the consumer gets a turn, and the call is made again.
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// About how many bytes of ranges are checked in one read.
+const CHECKED_BYTES_MAX: usize = 1 << 20;
+
+/// What a subscriber hands out.
+#[derive(Debug)]
+pub enum Delivery<Encoded> {
+    /// The next changes of a watch: whole revisions, in order, and at least one.
+    Changes(WatchId, Vec<Arc<Fed<Encoded>>>),
+    /// The watch has ended. With `Compacted`, a watch can begin with the changes of `oldest`.
+    Ended(WatchId, Error),
+}
+
+/// The watches of one consumer, with the rights of its client. Dropping it ends them.
+#[derive(Debug)]
+pub struct Subscriber<Encoded: Default> {
+    feed: Arc<Feed<Encoded>>,
+    mailbox: MailboxId,
+    wake: Arc<Notify>,
+    client: Client,
+    budget: Arc<Budget>,
+    watches: BTreeMap<WatchId, Watched>,
+    /// The watches that are not live. They take turns.
+    lagging: VecDeque<WatchId>,
+    /// The first of them has read part of a revision.
+    partial: Option<Partial<Encoded>>,
+    /// The watches that begin after a revision that the node had not reached.
+    ahead: BTreeSet<(Revision, WatchId)>,
+    /// The changes that were handed out last. They count until the consumer is ready for more.
+    handed_out: Vec<Arc<Held>>,
+    /// The live watches were handed all their changes up to here.
+    fed_through: Revision,
+    /// No change after this revision was handed out, and no later revision was named.
+    newest: Revision,
+    /// The rights of all watches were checked in a state at least this new.
+    checked_at: Revision,
+}
+
+#[derive(Debug)]
+struct Watched {
+    range: Range,
+    /// It needs no change up to here. A live watch is also at `fed_through`.
+    after: Revision,
+    is_live: bool,
+}
+
+#[derive(Debug)]
+struct Partial<Encoded> {
+    position: WatchPosition,
+    changes: Vec<Arc<Fed<Encoded>>>,
+    _held: Held,
+}
+
+impl<Encoded: Default> Subscriber<Encoded> {
+    /// Changes that it has not handed out count towards `budget`.
+    #[must_use]
+    pub fn new(feed: Arc<Feed<Encoded>>, client: Client, budget: Arc<Budget>) -> Self {
+        let wake = Arc::new(Notify::new());
+        let mailbox = feed.lock().open(&budget, wake.clone());
+        Self {
+            feed,
+            mailbox,
+            wake,
+            client,
+            budget,
+            watches: BTreeMap::new(),
+            lagging: VecDeque::new(),
+            partial: None,
+            ahead: BTreeSet::new(),
+            handed_out: Vec::new(),
+            fed_through: Revision(0),
+            newest: Revision(0),
+            checked_at: Revision(0),
+        }
+    }
+
+    /// Adds a watch that begins with the changes of the revision `start`. Without one, it begins after the state that
+    /// a read with these options shows. Returns the revision of that state.
+    ///
+    /// # Errors
+    /// `Refused` without the right to read the range, and `Compacted` if `start` is before the oldest revision.
+    ///
+    /// # Panics
+    /// If there is a watch with this id.
+    pub async fn add(
+        &mut self,
+        id: WatchId,
+        range: Range,
+        start: Option<Revision>,
+        options: ReadOptions,
+    ) -> Result<Revision, Error> {
+        assert!(!self.watches.contains_key(&id), "each watch has its own id");
+        let at_start = Get { at: start, ..look_at(Range::Key(range.first().clone())) };
+        let looks = [look_at(range.clone()), at_start].map(Operation::Get);
+        let now = match self.client.query(Txn::of(looks), options).await {
+            Ok(found) => found.result.revision,
+            Err(Error::Failed(CommandError::Future { newest })) => newest,
+            Err(Error::Failed(CommandError::Compacted { oldest })) => {
+                return Err(Error::Compacted { oldest });
+            }
+            Err(error) => return Err(error),
+        };
+        if self.watches.is_empty() {
+            self.checked_at = now;
+        }
+        self.newest = self.newest.max(now);
+        let after = start.map_or(now, |start| Revision(start.0.saturating_sub(1)));
+        if after > now {
+            self.ahead.insert((after, id));
+        }
+        self.watches.insert(id, Watched { range, after, is_live: false });
+        if self.join(id, now).is_err() {
+            self.lagging.push_back(id);
+        }
+        Ok(now)
+    }
+
+    /// Ends a watch. Nothing more is handed out for it.
+    pub fn remove(&mut self, id: WatchId) {
+        let Some(watched) = self.watches.remove(&id) else { return };
+        self.ahead.remove(&(watched.after, id));
+        if watched.is_live {
+            return self.feed.lock().leave(self.mailbox, id);
+        }
+        if self.lagging.front() == Some(&id) {
+            // A compaction ends all lagging watches in this place, so it must not search.
+            self.partial = None;
+            self.lagging.pop_front();
+        } else {
+            self.lagging.retain(|lagging| *lagging != id);
+        }
+    }
+
+    /// Waits until [`take`](Self::take) may have something to do. Cancel safe.
+    pub async fn ready(&mut self) {
+        self.handed_out = Vec::new();
+        if self.lagging.is_empty() {
+            self.wake.notified().await;
+        }
+    }
+
+    /// The next changes, if there are any. Not cancel safe.
+    pub async fn take(&mut self) -> Vec<Delivery<Encoded>> {
+        let mut deliveries = Vec::new();
+        let (letters, through, lost_after) = loop {
+            {
+                let mut state = self.feed.lock();
+                if state.access_changed <= self.checked_at || self.watches.is_empty() {
+                    let lost_after = state.mailbox(self.mailbox).lost_after.take();
+                    let (letters, held) = state.collect(self.mailbox);
+                    self.handed_out.extend(held);
+                    break (letters, state.position.revision, lost_after);
+                }
+            }
+            if self.check_rights(&mut deliveries).await.is_err() {
+                self.wake.notify_one();
+                return deliveries;
+            }
+        };
+        if let Some(lost_after) = lost_after {
+            for (id, watched) in self.watches.iter_mut().filter(|(_, it)| it.is_live) {
+                (watched.after, watched.is_live) = (watched.after.max(lost_after), false);
+                self.lagging.push_back(*id);
+            }
+        }
+        self.fed_through = through;
+        while self.ahead.first().is_some_and(|(after, _)| *after <= through) {
+            self.ahead.pop_first();
+        }
+        self.newest = self.newest.max(through);
+        self.hand_out(letters, &mut deliveries);
+        if let Some(&id) = self.lagging.front() {
+            deliveries.extend(self.catch_up(id).await);
+        }
+        deliveries
+    }
+
+    /// A revision up to which all watches were handed all their changes, and none beyond it. `None` if there is no such
+    /// revision from `at_least` on yet: then [`ready`](Self::ready) ends when there may be one.
+    pub fn progress(&mut self, at_least: Revision) -> Option<Revision> {
+        if self.watches.is_empty() {
+            self.newest = self.newest.max(at_least);
+            return Some(self.newest);
+        }
+        // A watch that begins later would be told that it is before its own start.
+        let last_start = self.ahead.last().map(|(after, _)| *after).unwrap_or_default();
+        let needed = at_least.max(self.newest).max(last_start);
+        if self.lagging.is_empty() && self.fed_through >= needed {
+            return Some(self.fed_through);
+        }
+        let mut state = self.feed.lock();
+        if state.position.revision > self.fed_through {
+            self.wake.notify_one();
+        } else {
+            state.wake_when_moved(self.mailbox);
+        }
+        None
+    }
+
+    /// The same for one watch, as of the last [`take`](Self::take).
+    #[must_use]
+    pub fn progress_of(&self, id: WatchId) -> Option<Revision> {
+        let watched = self.watches.get(&id)?;
+        (watched.is_live && watched.after <= self.fed_through).then_some(self.fed_through)
+    }
+
+    /// Makes a watch live, unless the feed is further. The node has the revision `now`.
+    fn join(&mut self, id: WatchId, now: Revision) -> Result<(), Lags> {
+        let watched = self.watches.get_mut(&id).expect("only a watch that exists joins");
+        self.feed.join((self.mailbox, id), &watched.range, (watched.after, now))?;
+        watched.is_live = true;
+        Ok(())
+    }
+
+    /// Sorts the contents of the mailbox by watch.
+    fn hand_out(&self, mut letters: Letters<Encoded>, deliveries: &mut Vec<Delivery<Encoded>>) {
+        // Stable, so the changes of a watch keep their order.
+        letters.sort_by_key(|(id, _)| *id);
+        let mut letters = letters.into_iter().peekable();
+        while let Some(&(id, _)) = letters.peek() {
+            let own = std::iter::from_fn(|| letters.next_if(|(to, _)| *to == id));
+            let after = self.watches[&id].after;
+            let changes: Vec<_> =
+                own.map(|(_, fed)| fed).filter(|fed| fed.change.revision > after).collect();
+            if !changes.is_empty() {
+                deliveries.push(Delivery::Changes(id, changes));
+            }
+        }
+    }
+
+    /// Reads one page of the history for the first lagging watch.
+    async fn catch_up(&mut self, id: WatchId) -> Option<Delivery<Encoded>> {
+        // It may have missed nothing, and then the node would let it wait for the next revision.
+        if self.partial.is_none() && self.join(id, self.fed_through).is_ok() {
+            self.lagging.pop_front();
+            return None;
+        }
+        let Watched { range, after, .. } = &self.watches[&id];
+        let (range, after) = (range.clone(), *after);
+        let whole = WatchPosition { revision: after, changes: 0 };
+        let from = self.partial.as_ref().map_or(whole, |partial| partial.position);
+        let watch = Watch { range, after: from, previous: true, eager: true };
+        let Polled { changes, up_to, .. } = match self.client.poll(watch, CALL_TIMEOUT).await {
+            Ok(polled) => polled,
+            Err(Error::Unavailable { .. }) => return None,
+            Err(Error::Compacted { oldest }) => {
+                // The changes of `oldest` itself may be what it needs.
+                let oldest = oldest.max(after.next().next());
+                return Some(self.end(id, Error::Compacted { oldest }));
+            }
+            Err(error) => return Some(self.end(id, error)),
+        };
+        // Its part of the budget stays taken until the end, so that it counts against itself.
+        let mut before = self.partial.take();
+        let mut all = before.as_mut().map(|it| std::mem::take(&mut it.changes)).unwrap_or_default();
+        all.extend(changes.into_iter().map(Fed::new));
+        let complete = all.partition_point(|fed| fed.change.revision <= up_to.revision);
+        let (changes, rest) = match complete {
+            0 => (Vec::new(), all),
+            _ => {
+                let rest = all.split_off(complete);
+                (all, rest)
+            }
+        };
+        self.watches.get_mut(&id)?.after = up_to.revision;
+        self.newest = self.newest.max(up_to.revision);
+        if up_to.changes == 0 {
+            self.lagging.pop_front();
+            if self.join(id, up_to.revision).is_err() {
+                self.lagging.push_back(id);
+            }
+        } else {
+            // The values belong to the history.
+            let Some(_held) = self.budget.try_hold(rest.len() * size_of::<Fed<Encoded>>()) else {
+                return Some(self.end(id, Error::Refused(Refused::Busy)));
+            };
+            self.partial = Some(Partial { position: up_to, changes: rest, _held });
+        }
+        // One huge revision must leave room for the responses that are made of it.
+        let bytes: usize = changes.iter().map(|fed| fed.bytes()).sum();
+        self.handed_out.push(Arc::new(self.budget.hold(bytes.min(MAILBOX_BYTES_MAX))));
+        (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
+    }
+
+    /// Ends the watches that the client may no longer read.
+    async fn check_rights(&mut self, ended: &mut Vec<Delivery<Encoded>>) -> Result<(), Error> {
+        let access_changed = self.feed.lock().access_changed;
+        let options = ReadOptions::default().level(Level::Weak).at_least(access_changed);
+        let ids: Vec<_> = self.watches.keys().copied().collect();
+        let longest = self.watches.values().map(|it| it.range.bytes()).max().unwrap_or(0);
+        let count = (CHECKED_BYTES_MAX / longest.max(1)).clamp(1, OPERATIONS_MAX);
+        let mut groups: Vec<_> = ids.chunks(count).collect();
+        while let Some(group) = groups.pop() {
+            let looks = group.iter().map(|id| look_at(self.watches[id].range.clone()));
+            // Rights are checked for both branches, and this one does not run.
+            let txn = Txn { otherwise: looks.map(Operation::Get).collect(), ..Txn::default() };
+            match (self.client.query(txn, options.timeout(CALL_TIMEOUT)).await, group) {
+                (Ok(_), _) => {}
+                (Err(denied @ Error::Refused(_)), &[id]) => ended.push(self.end(id, denied)),
+                (Err(Error::Refused(_)), _) => groups.extend(group.chunks(group.len().div_ceil(2))),
+                (Err(error), _) => return Err(error),
+            }
+        }
+        self.checked_at = access_changed;
+        Ok(())
+    }
+
+    fn end(&mut self, id: WatchId, why: Error) -> Delivery<Encoded> {
+        self.remove(id);
+        Delivery::Ended(id, why)
+    }
+}
+
+impl<Encoded: Default> Drop for Subscriber<Encoded> {
+    fn drop(&mut self) {
+        self.feed.lock().close(self.mailbox);
+    }
+}
+
+/// Needs the right to read a range, and returns nothing of it.
+fn look_at(range: Range) -> Get {
+    Get { limit: Some(0), ..Get::of(range) }
+}

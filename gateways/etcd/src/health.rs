@@ -1,0 +1,57 @@
+//! The paths that probes and load balancers ask: `/health`, `/readyz` and `/livez`.
+
+use std::time::Duration;
+
+use hyper::{StatusCode, Uri};
+use quorate_client::command::Txn;
+use serde_json::json;
+
+use crate::caller::Caller;
+use crate::response::{HttpResponse, json_response, text_response};
+
+/// The timeout of the read that shows health.
+const READ_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Whether a path is one of these. etcd has a path below the last two for each of its checks.
+pub(crate) fn is_probe(path: &str) -> bool {
+    path == "/health" || matches!(path.split('/').nth(1), Some("livez" | "readyz"))
+}
+
+pub(crate) async fn probe(gateway: &Caller, uri: &Uri) -> HttpResponse {
+    let has =
+        |parameter| uri.query().is_some_and(|query| query.split('&').any(|it| it == parameter));
+    let checked = match uri.path() {
+        "/health" => health(gateway, has("serializable=true"), has("exclude=NOSPACE")).await,
+        // A restart would not help a machine that waits for a majority.
+        path if path.starts_with("/livez") => {
+            gateway.own_status().await.map(drop).map_err(|status| status.message)
+        }
+        path => {
+            read(gateway, path.ends_with("/serializable_read") || has("exclude=linearizable_read"))
+                .await
+        }
+    };
+    let code = if checked.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    if uri.path() == "/health" {
+        let health = checked.is_ok().to_string();
+        let reason = checked.err().unwrap_or_default();
+        return json_response(code, &json!({ "health": health, "reason": reason }));
+    }
+    text_response(code, checked.err().unwrap_or_else(|| "ok".to_owned()) + "\n")
+}
+
+async fn health(gateway: &Caller, serializable: bool, may_be_full: bool) -> Result<(), String> {
+    read(gateway, serializable).await?;
+    let status = gateway.own_status().await.map_err(|status| status.message)?;
+    if status.is_full() && !may_be_full { Err("ALARM NOSPACE".to_owned()) } else { Ok(()) }
+}
+
+/// Reads as a client's call would.
+async fn read(gateway: &Caller, serializable: bool) -> Result<(), String> {
+    if !serializable && !gateway.machine.has_leader() {
+        return Err("RAFT NO LEADER".to_owned());
+    }
+    let options = gateway.key_options(serializable, None).timeout(READ_TIMEOUT);
+    let read = gateway.client.query(Txn::default(), options).await;
+    read.map(drop).map_err(|error| format!("RANGE ERROR: {error}"))
+}

@@ -1,0 +1,218 @@
+//! Ranges, of any length.
+//!
+//! A short range is read, and sent as one piece. A long one is read in pages at one revision, and each page is sent before
+//! the next is read. gRPC wants the length of a message first, so `Range` reads a long range twice; `RangeStream` has a
+//! message for each page. Only a range that must be sorted is kept whole, without copies of its values.
+
+use std::sync::Arc;
+use std::vec;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::{self, try_unfold};
+use prost::Message as _;
+use quorate_client::command::{Get, GetResult, Item};
+use quorate_client::{Listing, Revision};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::caller::Caller;
+use crate::convert::{self, signed};
+use crate::frame::{Framed, MESSAGE_BYTES_MAX, frame, prefix};
+use crate::status::Status;
+use crate::streams::{Replies, Requests};
+use crate::{errors, pb};
+
+/// A range of up to this length is sent as one piece.
+const SHORT_BYTES_MAX: usize = 4 << 20;
+
+/// About how long a page of a sorted range is.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// The most keys of a range that is sorted or filtered, without those that the filter drops.
+const SORTED_KEYS_MAX: usize = 1 << 20;
+
+/// The keys of a range, in the order of the response.
+struct Pages {
+    caller: Arc<Caller>,
+    source: Source,
+    /// The revision in the header.
+    revision: Revision,
+    /// How many keys were read from the store.
+    read: u64,
+}
+
+enum Source {
+    Store(Box<Listing>),
+    Sorted { items: vec::IntoIter<Item>, more: bool, _turn: Option<OwnedSemaphorePermit> },
+}
+
+impl Pages {
+    fn new(caller: Arc<Caller>, get: Get, serializable: bool) -> Self {
+        let options = caller.key_options(serializable, get.at);
+        let source = Source::Store(Box::new(caller.client.list(get, options)));
+        Self { caller, source, revision: Revision(0), read: 0 }
+    }
+
+    async fn of(caller: Arc<Caller>, request: &pb::RangeRequest) -> Result<Self, Status> {
+        let mut pages = Self::new(caller, convert::get(request)?, request.serializable);
+        if convert::needs_postprocessing(request) && !request.count_only {
+            Box::pin(pages.sort(request)).await?;
+        }
+        Ok(pages)
+    }
+
+    /// Reads everything, and arranges it.
+    async fn sort(&mut self, request: &pb::RangeRequest) -> Result<(), Status> {
+        let caller = self.caller.clone();
+        let machine = &caller.machine;
+        let (mut got, mut bytes) = (GetResult::default(), 0);
+        let (mut turn, mut sorting) = (None, None);
+        while let Some(mut page) = self.next().await? {
+            page.retain(|item| convert::passes(request, item));
+            bytes += length(&page);
+            got.items.extend(page);
+            if got.items.len() > SORTED_KEYS_MAX {
+                return Err(errors::sort_too_large());
+            }
+            if bytes > PAGE_BYTES && sorting.is_none() {
+                let _waits = caller.budget.try_hold(bytes).ok_or_else(errors::too_many_requests)?;
+                if caller.who.is_limited() {
+                    let own = machine.long_list_of.get(caller.who.account(), || Semaphore::new(1));
+                    turn = own.acquire_owned().await.ok();
+                }
+                sorting = Some(machine.long_lists.acquire().await);
+            }
+        }
+        convert::arrange(request, &mut got);
+        self.source = Source::Sorted { items: got.items.into_iter(), more: got.more, _turn: turn };
+        Ok(())
+    }
+
+    /// The next page, which may be empty; `None` after the last one.
+    async fn next(&mut self) -> Result<Option<Vec<Item>>, Status> {
+        match &mut self.source {
+            Source::Store(listing) => {
+                let page = listing.next().await.map_err(errors::of)?;
+                self.revision = listing.first().map(|it| it.result.revision).unwrap_or_default();
+                self.read += page.as_ref().map_or(0, Vec::len) as u64;
+                Ok(page)
+            }
+            Source::Sorted { items, .. } => {
+                let (mut page, mut bytes) = (Vec::new(), 0);
+                while bytes < PAGE_BYTES
+                    && let Some(item) = items.next()
+                {
+                    bytes += item.bytes();
+                    page.push(item);
+                }
+                Ok((!page.is_empty()).then_some(page))
+            }
+        }
+    }
+
+    /// What a response has besides its keys, once all pages are read.
+    fn end(&self, request: &pb::RangeRequest) -> pb::RangeResponse {
+        let (count, more) = match &self.source {
+            Source::Store(listing) => (listing.count(), listing.more() && !request.count_only),
+            Source::Sorted { more, .. } => (None, *more),
+        };
+        let header = Some(self.caller.header(self.revision));
+        pb::RangeResponse {
+            header,
+            kvs: Vec::new(),
+            more,
+            count: signed(count.unwrap_or(self.read)),
+        }
+    }
+}
+
+fn length(page: &[Item]) -> usize {
+    page.iter().map(Item::bytes).sum()
+}
+
+/// The length of these keys in a response.
+fn encoded_length<'a>(items: impl IntoIterator<Item = &'a Item>) -> usize {
+    let field = |item: &Item| convert::page(vec![item.clone()]).encoded_len();
+    items.into_iter().map(field).sum()
+}
+
+pub(crate) async fn range(
+    caller: Arc<Caller>,
+    request: pb::RangeRequest,
+) -> Result<Framed, Status> {
+    let mut pages = Pages::of(caller.clone(), &request).await?;
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    let mut held = caller.budget.hold(0);
+    while let Some(page) = pages.next().await? {
+        // The first page is let through, as any short response is.
+        if !held.grow_to(bytes) {
+            return Err(errors::too_many_requests());
+        }
+        bytes += length(&page);
+        items.extend(page);
+        if bytes > SHORT_BYTES_MAX {
+            drop(held);
+            return Box::pin(long_range(pages, items, request)).await;
+        }
+    }
+    let kvs = convert::page(items).kvs;
+    Ok(Framed::Whole(frame(&pb::RangeResponse { kvs, ..pages.end(&request) })))
+}
+
+/// One message in pieces. Encoded messages can be joined: the lists in them add up. `first` is what was read already.
+async fn long_range(
+    mut pages: Pages,
+    first: Vec<Item>,
+    request: pb::RangeRequest,
+) -> Result<Framed, Status> {
+    let mut bytes = encoded_length(&first);
+    let end;
+    if let Source::Sorted { items, .. } = &mut pages.source {
+        bytes += encoded_length(items.as_slice());
+        *items = first.into_iter().chain(std::mem::take(items)).collect::<Vec<_>>().into_iter();
+        end = pages.end(&request);
+    } else {
+        drop(first);
+        while let Some(page) = pages.next().await? {
+            bytes += encoded_length(&page);
+            if bytes > MESSAGE_BYTES_MAX {
+                break;
+            }
+        }
+        end = pages.end(&request);
+        let get = convert::get(&request)?;
+        let again = Get { at: get.at.or(Some(pages.revision)), count: false, ..get };
+        // The node has that revision, so there is nothing to confirm.
+        pages = Pages::new(pages.caller, again, true);
+    }
+    bytes += end.encoded_len();
+    if bytes > MESSAGE_BYTES_MAX {
+        return Err(errors::range_too_large());
+    }
+    let head = Bytes::from([&prefix(bytes)[..], &end.encode_to_vec()].concat());
+    let rest = try_unfold(pages, async |mut pages| {
+        let page = pages.next().await?;
+        Ok(page.map(|page| (Bytes::from(convert::page(page).encode_to_vec()), pages)))
+    });
+    Ok(Framed::Pieces { bytes, pieces: Box::pin(stream::iter([Ok(head)]).chain(rest)) })
+}
+
+/// A message for each page. Only the last one has the header and the count.
+pub(crate) async fn range_stream(
+    caller: Arc<Caller>,
+    mut requests: Requests<pb::RangeRequest>,
+    replies: Replies<pb::RangeStreamResponse>,
+) -> Result<(), Status> {
+    let request = requests.next().await?.unwrap_or_default();
+    let mut pages = Pages::of(caller, &request).await?;
+    let message = |response| pb::RangeStreamResponse { range_response: Some(response) };
+    let mut last = Vec::new();
+    while let Some(page) = pages.next().await? {
+        if !page.is_empty() && !last.is_empty() {
+            replies.send(&message(convert::page(std::mem::take(&mut last)))).await?;
+        }
+        last.extend(page);
+    }
+    let kvs = convert::page(last).kvs;
+    replies.send(&message(pb::RangeResponse { kvs, ..pages.end(&request) })).await
+}

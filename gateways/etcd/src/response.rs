@@ -1,0 +1,220 @@
+//! Responses over HTTP. In gRPC each message is preceded by its length, and the trailers have a status. In JSON the status
+//! is that of HTTP.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use hyper::body::{Body, Frame, SizeHint};
+use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Response, StatusCode};
+use prost_reflect::MethodDescriptor;
+use quorate_transport::budget::{Budget, Held};
+use serde_json::{Value, json};
+
+use crate::body::CALL_BYTES;
+use crate::frame::{self, PREFIX_BYTES};
+use crate::status::Status;
+use crate::{errors, gateway};
+
+pub(crate) const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
+pub(crate) const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
+const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
+
+pub(crate) type HttpResponse = Response<ResponseBody>;
+
+/// How messages are encoded.
+#[derive(Clone, Debug)]
+pub(crate) enum Encoding {
+    Protobuf,
+    /// The descriptor has the types of the messages.
+    Json(MethodDescriptor),
+}
+
+/// A response that holds a part of a budget.
+struct Counted {
+    response: Bytes,
+    _held: Held,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.response
+    }
+}
+
+/// Makes a response hold a part of a budget until it has left this process.
+pub(crate) fn holding(response: Bytes, held: Held) -> Bytes {
+    Bytes::from_owner(Counted { response, _held: held })
+}
+
+/// Makes a response count for its user until it has left this process. A short one is never refused.
+pub(crate) fn counted(response: Bytes, budget: &Arc<Budget>) -> Result<Bytes, Status> {
+    let held = match response.len() {
+        bytes if bytes <= CALL_BYTES => budget.hold(bytes + CALL_BYTES / 4),
+        bytes => budget.try_hold(bytes).ok_or_else(errors::unread)?,
+    };
+    Ok(holding(response, held))
+}
+
+impl Encoding {
+    pub(crate) fn json(&self) -> Option<MethodDescriptor> {
+        if let Self::Json(method) = self { Some(method.clone()) } else { None }
+    }
+
+    /// Encodes a single response.
+    pub(crate) fn encode(&self, frame: Bytes) -> Result<Bytes, Status> {
+        match self {
+            Self::Protobuf => Ok(frame),
+            Self::Json(method) => gateway::encode(method, &frame[PREFIX_BYTES..]),
+        }
+    }
+
+    /// The trailers of a successful call.
+    fn trailers(&self) -> Option<HeaderMap> {
+        matches!(self, Self::Protobuf).then(|| {
+            let mut trailers = HeaderMap::with_capacity(2);
+            trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
+            trailers
+        })
+    }
+
+    /// Encodes responses of a stream.
+    pub(crate) fn stream_messages(&self, frames: Bytes) -> Bytes {
+        if matches!(self, Self::Protobuf) {
+            return frames;
+        }
+        let line = |frame| match self.encode(frame) {
+            Ok(json) => [b"{\"result\":", &json[..], b"}\n"].concat(),
+            Err(status) => gateway::error_line(&status).into(),
+        };
+        frame::split(frames).flat_map(line).collect()
+    }
+
+    /// A response of one message.
+    pub(crate) fn one(&self, message: Bytes) -> HttpResponse {
+        self.response(ResponseBody::One(Some(message), self.trailers()))
+    }
+
+    /// A response that is sent while it is made. An error ends it.
+    pub(crate) fn many(&self, pieces: BoxStream<'static, Result<Bytes, Status>>) -> HttpResponse {
+        self.response(ResponseBody::Many(Some(pieces), self.clone()))
+    }
+
+    /// Ends a stream.
+    fn stream_end(&self, failed: Option<&Status>) -> Option<Frame<Bytes>> {
+        if let (Self::Json(_), Some(status)) = (self, failed) {
+            return Some(Frame::data(gateway::error_line(status)));
+        }
+        let mut trailers = self.trailers()?;
+        if let Some(status) = failed {
+            add_status(status, &mut trailers);
+        }
+        Some(Frame::trailers(trailers))
+    }
+
+    fn response(&self, body: ResponseBody) -> HttpResponse {
+        let mut response = Response::new(body);
+        let kind = match self {
+            Self::Protobuf => GRPC,
+            Self::Json(_) => gateway::JSON,
+        };
+        response.headers_mut().insert(CONTENT_TYPE, kind);
+        response
+    }
+
+    pub(crate) fn error_response(&self, status: &Status) -> HttpResponse {
+        match self {
+            Self::Protobuf => {
+                let mut response = self.response(ResponseBody::One(None, None));
+                add_status(status, response.headers_mut());
+                response
+            }
+            Self::Json(_) => json_error_response(status),
+        }
+    }
+}
+
+pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
+    let Status { code, message } = status;
+    let body = json!({ "error": message, "message": message, "code": *code as u16 });
+    json_response(gateway::http_code(*code), &body)
+}
+
+pub(crate) fn text_response(code: StatusCode, text: String) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::One(Some(text.into()), None));
+    *response.status_mut() = code;
+    let kind = HeaderValue::from_static("text/plain; version=0.0.4");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}
+
+pub(crate) fn json_response(code: StatusCode, body: &Value) -> HttpResponse {
+    let mut response = Response::new(ResponseBody::One(Some(body.to_string().into()), None));
+    *response.status_mut() = code;
+    response.headers_mut().insert(CONTENT_TYPE, gateway::JSON);
+    response
+}
+
+/// Adds an error to the headers or trailers of a response.
+fn add_status(status: &Status, headers: &mut HeaderMap) {
+    headers.insert(GRPC_STATUS, HeaderValue::from(status.code as u16));
+    let mut text = String::with_capacity(status.message.len());
+    for byte in status.message.bytes() {
+        match byte {
+            b' '..=b'~' if byte != b'%' => text.push(char::from(byte)),
+            _ => text.push_str(&format!("%{byte:02X}")),
+        }
+    }
+    headers.insert(GRPC_MESSAGE, HeaderValue::try_from(text).expect("it is all in ASCII"));
+}
+
+/// The body of a response.
+pub(crate) enum ResponseBody {
+    /// A message and its trailers, until they are sent.
+    One(Option<Bytes>, Option<HeaderMap>),
+    /// What is still to come; `None` after the end.
+    Many(Option<BoxStream<'static, Result<Bytes, Status>>>, Encoding),
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let frame = match self.get_mut() {
+            Self::One(bytes, trailers) => {
+                bytes.take().map(Frame::data).or_else(|| trailers.take().map(Frame::trailers))
+            }
+            Self::Many(rest, encoding) => {
+                let Some(pieces) = rest else { return Poll::Ready(None) };
+                match std::task::ready!(pieces.poll_next_unpin(cx)) {
+                    Some(Ok(bytes)) => Some(Frame::data(bytes)),
+                    last => {
+                        *rest = None;
+                        encoding.stream_end(last.and_then(Result::err).as_ref())
+                    }
+                }
+            }
+        };
+        Poll::Ready(frame.map(Ok))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        matches!(self, Self::One(None, None))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        match self {
+            Self::One(Some(bytes), None) => SizeHint::with_exact(bytes.len() as u64),
+            _ => SizeHint::new(),
+        }
+    }
+}

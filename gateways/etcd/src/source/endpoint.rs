@@ -1,0 +1,137 @@
+//! The address of an etcd, and the certificates for it.
+
+use std::fmt;
+use std::path::Path;
+use std::sync::Arc;
+
+use hyper::Uri;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::{self, PemObject as _};
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+/// The port of etcd's clients.
+const PORT_DEFAULT: u16 = 2_379;
+
+/// The files for https, in PEM.
+#[derive(Clone, Copy, Debug)]
+pub struct Certificates<'a> {
+    /// Signs the certificate of the server.
+    pub authority: &'a Path,
+    /// Our certificate and its key, if the server wants one.
+    pub client: Option<(&'a Path, &'a Path)>,
+}
+
+/// Where an etcd is. It is displayed as its URL.
+pub struct Endpoint {
+    /// An IPv6 address is in brackets.
+    host: String,
+    port: u16,
+    pub(super) tls: Option<TlsConnector>,
+}
+
+impl Endpoint {
+    /// Without a scheme, `url` is https if there are certificates.
+    ///
+    /// # Errors
+    /// What is wrong with the URL or a file, and how to fix it. It never quotes the URL, which may have a password.
+    pub fn new(url: &str, certificates: Option<Certificates<'_>>) -> Result<Self, String> {
+        if url.contains('@') {
+            return Err("the URL must not have a user or a password; use --etcd-user".to_owned());
+        }
+        let malformed = || "--from-etcd takes one URL, such as http://10.0.0.1:2379".to_owned();
+        let uri: Uri = url.parse().map_err(|_| malformed())?;
+        let address = uri.authority().ok_or_else(malformed)?;
+        let has_bad_port = address.port().is_none() && address.as_str() != address.host();
+        if url.contains(',') || has_bad_port || !matches!(uri.path(), "" | "/") {
+            return Err(malformed());
+        }
+        let tls = match (uri.scheme_str(), certificates) {
+            (None | Some("http"), None) => None,
+            (None | Some("https"), Some(certificates)) => Some(connector(certificates)?),
+            (Some("https"), None) => {
+                return Err("https needs --etcd-cacert, the authority of that etcd".to_owned());
+            }
+            (Some("http"), Some(_)) => {
+                return Err("certificates need a URL that begins with https://".to_owned());
+            }
+            _ => return Err(malformed()),
+        };
+        let port = address.port_u16().unwrap_or(PORT_DEFAULT);
+        Ok(Self { host: address.host().to_owned(), port, tls })
+    }
+
+    /// The host, without brackets, and the port.
+    pub(super) fn address(&self) -> (&str, u16) {
+        (self.host.trim_matches(['[', ']']), self.port)
+    }
+}
+
+impl fmt::Display for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        write!(f, "{scheme}://{}:{}", self.host, self.port)
+    }
+}
+
+#[expect(deprecated, reason = "the replacement of `ring` needs a C library of its own")]
+fn connector(Certificates { authority, client }: Certificates<'_>) -> Result<TlsConnector, String> {
+    let mut roots = RootCertStore::empty();
+    if roots.add_parsable_certificates(read_certificates(authority)?).0 == 0 {
+        return Err(format!("{} has no usable certificate", authority.display()));
+    }
+    let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .expect("ring has cipher suites for them")
+        .with_root_certificates(roots);
+    let mut config = match client {
+        None => builder.with_no_client_auth(),
+        Some((certificate, key)) => {
+            let secret = PrivateKeyDer::from_pem_file(key)
+                .map_err(|error| unreadable(key, "private key", &error))?;
+            builder.with_client_auth_cert(read_certificates(certificate)?, secret).map_err(
+                |why| format!("cannot use {} with {}: {why}", certificate.display(), key.display()),
+            )?
+        }
+    };
+    config.alpn_protocols = vec![b"h2".to_vec()];
+    Ok(Arc::new(config).into())
+}
+
+fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let all = all.and_then(|all| match all.is_empty() {
+        true => Err(pem::Error::NoItemsFound),
+        false => Ok(all),
+    });
+    all.map_err(|error| unreadable(file, "certificate", &error))
+}
+
+/// The errors of the parser may quote the file, which may be a key.
+fn unreadable(file: &Path, what: &str, error: &pem::Error) -> String {
+    match error {
+        pem::Error::Io(why) => format!("cannot read {}: {why}", file.display()),
+        _ => format!("{} has no {what} in PEM", file.display()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_url_may_lack_its_scheme_and_port() {
+        for (url, full) in [
+            ("db", "http://db:2379"),
+            ("db:1", "http://db:1"),
+            ("http://db/", "http://db:2379"),
+            ("http://[::1]:2", "http://[::1]:2"),
+        ] {
+            assert_eq!(Endpoint::new(url, None).unwrap().to_string(), full);
+        }
+        for url in ["", "a,b", "db:x", "db:99999", "ftp://db", "http://db/v3", "https://db"] {
+            assert!(Endpoint::new(url, None).is_err(), "{url}");
+        }
+    }
+}

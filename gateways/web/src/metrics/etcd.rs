@@ -1,0 +1,88 @@
+//! Metrics under etcd's names, so that its standard alerts keep working. A figure without an equivalent is left out.
+
+use std::fmt::Write as _;
+
+use quorate_protocol::metrics::Metrics;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+
+use super::{describe, render_histogram, render_one};
+
+/// `version` is the one that the etcd port reports.
+pub(crate) fn render(
+    text: &mut String,
+    version: &str,
+    node: Option<&NodeStatus>,
+    metrics: Option<&Metrics>,
+) {
+    describe(text, "etcd_server_version", "The version of etcd whose API is served.", "gauge");
+    let _ = writeln!(text, "etcd_server_version{{server_version={version:?}}} 1");
+    // Also if the node does not answer: the alert for this needs a zero.
+    let has_leader = u8::from(node.is_some_and(has_leader));
+    let help = "Whether this node hears a coordinator that serves.";
+    render_one(text, "etcd_server_has_leader", help, "gauge", has_leader);
+    if let Some(node) = node {
+        render_status(text, node);
+    }
+    if let Some(metrics) = metrics {
+        render_measurements(text, metrics);
+    }
+}
+
+fn has_leader(node: &NodeStatus) -> bool {
+    !node.is_behind
+}
+
+fn render_status(text: &mut String, node: &NodeStatus) {
+    if let Some(id) = node.node {
+        describe(text, "etcd_server_id", "The number of this node, in hexadecimal.", "gauge");
+        let _ = writeln!(text, "etcd_server_id{{server_id=\"{:x}\"}} 1", id.0);
+    }
+    let mut gauge = |name, help, value: u64| render_one(text, name, help, "gauge", value);
+    let leads = node.role == Role::Coordinator && has_leader(node);
+    let learns = matches!(node.role, Role::Learner | Role::Joining);
+    gauge("etcd_server_is_leader", "Whether this node coordinates and serves.", leads.into());
+    gauge("etcd_server_is_learner", "Whether this node is not a member yet.", learns.into());
+    gauge(
+        "etcd_server_proposals_applied_total",
+        "The index of the last entry in its state.",
+        node.applied.index.0,
+    );
+    // The alerts compare this size with the quota, so it is what counts against the limit. With the history, which
+    // fills free room and gives it back, they would fire on a healthy cluster.
+    gauge(
+        "etcd_mvcc_db_total_size_in_bytes",
+        "The memory for keys and leases, without the history, which is dropped to make room.",
+        node.live_bytes,
+    );
+    gauge(
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "The same as the total size: there is nothing to defragment.",
+        node.live_bytes,
+    );
+    gauge(
+        "etcd_server_quota_backend_bytes",
+        "The total size above which writes are refused: state_bytes_max.",
+        node.state_bytes_max,
+    );
+    gauge("etcd_debugging_mvcc_keys_total", "How many keys there are.", node.keys);
+    gauge("etcd_debugging_mvcc_current_revision", "The revision of its state.", node.revision.0);
+}
+
+fn render_measurements(text: &mut String, metrics: &Metrics) {
+    let mut counter = |name, help, value: u64| render_one(text, name, help, "counter", value);
+    counter(
+        "etcd_server_leader_changes_seen_total",
+        "Changes of the coordinator that this node saw.",
+        metrics.counts.elections,
+    );
+    let failed = metrics.counts.requests.iter().filter(|(_, outcome, _)| outcome == "unknown");
+    counter(
+        "etcd_server_proposals_failed_total",
+        "Changes that this node accepted as coordinator, and did not see committed.",
+        failed.map(|(_, _, count)| count).sum(),
+    );
+    let help = "Writes of the log, synced.";
+    render_histogram(text, "etcd_disk_wal_fsync_duration_seconds", help, &metrics.log);
+    let help = "Applying committed entries to the state. That is in memory, not on the disk.";
+    render_histogram(text, "etcd_disk_backend_commit_duration_seconds", help, &metrics.apply);
+}

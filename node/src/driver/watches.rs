@@ -1,0 +1,229 @@
+//! Watches: calls that wait for the changes of a range.
+//!
+//! A watch only sees applied entries, and those are committed. If our state is [behind](Driver::is_behind), no watch
+//! waits here: the changes may never come.
+//!
+//! The waiting watches are indexed by their ranges. A change wakes those of its key, and costs the others nothing. They
+//! are all at one revision, so a compaction cannot overtake a watch that has missed nothing.
+//!
+//! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Range, SYSTEM_KEYS_ARE_RESERVED, WatchPosition};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::range_index::RangeIndex;
+use quorate_protocol::rpc::kv::{KvResponse, Refused, Watch, WatchReply};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_store::{Action, Store};
+
+use super::{CallId, Driver, Response};
+
+/// How many watches may wait here. Others are refused with `Busy`, unless they are a machine's own.
+const WAITING_MAX: usize = 1 << 16;
+
+/// No change is freed for this long after it was applied, even if it is compacted. A feed fetches it in that time.
+const KEEP_CHANGES: Millis = Millis(1_000);
+
+/// A watch that waits.
+#[derive(Debug)]
+struct Watcher {
+    who: Principal,
+    watch: Watch,
+    deadline: Moment,
+    /// The revision of the state in which its rights were last checked.
+    checked_at: Option<Revision>,
+}
+
+/// The watches that wait.
+#[derive(Debug, Default)]
+pub(super) struct Watches {
+    waiting: BTreeMap<CallId, Watcher>,
+    /// By the keys that wake them.
+    index: RangeIndex<CallId>,
+    deadlines: BTreeSet<(Moment, CallId)>,
+    /// None of them lacks a change up to this revision.
+    revision: Revision,
+    /// What `revision` was at some time in the last [`KEEP_CHANGES`].
+    sample: (Moment, Revision),
+    /// The sample before that one. The store keeps the changes after it.
+    kept_after: Revision,
+}
+
+impl Watcher {
+    /// Whether it is answered at the next revision, even if nothing has changed in its range. One that has part of a
+    /// revision may wait for the rest.
+    fn wants_any_revision(&self) -> bool {
+        self.watch.eager || self.watch.after.changes > 0
+    }
+
+    fn woken_by(&self) -> Range {
+        if self.wants_any_revision() { Range::all() } else { self.watch.range.clone() }
+    }
+}
+
+impl Watches {
+    fn insert(&mut self, call: CallId, watcher: Watcher) {
+        self.index.insert(watcher.woken_by(), call);
+        self.deadlines.insert((watcher.deadline, call));
+        self.waiting.insert(call, watcher);
+    }
+
+    /// Takes a watcher out, with its position brought up to date.
+    fn remove(&mut self, call: CallId) -> Watcher {
+        let mut watcher = self.waiting.remove(&call).expect("only waiting watches are indexed");
+        self.index.remove(&watcher.woken_by(), call);
+        self.deadlines.remove(&(watcher.deadline, call));
+        let reached = WatchPosition { revision: self.revision, changes: 0 };
+        watcher.watch.after = watcher.watch.after.max(reached);
+        watcher
+    }
+
+    /// The watches for which a new state may have something. `None` for all of them.
+    fn concerned(&self, store: &Store) -> Option<BTreeSet<CallId>> {
+        if store.access_changed() > self.revision {
+            return None;
+        }
+        let mut calls = BTreeSet::new();
+        let mut matches = 0;
+        for key in store.keys_changed_after(self.revision)? {
+            self.index.find(key, |call| {
+                matches += 1;
+                calls.insert(call);
+            });
+            if calls.len() == self.waiting.len() {
+                break;
+            }
+            // Many changes that each match many watches: it is cheaper to look at every watch once.
+            if matches > 16 * WAITING_MAX {
+                return None;
+            }
+        }
+        Some(calls)
+    }
+}
+
+impl Driver {
+    /// How many watches wait for changes.
+    #[must_use]
+    pub fn watchers(&self) -> usize {
+        self.watches.waiting.len()
+    }
+
+    pub(super) fn watch(&mut self, call: CallId, who: Principal, watch: Watch, deadline: Moment) {
+        let user = who.account();
+        let refused = if watch.range.first().is_system() {
+            Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
+        } else if who == Principal::Machine {
+            // Its rights do not depend on the state, and a feed serves many users.
+            None
+        } else if self.watchers() >= WAITING_MAX || self.reads.shares.must_wait(&user, self.now) {
+            Some(Refused::Busy)
+        } else {
+            self.caught_up_store().is_none().then_some(Refused::Behind)
+        };
+        if let Some(refused) = refused {
+            return self.answer_watch(call, WatchReply::Refused(refused));
+        }
+        // An empty answer must arrive before the caller's timeout.
+        let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
+        // It pays for searching the past. Later changes cost it little.
+        let cost = |driver: &Self| driver.store.as_ref().map_or(0, Store::cost);
+        let (cost_before, pays) = (cost(self), who != Principal::Machine);
+        self.answer_or_wait(call, Watcher { who, watch, deadline, checked_at: None });
+        if pays {
+            self.reads.shares.charge(&user, cost(self) - cost_before, self.now);
+        }
+    }
+
+    fn answer_watch(&mut self, call: CallId, reply: WatchReply) {
+        self.answer(call, Response::Kv(KvResponse::Watch(reply)));
+    }
+
+    fn answer_or_wait(&mut self, call: CallId, mut watcher: Watcher) {
+        match self.changes(&mut watcher) {
+            Ok(Some(reply)) => self.answer_watch(call, reply),
+            Ok(None) => self.watches.insert(call, watcher),
+            Err(refused) => self.answer_watch(call, WatchReply::Refused(refused)),
+        }
+    }
+
+    /// The reply to a watch, if there is anything new for it. Advances its position.
+    fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
+        let store = self.store.as_ref().ok_or(Refused::Damaged)?;
+        let wants_any_revision = watcher.wants_any_revision();
+        let Watcher { who, watch, checked_at, .. } = watcher;
+        let has_waited = checked_at.is_some();
+        let access_changed = store.access_changed();
+        let may_have_ended =
+            |at: Revision| at < access_changed && !mutant::is_on(Mutant::WatchWithoutRights);
+        if checked_at.is_none_or(may_have_ended) {
+            store.authorize(who, Action::Read(&watch.range))?;
+            *checked_at = Some(store.revision());
+        }
+        // Nothing is new, or the client has seen a newer revision on another node.
+        if store.revision() <= watch.after.revision {
+            return Ok(None);
+        }
+        if store.is_busy() {
+            return Err(Refused::Busy);
+        }
+        let changes = match watch.eager || has_waited {
+            true => store.unfreed_changes_after(watch.after, &watch.range, self.part_bytes),
+            false => store.changes_after(watch.after, &watch.range, self.part_bytes),
+        };
+        if store.is_damaged() {
+            return Err(Refused::Damaged);
+        }
+        let (mut changes, up_to) = match changes {
+            Ok(found) => found,
+            Err(oldest) => return Ok(Some(WatchReply::Compacted { oldest })),
+        };
+        watch.after = up_to;
+        if !watch.previous {
+            changes.iter_mut().for_each(|change| change.previous = None);
+        }
+        // A long search ends early. Then the watcher continues from there.
+        let is_due = !changes.is_empty() || wants_any_revision || store.revision() > up_to.revision;
+        Ok(is_due.then_some(WatchReply::Changes { changes, up_to, access_changed }))
+    }
+
+    /// Our state has applied more, or was replaced.
+    pub(super) fn wake_watchers(&mut self) {
+        let watches = &mut self.watches;
+        if !watches.waiting.is_empty() {
+            let concerned = self.store.as_ref().and_then(|store| watches.concerned(store));
+            for call in concerned.unwrap_or_else(|| watches.waiting.keys().copied().collect()) {
+                let watcher = self.watches.remove(call);
+                self.answer_or_wait(call, watcher);
+            }
+        }
+        self.watches.revision = self.store.as_ref().map_or(Revision(0), Store::revision);
+    }
+
+    /// Answers idle watches with their position, and lets the store free what watchers have had time to fetch.
+    pub(super) fn expire_watches(&mut self) {
+        if self.watchers() > 0 && self.is_behind() {
+            while let Some(&(_, call)) = self.watches.deadlines.first() {
+                self.watches.remove(call);
+                self.answer_watch(call, WatchReply::Refused(Refused::Behind));
+            }
+        }
+        let Some(store) = &mut self.store else { return };
+        let watches = &mut self.watches;
+        if self.now >= watches.sample.0 + KEEP_CHANGES {
+            watches.kept_after = watches.sample.1;
+            watches.sample = (self.now, store.revision());
+        }
+        store.keep_for_watchers(watches.kept_after);
+        let access_changed = store.access_changed();
+        while let Some(&(deadline, call)) = self.watches.deadlines.first()
+            && self.now >= deadline
+        {
+            let (changes, up_to) = (Vec::new(), self.watches.remove(call).watch.after);
+            self.answer_watch(call, WatchReply::Changes { changes, up_to, access_changed });
+        }
+    }
+}

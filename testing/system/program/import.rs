@@ -1,0 +1,332 @@
+//! `quorate import --from-etcd`, from a real etcd. Skipped without it (`apt-get install etcd-server etcd-client`).
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+use std::process::{Child, Command, Output, Stdio};
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use serde_json::{Value as Json, json};
+
+use crate::common::{free_pair, stderr, stdout, wait_until};
+use crate::fleet::Fleet;
+
+/// `etcdctl`, with the options that reach one server.
+#[derive(Clone)]
+struct Etcdctl(Vec<String>);
+
+impl Etcdctl {
+    fn run(&self, args: &[impl AsRef<OsStr>], input: &[u8]) -> Output {
+        let mut command = Command::new("etcdctl");
+        command.args(&self.0).arg("--command-timeout=60s").args(args);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = command.spawn().unwrap();
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        child.wait_with_output().unwrap()
+    }
+
+    /// Runs a line that must succeed, and returns its output.
+    #[track_caller]
+    fn ok(&self, line: &str) -> String {
+        let output = self.run(&line.split(' ').collect::<Vec<_>>(), b"");
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+        stdout(&output)
+    }
+
+    fn put(&self, key: &[u8], value: &[u8]) {
+        let output = self.run(&[OsStr::new("put"), OsStr::from_bytes(key)], value);
+        assert!(output.status.success(), "{}", stderr(&output));
+    }
+
+    /// Writes `count` keys with a prefix, each with a value of its own.
+    fn fill(&self, prefix: &str, count: usize, value_bytes: usize) {
+        let puts = (0..count).map(|at| format!("put {prefix}{at:05} {at:0value_bytes$}\n"));
+        let output = self.run(&["txn"], format!("\n{}\n\n", puts.collect::<String>()).as_bytes());
+        assert!(output.status.success(), "{}", stderr(&output));
+    }
+
+    /// Returns the id of a new lease.
+    fn grant(&self, seconds: u32) -> String {
+        self.ok(&format!("lease grant {seconds}")).split(' ').nth(1).unwrap().to_owned()
+    }
+
+    /// All keys and values.
+    fn contents(&self) -> Vec<u8> {
+        let output = self.run(&["get", "", "--prefix"], b"");
+        assert!(output.status.success(), "{}", stderr(&output));
+        output.stdout
+    }
+}
+
+/// An etcd, and an empty cluster of one machine.
+struct Move {
+    etcd: Child,
+    /// Of etcd.
+    address: String,
+    old: Etcdctl,
+    new: Etcdctl,
+    fleet: Fleet,
+}
+
+impl Move {
+    fn start() -> Option<Self> {
+        Self::start_with(false)
+    }
+
+    fn start_with(has_tls: bool) -> Option<Self> {
+        let is_there = |program| Command::new(program).arg("--help").output().is_ok();
+        if !is_there("etcd") || !is_there("etcdctl") {
+            crate::skip::skip(
+                "etcd or etcdctl is missing (apt-get install etcd-server etcd-client)",
+            );
+            return None;
+        }
+        let mut fleet = Fleet::new(1);
+        let [address, peer, new] = [(); 3].map(|()| format!("127.0.0.1:{}", free_pair()));
+        fleet.start(0, 1, &["--etcd", &new]);
+        let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
+        let mut line = format!(
+            "--listen-client-urls {url} --advertise-client-urls {url} --listen-peer-urls http://{peer} \
+             --max-txn-ops 5000 --bcrypt-cost 4 --heartbeat-interval 10 --election-timeout 100"
+        );
+        let mut old = vec![format!("--endpoints={url}")];
+        if has_tls {
+            write_certificates(fleet.dir());
+            line += " --cert-file server.pem --key-file server.key --client-cert-auth \
+                     --trusted-ca-file ca.pem";
+            let files = [("cacert", "ca.pem"), ("cert", "client.pem"), ("key", "client.key")];
+            old.extend(
+                files.map(|(flag, file)| format!("--{flag}={}/{file}", fleet.dir().display())),
+            );
+        }
+        let mut etcd = Command::new("etcd");
+        etcd.args(line.split(' ')).current_dir(fleet.dir());
+        let etcd = etcd.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let (old, new) = (Etcdctl(old), Etcdctl(vec![format!("--endpoints={new}")]));
+        let both = Self { etcd, address, old, new, fleet };
+        wait_until("etcd listens", || TcpStream::connect(&both.address).is_ok());
+        wait_until("etcd serves", || both.old.run(&["get", "k"], b"").status.success());
+        both.fleet.wait_whole(1);
+        Some(both)
+    }
+
+    fn import(&self, more: &[&str]) -> Output {
+        self.fleet.run(&[&["import", "--from-etcd", &self.address], more].concat())
+    }
+
+    /// Imports through a proxy, which runs `meanwhile` once etcd has sent 50 kB.
+    fn import_while(&self, meanwhile: impl FnOnce(&Etcdctl) + Send + 'static) -> Output {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let proxy = listener.local_addr().unwrap().to_string();
+        let (etcd, old) = (TcpStream::connect(&self.address).unwrap(), self.old.clone());
+        std::thread::spawn(move || {
+            let (client, _) = listener.accept().unwrap();
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let _ = io::copy(&mut &client, &mut &etcd);
+                    let _ = etcd.shutdown(Shutdown::Both);
+                });
+                io::copy(&mut (&etcd).take(50_000), &mut &client).unwrap();
+                meanwhile(&old);
+                let _ = io::copy(&mut &etcd, &mut &client);
+            });
+        });
+        self.fleet.run(&["import", "--from-etcd", &proxy, "--json", "--timeout", "60s"])
+    }
+}
+
+impl Drop for Move {
+    fn drop(&mut self) {
+        let _ = self.etcd.kill();
+        let _ = self.etcd.wait();
+    }
+}
+
+/// Writes the authorities `ca` and `other`, and the certificates `server` and `client` of the first.
+fn write_certificates(dir: &Path) {
+    let params = |name: &str| {
+        let mut params = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params
+    };
+    let [issuer, _] = ["ca", "other"].map(|name| {
+        let (mut params, key) = (params(name), KeyPair::generate().unwrap());
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        fs::write(dir.join(format!("{name}.pem")), params.self_signed(&key).unwrap().pem())
+            .unwrap();
+        Issuer::new(params, key)
+    });
+    for name in ["server", "client"] {
+        let key = KeyPair::generate().unwrap();
+        let certificate = params(name).signed_by(&key, &issuer).unwrap();
+        fs::write(dir.join(format!("{name}.pem")), certificate.pem()).unwrap();
+        fs::write(dir.join(format!("{name}.key")), key.serialize_pem()).unwrap();
+    }
+}
+
+/// The result of an import with `--json` that must have succeeded.
+#[track_caller]
+fn result(output: &Output) -> Json {
+    assert!(output.status.success(), "{}", stderr(output));
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+#[track_caller]
+fn assert_ends(output: &Output, code: i32, texts: &[&str]) {
+    let said = stderr(output);
+    assert_eq!(output.status.code(), Some(code), "{said}");
+    assert!(texts.iter().all(|text| said.contains(text)), "{texts:?}: {said}");
+}
+
+#[test]
+fn all_keys_are_copied_or_those_of_a_prefix() {
+    let Some(both) = Move::start() else { return };
+    assert_eq!(result(&both.import(&["--json"]))["keys"], 0);
+    both.old.fill("app/", 1_200, 10);
+    both.old.put(b"app0", b"\0\xff\n");
+    both.old.put(b"\xff\x01", b"binary");
+    assert!(both.old.run(&["put", "empty", ""], b"").status.success());
+
+    let output = both.import(&["--prefix", "app/"]);
+    assert_ends(&output, 0, &["1200 keys as of etcd's revision 5", "new revisions"]);
+    assert_eq!(both.new.contents(), both.old.ok("get app/ --prefix").as_bytes());
+    assert_ends(&both.import(&[]), 3, &["has keys", "--merge"]);
+    assert_eq!(result(&both.import(&["--merge", "--json"]))["keys"], 1_203);
+    assert_eq!(both.new.contents(), both.old.contents());
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn large_values_after_small_ones_are_copied() {
+    let Some(both) = Move::start() else { return };
+    // The pages have grown when the large values begin, and those exceed what one response may have.
+    both.old.fill("a", 600, 10);
+    for at in 0..60 {
+        both.old.put(format!("b{at}").as_bytes(), &vec![at; 1_400_000]);
+    }
+    assert_eq!(result(&both.import(&["--json", "--timeout", "60s"]))["keys"], 660);
+    assert!(both.new.contents() == both.old.contents());
+}
+
+#[test]
+fn keys_keep_their_leases() {
+    let Some(both) = Move::start() else { return };
+    let (long, short) = (both.old.grant(3_600), both.old.grant(600));
+    both.old.ok(&format!("put event e --lease {long}"));
+    both.old.ok(&format!("put leader l --lease {short}"));
+    both.old.ok("put plain p");
+    assert_ends(&both.import(&[]), 0, &["2 of them have a lease", "the first in 600s"]);
+    // The leases exist now.
+    assert_eq!(result(&both.import(&["--merge", "--json"]))["leased"], 2);
+
+    for (lease, ttl, key) in [(&long, "TTL(3600s)", "[event]"), (&short, "TTL(600s)", "[leader]")] {
+        let said = both.new.ok(&format!("lease timetolive {lease} --keys"));
+        assert!(said.contains(ttl) && said.contains(key), "{said}");
+    }
+    both.new.ok(&format!("lease keep-alive --once {short}"));
+    both.new.ok(&format!("lease revoke {short}"));
+    assert_eq!(both.new.contents(), b"event\ne\nplain\np\n");
+}
+
+#[test]
+fn changes_during_the_import_are_not_copied_but_an_ended_lease_takes_its_keys() {
+    let Some(both) = Move::start() else { return };
+    both.old.fill("k", 40, 10_000);
+    let (before, lease) = (both.old.contents(), both.old.grant(600));
+    both.old.ok(&format!("put leader l --lease {lease}"));
+    let output = both.import_while(move |etcd| {
+        for line in ["put k00030 changed", "del k00031", "put z new"] {
+            etcd.ok(line);
+        }
+        etcd.ok(&format!("lease revoke {lease}"));
+    });
+    let found = result(&output);
+    assert_eq!(json!([found["keys"], found["expired"], found["etcd_revision"]]), json!([40, 1, 3]));
+    assert!(both.new.contents() == before);
+}
+
+#[test]
+fn a_compaction_during_the_import_leaves_the_cluster_empty() {
+    let Some(both) = Move::start() else { return };
+    both.old.fill("k", 40, 10_000);
+    let output = both.import_while(|etcd| {
+        etcd.ok("put z new");
+        etcd.ok("compact 3");
+    });
+    assert_ends(&output, 3, &["compacted revision 2", "run it again", "nothing was imported"]);
+    assert_eq!(both.new.contents(), b"");
+}
+
+#[test]
+fn refused_keys_are_named_and_left_out_only_on_request() {
+    let Some(both) = Move::start() else { return };
+    both.old.put(b"fine", b"1");
+    both.old.put(b"large", &[b'v'; 2_000]);
+    both.old.put(&[b'k'; 1_025], b"2");
+    both.old.put(b"\xff\xffours", b"3");
+    both.fleet.run_ok(&["settings", "set", "value_bytes_max", "1KiB"]);
+    let named = [r"\xff\xffours: ", "kkk...: ", "key_bytes_max", "large: ", "value_bytes_max"];
+    let output = both.import(&[]);
+    assert_ends(&output, 3, &[&named[..], &["refuses 3 of the keys", "--skip-refused"]].concat());
+    assert_eq!(both.new.contents(), b"");
+
+    both.fleet.run_ok(&["settings", "set", "key_bytes_max", "2KiB"]);
+    let output = both.import(&["--skip-refused", "--json"]);
+    assert_ends(&output, 0, &["large: ", "2 refused keys are left out"]);
+    let found = result(&output);
+    assert_eq!(json!([found["keys"], found["refused_keys"][0]["key"]]), json!([2, "large"]));
+}
+
+#[test]
+fn https_needs_the_right_certificates() {
+    let Some(both) = Move::start_with(true) else { return };
+    both.old.ok("put k v");
+    let client = ["--etcd-cert", "client.pem", "--etcd-key", "client.key"];
+    let trusting = |authority| both.import(&[&["--etcd-cacert", authority][..], &client].concat());
+    assert_ends(&both.import(&[]), 5, &["https"]);
+    assert_ends(&both.import(&["--etcd-cacert", "ca.pem"]), 5, &["--etcd-cert"]);
+    assert_ends(&trusting("other.pem"), 5, &["TLS failed", "--etcd-cacert"]);
+    assert_ends(&trusting("client.key"), 2, &["client.key has no certificate"]);
+    assert_ends(&trusting("ca.pem"), 0, &[]);
+    assert_eq!(both.new.contents(), b"k\nv\n");
+}
+
+#[test]
+fn a_user_logs_in_with_a_password_from_the_environment() {
+    let Some(both) = Move::start() else { return };
+    let lease = both.old.grant(600);
+    both.old.ok(&format!("put k v --lease {lease}"));
+    for line in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        both.old.ok(line);
+    }
+    let with_password = |password| {
+        let args = ["import", "--from-etcd", &both.address, "--etcd-user", "root"];
+        both.fleet.command(&args).env("QUORATE_ETCD_PASSWORD", password).output().unwrap()
+    };
+    assert_ends(&both.import(&[]), 3, &["--etcd-user"]);
+    assert_ends(&both.import(&["--etcd-user", "root"]), 2, &["set QUORATE_ETCD_PASSWORD"]);
+    assert_ends(&with_password("wrong"), 3, &["authentication failed"]);
+    assert_ends(&with_password("secret"), 0, &[]);
+    assert_eq!(both.new.contents(), b"k\nv\n");
+}
+
+#[test]
+fn what_is_not_an_etcd_gets_a_clear_error() {
+    let (mut fleet, http) = (Fleet::new(1), format!("127.0.0.1:{}", free_pair()));
+    fleet.start(0, 1, &["--http", &http]);
+    fleet.wait_whole(1);
+    let import = |args: &[&str]| fleet.run(&[&["import", "--from-etcd"], args].concat());
+    let closed = format!("http://127.0.0.1:{}", free_pair());
+    assert_ends(&import(&[&closed]), 5, &[&closed, "refused", "check the URL"]);
+    assert_ends(&import(&[&http]), 5, &["does not answer as etcd does", "404"]);
+    for args in [&["http://root:secret@db"][..], &["db", "--etcd-user", "root:secret"]] {
+        let output = import(args);
+        assert_ends(&output, 2, &["--etcd-user"]);
+        assert!(!stderr(&output).contains("secret"));
+    }
+    assert_ends(&import(&["db", "file"]), 2, &["cannot be used with"]);
+    assert_ends(&fleet.run(&["import", "file", "--prefix", "a"]), 2, &["cannot be used with"]);
+}

@@ -1,0 +1,94 @@
+//! The metrics that have the names of others: those of the process, and etcd's.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::time::SystemTime;
+
+use crate::common::{TIMEOUT, free_pair, wait_until};
+use crate::fleet::Fleet;
+
+/// The metrics at an address; empty if it does not listen yet.
+fn scrape(address: &str) -> String {
+    let Ok(mut stream) = TcpStream::connect(address) else { return String::new() };
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+fn value(text: &str, name: &str) -> Option<f64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
+}
+
+fn address() -> String {
+    format!("127.0.0.1:{}", free_pair())
+}
+
+#[test]
+fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
+    let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    let (mut fleet, http, etcd, before) = (Fleet::new(1), address(), address(), now());
+    fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
+    fleet.wait_whole(1);
+    for (port, has_etcd) in [(&http, false), (&etcd, true)] {
+        wait_until("it has worked", || {
+            value(&scrape(port), "process_cpu_seconds_total") > Some(0.0)
+        });
+        let text = scrape(port);
+        let process = |name: &str| value(&text, &format!("process_{name}")).unwrap();
+        // The time of the boot is in whole seconds.
+        assert!((before - 2.0..now() + 1.0).contains(&process("start_time_seconds")), "{text}");
+        assert!((1e6..process("virtual_memory_bytes")).contains(&process("resident_memory_bytes")));
+        assert!((5.0..process("max_fds")).contains(&process("open_fds")), "{text}");
+        assert_eq!(text.contains("\netcd_"), has_etcd, "{text}");
+    }
+}
+
+#[test]
+fn history_does_not_count_for_the_alerts_about_size() {
+    let (mut fleet, etcd) = (Fleet::new(1), address());
+    fleet.start(0, 1, &["--etcd", &etcd]);
+    fleet.wait_whole(1);
+    for _ in 0..10 {
+        fleet.run_ok(&["write", "k", &"v".repeat(100_000)]);
+    }
+    let text = scrape(&etcd);
+    let of = |name| value(&text, name).unwrap();
+    let size = of("etcd_mvcc_db_total_size_in_bytes");
+    assert!((1e5..2e5).contains(&size) && of("quorate_state_bytes") > 9e5, "{text}");
+    assert_eq!(of("etcd_mvcc_db_total_size_in_use_in_bytes"), size);
+    assert_eq!(of("etcd_server_quota_backend_bytes"), of("quorate_state_bytes_max"));
+    assert_eq!(of("etcd_debugging_mvcc_keys_total"), 1.0);
+    assert_eq!(of("etcd_server_proposals_failed_total"), 0.0);
+    assert!(of("etcd_disk_wal_fsync_duration_seconds_count") >= 10.0);
+    assert!(of("etcd_disk_backend_commit_duration_seconds_count") >= 10.0);
+    assert_eq!(of("etcd_server_id{server_id=\"1\"}"), 1.0);
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
+    let (mut fleet, ports) = (Fleet::new(3), [address(), address(), address()]);
+    for (machine, port) in ports.iter().enumerate() {
+        fleet.start(machine, 3, &["--etcd", port]);
+    }
+    fleet.wait_whole(3);
+    let of = |machine: usize, name: &str| {
+        value(&scrape(&ports[machine]), &format!("etcd_server_{name}")).unwrap()
+    };
+    let leader_of = |machines: &[usize]| {
+        let mut leaders = Vec::new();
+        wait_until("all follow one leader", || {
+            leaders = machines.iter().copied().filter(|it| of(*it, "is_leader") == 1.0).collect();
+            leaders.len() == 1 && machines.iter().all(|it| of(*it, "has_leader") == 1.0)
+        });
+        leaders[0]
+    };
+    let first = leader_of(&[0, 1, 2]);
+    let others = [(first + 1) % 3, (first + 2) % 3];
+    let changes = of(others[0], "leader_changes_seen_total");
+    fleet.kill(first);
+    let last = leader_of(&others);
+    wait_until("it is counted", || of(others[0], "leader_changes_seen_total") > changes);
+    fleet.kill(others[usize::from(others[0] == last)]);
+    wait_until("it has no leader", || of(last, "has_leader") + of(last, "is_leader") == 0.0);
+}
