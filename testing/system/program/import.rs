@@ -193,6 +193,8 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
     let output = both.import(&["--prefix", "app/"]);
     assert_ends(&output, 0, &["1200 keys as of etcd's revision 5", "new revisions"]);
     assert_eq!(both.new.contents(), both.old.ok("get app/ --prefix").as_bytes());
+    // A client that remembers a revision of etcd must read again.
+    assert_ends(&both.new.run(&["get", "app0", "--rev", "5"], b""), 1, &["compacted"]);
     assert_ends(&both.import(&[]), 3, &["has keys", "--merge"]);
     assert_eq!(result(&both.import(&["--merge", "--json"]))["keys"], 1_203);
     assert_eq!(both.new.contents(), both.old.contents());
