@@ -102,7 +102,7 @@
 //! | requests per second of a client connection | the setting `client_rate` | they are read later |
 //! | answers that a client, or all clients of a user, have not read | [`QUEUED_ANSWER_BYTES_MAX`](connection_limit::QUEUED_ANSWER_BYTES_MAX) | further long ones are replaced by an error |
 //! | a call | [`DEADLINE_MS_MAX`](wire::DEADLINE_MS_MAX) | it times out |
-//! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | it fails; the next one waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats |
+//! | a dial | [`DIAL_TIMEOUT_MS`](link::DIAL_TIMEOUT_MS) | it fails; the next one waits up to [`REDIAL_MS_MAX`](link::REDIAL_MS_MAX), or [`REDIAL_HEARTBEAT_MS_MAX`](link::REDIAL_HEARTBEAT_MS_MAX) for heartbeats and between servers |
 //!
 //! What is deliberately absent: retries, which only the caller can decide on, and rights, which only the store decides.
 //! The transport says who calls.

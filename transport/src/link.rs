@@ -51,7 +51,8 @@ pub const REDIAL_MS_MIN: u64 = 10;
 pub const REDIAL_MS_MAX: u64 = 500;
 
 /// The same for heartbeats. It is shorter than a heartbeat's timeout, so each heartbeat to a dead process dials anew
-/// and finds it dead.
+/// and finds it dead. Servers use it too: the leader must reach one that is back without its disk before that founds a
+/// cluster of its own.
 pub const REDIAL_HEARTBEAT_MS_MAX: u64 = 50;
 
 /// The longest timeout of a call.
@@ -331,9 +332,7 @@ impl<Req, Resp> WaitingCall<'_, Req, Resp> {
         }
         CallError::from(match &state.failed {
             // It proves nothing for this call, so it is included only as text.
-            Some(why @ ConnectError::NoListener { .. }) => ConnectError::Failed(format!(
-                "{why}; {address} was not dialed again within {after_ms} ms"
-            )),
+            Some(why @ ConnectError::NoListener { .. }) => ConnectError::Failed(why.to_string()),
             Some(why) => why.clone(),
             None => ConnectError::timed_out(&address, after_ms),
         })
@@ -360,7 +359,7 @@ async fn run<Req: Message, Resp: Message>(link: Weak<Shared<Req, Resp>>) {
     let mut failures = 0_u32;
     while let Some(shared) = poll_fn(|cx| poll_queue(&link, cx)).await {
         let redial_ms_max = match shared.service {
-            Service::Heartbeat => REDIAL_HEARTBEAT_MS_MAX,
+            Service::Heartbeat | Service::Seat => REDIAL_HEARTBEAT_MS_MAX,
             _ => REDIAL_MS_MAX,
         };
         let dialed = shared.dial().await;
