@@ -1,5 +1,5 @@
-//! Finds the cluster to connect to: `--server`, else the cluster of `quorate up` in this directory or a parent, else
-//! the default port on this machine.
+//! Finds the cluster to connect to: `--server` or `--context`, else the cluster of `quorate up` in this directory or a
+//! parent, else the current context, else the default port on this machine.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use rustix::process::getuid;
 use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
 use crate::common::exit::Failure;
 use crate::common::password::ask_password;
+use crate::context::Contexts;
 use crate::supervisor::{self, runtime::RuntimeFile};
 
 /// How long a command waits for the status of processes that do not answer.
@@ -60,7 +61,7 @@ impl Target {
                 _ => {
                     return Err(Failure::unavailable(format!(
                         "the cluster in {} is stopped; start it with `quorate up{}`, or name \
-                         another with --server ADDR",
+                         another with --server ADDR or --context NAME",
                         dir.display(),
                         supervisor::data_flag(dir)
                     )));
@@ -70,9 +71,21 @@ impl Target {
         Ok(Self { addresses, hint, credentials })
     }
 
-    /// As [`Target::find`], with the login of `--user`. May ask for the password.
+    /// As [`Target::find`], with the context and the login of `--user`. May ask for the password.
     pub(crate) fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
+        let mut connect = connect.clone();
+        let context = context_name(&connect)?;
+        if let Some(name) = &context {
+            let saved = Contexts::load()?;
+            let saved = saved.get(name)?;
+            connect.cluster.server.clone_from(&saved.server);
+            connect.cluster.secure.tls = connect.cluster.secure.tls.or_else(|| saved.tls.clone());
+            connect.user = connect.user.or_else(|| saved.user.clone());
+        }
         let mut target = Self::find(&connect.cluster, &data_dir())?;
+        if context.is_some() {
+            target.hint = "these addresses come from a context; see `quorate context list`";
+        }
         if let Some(user) = &connect.user {
             let password = ask_password(&format!("Password for {user}"), "QUORATE_PASSWORD")?;
             target.credentials.login = Some(Login::new(user.clone(), password));
@@ -102,6 +115,31 @@ impl Target {
     pub(crate) fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
         Ok(Client::connect_lazily(addresses, self.credentials.clone())?)
     }
+}
+
+/// The context to use, if any. Given addresses replace it entirely, so that its login never reaches another cluster.
+fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
+    let has_addresses = !connect.cluster.server.is_empty();
+    match &connect.context {
+        Some(name) if !has_addresses => Ok(Some(name.clone())),
+        Some(name) if std::env::var("QUORATE_CONTEXT").as_ref() != Ok(name) => {
+            Err(Failure::usage(format!(
+                "--context {name} names one cluster, and --server or QUORATE_SERVER another; leave \
+                 one out"
+            )))
+        }
+        // After `quorate up`, the next write must not go to production.
+        _ if has_addresses || local_cluster().is_some() => Ok(None),
+        _ => Ok(Contexts::load()?.current),
+    }
+}
+
+/// The directory of the cluster of `quorate up`, if there is one, running or stopped.
+pub(crate) fn local_cluster() -> Option<PathBuf> {
+    let dir = data_dir();
+    let is_absent =
+        matches!(RuntimeFile::read(&dir), Ok(None)) && supervisor::existing_nodes(&dir) == 0;
+    (!is_absent).then_some(dir)
 }
 
 /// The directory of a local `quorate up`: `QUORATE_DATA`, else [`nearest_dir`].

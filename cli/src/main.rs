@@ -6,11 +6,12 @@
 //! * `shell`: the same people at a prompt or in a script.
 //! * `admin`: operators.
 //! * `daemon`: service managers: a server, a node, or both.
-//! * `up`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
+//! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
 //!
 //! Below them, each using only those after it:
 //!
 //! * `connect`: finds the cluster to connect to.
+//! * `context`: saved connections.
 //! * `supervisor`: the processes and files of a cluster on this machine.
 //! * `common`: output, exit codes, logs, signals.
 //! * `args`: the command line.
@@ -22,54 +23,63 @@ mod shell;
 mod admin;
 mod daemon;
 mod up;
+mod demo;
 mod bench;
 mod trace;
 mod connect;
+mod context;
 mod supervisor;
 mod common;
 mod args;
 
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{CommandFactory, Parser};
+use clap::CommandFactory;
+use clap::error::ErrorKind;
 
 use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{Certs, Cli, Command, ConnectArgs, UpgradeCommand};
+use args::{Certs, Cli, Command, ConnectArgs, Format, UpgradeCommand, invocation};
 use common::exit::{Code, Failure};
 use common::process::block_on;
 use common::{logging, output};
 use data::{backup, lock};
 
 fn main() -> ExitCode {
-    let args = Cli::try_parse().unwrap_or_else(|mut error| {
-        if error.kind() == ErrorKind::InvalidUtf8 {
-            output::print_message(
-                "quorate: arguments must be UTF-8; read other values from standard input (-) or \
-                 from a file (@FILE)",
-            );
+    let words: Vec<_> = std::env::args_os().collect();
+    let (command, format) = match invocation::parse(&words) {
+        Ok(parsed) => parsed,
+        Err(error) if error.use_stderr() && invocation::asks_for_json(&words) => {
+            let text = error.to_string();
+            output::print_json_error(Code::Usage, text.trim_start_matches("error: ").trim_end());
+            return ExitCode::from(Code::Usage as u8);
         }
-        // In `write k -v`, clap takes -v for a flag.
-        if error.kind() == ErrorKind::MissingRequiredArgument
-            && error.to_string().contains("<KEY> <VALUE>\n")
-        {
-            let tip = "for a value that begins with a dash: @=-v".into();
-            error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip]));
+        Err(error) => {
+            if error.kind() == ErrorKind::InvalidUtf8 {
+                output::print_message(
+                    "quorate: arguments must be UTF-8; read other values from standard input (-) \
+                     or from a file (@FILE)",
+                );
+            }
+            error.exit()
         }
-        error.exit()
-    });
-    ExitCode::from(match run(args.command) {
+    };
+    ExitCode::from(match run(command) {
         Ok(code) => code as u8,
         Err(Failure::StdoutClosed) => Code::Done as u8,
-        Err(Failure::Error { why, status, .. }) => {
-            output::print_message(&format!("quorate: {why}"));
-            status
+        Err(Failure::Error { code, why, status }) => {
+            match (format, status) {
+                (Format::Text, _) => output::print_message(&format!("quorate: {why}")),
+                (Format::Json, None) => output::print_json_error(code, &why),
+                (Format::Json, Some(status)) => output::print_named_error("command", status, &why),
+            }
+            status.unwrap_or(code as u8)
         }
     })
 }
 
 fn run(command: Command) -> Result<Code, Failure> {
     match command {
+        Command::Demo => demo::demo(),
         Command::Up(args) => up::up(args),
         Command::Down { data } => {
             block_on(supervisor::control::down(&data.unwrap_or_else(connect::data_dir)))
@@ -89,6 +99,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             Ok(Code::Done)
         }
         Command::Doctor(args) => client(&args.connect.clone(), doctor::doctor(args)),
+        Command::Context(command) => context::context(command, connect::local_cluster().as_deref()),
         Command::Manual => {
             let mut page = Vec::new();
             clap_mangen::Man::new(Cli::command()).render(&mut page).map_err(Failure::usage)?;

@@ -5,7 +5,9 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 
 use quorate_protocol::record::Key;
-use quorate_trace_viewer::print::{Question, explain, merge, page, shiviz, slowest_requests};
+use quorate_trace_viewer::print::{
+    Question, explain, explain_with_background, merge, page, shiviz, slowest_requests,
+};
 use quorate_trace_viewer::{Limits, Trace, view};
 
 use crate::args::TraceCommand;
@@ -42,13 +44,16 @@ pub(crate) fn trace(args: &TraceCommand) -> Result<Code, Failure> {
                 Ok(count)
             })
         }
-        TraceCommand::Explain { dirs, key, request, .. } => {
+        TraceCommand::Explain { dirs, key, request, background, .. } => {
             let question = match (key, request) {
                 (Some(key), _) => Question::Key(shown_key(key)),
                 (None, Some(request)) => Question::Request(request.clone()),
                 (None, None) => Question::Elections,
             };
-            answer(dirs, |trace, lines| explain(trace, &question, lines))
+            answer(dirs, |trace, lines| match background {
+                true => explain_with_background(trace, &question, lines),
+                false => explain(trace, &question, lines),
+            })
         }
     }
 }

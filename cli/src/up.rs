@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_client::{Client, ClusterStatus};
 use rustix::process::Signal;
 
-use crate::args::{Control, LocalNode, Start, Tracing, Up};
+use crate::args::{Control, Start, Tracing, Up};
 use crate::common::address::ETCD_PORT;
 use crate::common::exit::{Code, Failure};
 use crate::common::logging;
@@ -32,11 +32,11 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) fn up(args: Up) -> Result<Code, Failure> {
     match args.control {
         None => return run(&args.start),
-        Some(Control::Restart(LocalNode { node, data })) => {
-            block_on(restart(&data.unwrap_or_else(data_dir), node))?;
+        Some(Control::Restart { node, cluster }) => {
+            block_on(restart(&cluster.data.unwrap_or_else(data_dir), node))?;
         }
-        Some(Control::Kill(LocalNode { node, data })) => {
-            block_on(kill(&data.unwrap_or_else(data_dir), node))?;
+        Some(Control::Kill { victim, cluster }) => {
+            block_on(kill(&cluster.data.unwrap_or_else(data_dir), victim))?;
         }
     }
     Ok(Code::Done)
@@ -192,6 +192,7 @@ fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
         ),
         false => format!("for etcd's clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
     });
+    print_message(&describe_dashboards(cluster, status));
     if args.detach {
         let flag = data_flag(&args.data);
         print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
@@ -200,10 +201,29 @@ fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
     }
 }
 
+/// Says where the dashboards are. The coordinator's comes last: that is the machine that people kill to see a failover.
+fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
+    let view = status.server.as_ref().ok().and_then(|(_, server)| server.active.as_ref());
+    let mut nodes: Vec<_> = cluster.runtime.nodes.iter().collect();
+    nodes.sort_by_key(|node| node.id == view.map(|view| view.coordinator));
+    let ports = nodes.iter().filter_map(|node| cluster.dashboards.get(&node.slot));
+    let ports: Vec<_> = ports.map(u16::to_string).collect();
+    match ports.as_slice() {
+        [] if cluster.runtime.trace.is_some() => {
+            "no dashboard with --trace: its polls would fill the trace".to_owned()
+        }
+        [] => format!("no dashboard: port {} and its alternatives are taken", quorate_web::PORT),
+        [port] => format!("dashboard: http://127.0.0.1:{port}/"),
+        [port, others @ ..] => {
+            format!("dashboard: http://127.0.0.1:{port}/ (other machines: {})", others.join(", "))
+        }
+    }
+}
+
 /// Runs the shell or the script, and reports child processes that end.
 async fn serve(cluster: &mut Cluster, session: &Session, signals: &mut Signals) -> Code {
     let interactive = shell::is_interactive();
-    let mut shell = pin!(shell::run_lines(session, shell::input(), interactive));
+    let mut shell = pin!(shell::run_lines(session, shell::input(session), interactive));
     let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
     loop {
         tokio::select! {

@@ -8,7 +8,7 @@ use crate::random::random;
 const WAIT_FIRST: Duration = Duration::from_millis(1);
 
 /// The longest wait. Short, because a failover takes tens of milliseconds once it has started, and
-/// twenty attempts a second are no load for a coordinator.
+/// twenty attempts a second are a negligible load for a coordinator.
 const WAIT_MAX: Duration = Duration::from_millis(50);
 
 /// The waits of one request.

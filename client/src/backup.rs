@@ -225,7 +225,7 @@ pub enum BadBackup {
     #[error("cannot be read: {0}")]
     Unreadable(#[from] io::Error),
     /// Not a backup, or one in a newer format.
-    #[error("is no backup that this release knows")]
+    #[error("is not a backup that this release can read")]
     Foreign,
     /// Lines were changed or lost.
     #[error(

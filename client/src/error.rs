@@ -113,7 +113,7 @@ pub enum ConnectError {
     #[error("{0} addresses were given; give from 1 to {ADDRESSES_MAX}, of servers or nodes")]
     AddressCount(usize),
     /// No process answered.
-    #[error("nobody answers: {why}")]
+    #[error("cannot reach the cluster: {why}")]
     Unavailable {
         /// Why each address failed.
         why: String,

@@ -217,7 +217,7 @@ impl Finder {
             (Some(ConnectError::Unavailable { why }), _) => why.clone(),
             (Some(refused), _) => refused.to_string(),
             (None, Some(target)) => {
-                format!("{} at {} coordinates and does not answer", target.node, target.address)
+                format!("the coordinator, {} at {}, does not answer", target.node, target.address)
             }
             (None, None) => "no coordinator is known at the moment".to_owned(),
         }

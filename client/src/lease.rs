@@ -86,7 +86,7 @@ impl Client {
         }
     }
 
-    /// Ends a lease now, and deletes its keys. It is no error if the lease has ended already.
+    /// Ends a lease now, and deletes its keys. It is not an error if the lease has ended already.
     pub async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
         let command = Command::Revoke { lease, granted_at: None };
         match self.command(command, ChangeOptions::default()).await {

@@ -56,7 +56,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The state takes {{ $value | humanizePercentage }} of its limit on {{ $labels.instance }}."
-          action: "`quorate status` says what fills it. Delete data, or raise the limit: state_bytes_max, or the memory of the smallest machine. At 100% writes are refused."
+          action: "`quorate status -v` says what fills it. Delete data, or raise the limit: state_bytes_max, or the memory of the smallest machine. At 100% writes are refused."
       - alert: QuorateDiskFills
         expr: quorate_disk_free_bytes < quorate_state_bytes + 2 ^ 30
         for: 10m

@@ -84,7 +84,7 @@ number!(
     ""
 );
 number!(
-    /// A lease id, chosen by the client. Zero is no lease.
+    /// A lease id, chosen by the client. Zero means no lease.
     LeaseId(u64),
     "l"
 );

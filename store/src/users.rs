@@ -282,7 +282,7 @@ const GRANT_BYTES_MAX: usize = 1 << 10;
 fn check_grant(grant: &Grant) -> Result<(), AccessError> {
     let first = grant.keys.first();
     if first.is_system() || !(grant.read || grant.write) {
-        return Err(invalid("a grant needs a right, and keys that are no system keys"));
+        return Err(invalid("a grant needs a right, and must not cover system keys"));
     }
     if grant.keys.bytes() > 2 * GRANT_BYTES_MAX {
         return Err(invalid(format!("a prefix has at most {GRANT_BYTES_MAX} bytes")));

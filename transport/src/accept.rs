@@ -174,7 +174,7 @@ impl Acceptor {
             hello::send_salt(stream, Status::NotRegistered, cluster).await?;
             return Err(AcceptError::new(
                 dialer,
-                "this node has not caught up, and knows no users yet",
+                "this node is still catching up, and cannot check passwords yet",
             ));
         };
         let salt = user.as_ref().and_then(|user| user.password).map_or(cluster, |it| it.salt);

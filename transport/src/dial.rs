@@ -141,7 +141,7 @@ impl ConnectError {
 
     fn busy(address: &str) -> Self {
         Self::Failed(format!(
-            "{address} has all the connections it can take; try again, or close some"
+            "{address} has reached its connection limit; try again, or close some"
         ))
     }
 

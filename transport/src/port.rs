@@ -47,7 +47,7 @@ pub(crate) const REVOKED: &str = "its certificate is revoked";
 pub struct AcceptError(String);
 
 impl AcceptError {
-    /// A failure that is no matter for the audit log, such as a port scan or a peer of another version.
+    /// A failure that does not belong in the audit log, such as a port scan or a peer of another version.
     pub(crate) fn new(dialer: SocketAddr, why: impl Display) -> Self {
         Self(format!("turned {dialer} away: {why}"))
     }

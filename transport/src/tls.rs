@@ -374,7 +374,7 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
 /// # Errors
 /// If it cannot be read, or is not of a machine or a user.
 pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
-    let why = "it is no certificate of a machine or a user".to_owned();
+    let why = "it is not a machine or user certificate".to_owned();
     certificates(path)?
         .first()
         .and_then(identify)
@@ -404,7 +404,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
                 "its certificate has expired; renew it with `quorate certs renew`"
             }
             CertificateError::UnknownIssuer | CertificateError::BadSignature => {
-                "its certificate is of another authority; both ends need the same ca.pem"
+                "its certificate is from another authority; both ends need the same ca.pem"
             }
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 "its certificate is not that of a machine"
@@ -416,7 +416,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
                 "our certificate has expired; renew it with `quorate certs renew`"
             }
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
-                "our certificate is of another authority; both ends need the same ca.pem"
+                "our certificate is from another authority; both ends need the same ca.pem"
             }
             _ => return Some(format!("the other end refused: {error}")),
         },

@@ -11,7 +11,9 @@ use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, ReadReply, WatchReply};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
-use quorate_protocol::rpc::replica::{Appended, Pulled, ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::replica::{
+    Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
+};
 
 impl Traced for KvRequest {
     fn rpc(&self) -> &'static str {
@@ -152,8 +154,13 @@ impl Traced for ReplicaResponse {
     fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
         match self {
             Self::Prepare(Ok(prepared)) => out.field("position", prepared.position),
-            Self::Append(Appended::Held { last, room, .. }) => {
+            Self::Append(Appended::Held { last, round, room }) => {
                 out.field("held", last);
+                if let Some(RoundReply { number, holds: Holds::State(state), .. }) = round {
+                    // Eight digits are enough to see which nodes agree.
+                    let digits = format_args!("{:08x}", state.0 >> 96);
+                    out.field("round", number).field("state", digits);
+                }
                 if *room { out } else { out.field("room", room) }
             }
             Self::Append(Appended::Gap { hint }) | Self::Pull(Pulled::Gap { hint }) => {

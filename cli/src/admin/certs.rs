@@ -42,7 +42,7 @@ fn new_key() -> Result<KeyPair, Failure> {
 pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
     if directory.join(AUTHORITY_KEY).exists() {
         return Err(Failure::usage(format!(
-            "{} has an authority already; name another directory with --authority",
+            "{} already has an authority; name another directory with --authority",
             directory.display()
         )));
     }

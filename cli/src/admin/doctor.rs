@@ -10,8 +10,8 @@ use quorate_protocol::rpc::kv::{NodeStatus, Refused};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::settings::Settings;
 
+use super::machine_table::WARN_DAYS;
 use super::recovery::REBUILD_STEPS;
-use super::status::WARN_DAYS;
 use super::upgrade;
 use crate::args::OperatorArgs;
 use crate::common::exit::{Code, Failure};
@@ -52,7 +52,7 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
     let outage = health.outage();
     if let Some(why) = &outage {
         let waits = health.server().and_then(|server| server.waiting_for.as_deref());
-        let waits = waits.map(|what| format!("the cluster waits for {what}"));
+        let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
         findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
     }
@@ -137,7 +137,7 @@ fn remedy_for_silence(health: &Health, node: &NodeReport) -> &'static str {
         return "start it";
     }
     match node.node {
-        None => "it is no machine of this cluster: take it out of --server",
+        None => "it is not part of this cluster: remove it from --server",
         Some(_) => {
             "start it (on one machine with `quorate up restart`); if it is gone for good, use `quorate \
              machine replace` or `quorate machine remove`"
@@ -184,10 +184,11 @@ fn servers(status: &ClusterStatus) -> Finding {
     );
     match &status.server {
         Err(why @ ConnectError::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
+        Err(ConnectError::Unavailable { why }) => bad(format!("no server answers: {why}"), &start),
         Err(why) => bad(format!("no server answers: {why}"), &start),
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
-            bad(format!("none of the servers leads; they wait for {waiting}"), &start)
+            bad(format!("none of the servers leads; they are waiting for {waiting}"), &start)
         }
         Ok((_, server)) => {
             let silent = server.servers.iter().filter(|seat| !seat.votes);

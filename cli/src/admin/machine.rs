@@ -74,7 +74,7 @@ impl Parts {
     fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, Failure> {
         let unknown = |name: &dyn std::fmt::Display| {
             Failure::usage(format!(
-                "the cluster has no machine {name}; if it is removed already, leave it out"
+                "the cluster has no machine {name}; `quorate status` lists their names and addresses"
             ))
         };
         let node_address = match machine {
@@ -222,8 +222,10 @@ impl Registry {
 
     async fn replace(&self, old: Machine, new: String) -> Result<(), Failure> {
         let old = match old {
-            // It may be replaced already, if the command is repeated.
-            Machine::Address(address) => address,
+            // Either port names the machine. If the command is repeated, it may have neither any more.
+            Machine::Address(address) => {
+                self.status().await?.seat_beside(&address).unwrap_or(address)
+            }
             Machine::Node(node) => {
                 Parts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
                     Failure::usage(format!("{node} has no seat; use `quorate machine remove`"))
@@ -257,7 +259,7 @@ impl Registry {
         }
         if !health.can_do_without(parts.server.as_deref(), node) {
             return Err(Failure::refused(format!(
-                "without {name} too few machines would be left to go on; see `quorate status`"
+                "without {name}, the cluster would stop serving; see `quorate status`"
             )));
         }
         if let Some(node) = node {

@@ -1,6 +1,7 @@
 //! The commands that an operator types.
 
 pub(crate) mod status;
+mod machine_table;
 pub(crate) mod doctor;
 pub(crate) mod settings;
 pub(crate) mod machine;

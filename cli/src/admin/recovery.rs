@@ -35,7 +35,7 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
     if server.active.is_none() && !waits {
         return Ok(Code::Done);
     }
-    confirm(yes, "Go on without the majority?")?;
+    confirm(yes, "Continue without the majority?")?;
     client.admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout).await?;
     print_message("done; `quorate status` shows which node the cluster continues with");
     Ok(Code::Done)

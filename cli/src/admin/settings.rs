@@ -1,27 +1,50 @@
 //! `quorate settings`: shows and changes the settings of a cluster.
 
-use crate::args::{self, Format, SettingsChange};
+use std::time::Duration;
+
+use quorate_client::Client;
+
+use crate::args::{self, Format, SettingsCommand};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, table};
 use crate::connect::Target;
 
-/// Shows the settings, after changing one if asked to.
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
-    let args::Settings { change, timeout, output, connect } = args;
+    let args::Settings { command, timeout, output, connect } = args;
     let client = Target::with_login(&connect)?.connect(timeout).await?;
-    let settings = match change {
-        None => client.settings(timeout).await?,
-        Some(SettingsChange::Set { name, value }) => {
-            client.set_setting(&name, &value, timeout).await?
+    perform(&client, command, timeout, output.format()).await?;
+    Ok(Code::Done)
+}
+
+/// Shows one setting, or all of them, after changing one if asked to.
+pub(crate) async fn perform(
+    client: &Client,
+    command: Option<SettingsCommand>,
+    timeout: Duration,
+    format: Format,
+) -> Result<(), Failure> {
+    let settings = match &command {
+        Some(SettingsCommand::Set { name, value }) => {
+            client.set_setting(name, value, timeout).await?
         }
+        _ => client.settings(timeout).await?,
     };
-    let all = settings.iter().map(|(name, value)| [name.to_owned(), value]);
-    print_data(match output.format() {
-        Format::Text => table(&all.collect::<Vec<_>>()),
+    let mut rows: Vec<_> = settings.iter().map(|(name, value)| [name.to_owned(), value]).collect();
+    let mut text = table(&rows);
+    if let Some(SettingsCommand::Get { name: wanted }) = command {
+        rows.retain(|[name, _]| *name == wanted);
+        let [[_, value]] = rows.as_slice() else {
+            return Err(Failure::usage(format!(
+                "there is no setting '{wanted}'; `quorate settings` lists them"
+            )));
+        };
+        text = format!("{value}\n");
+    }
+    print_data(match format {
+        Format::Text => text,
         Format::Json => {
-            let fields = all.map(|[name, value]| (name, value.into()));
+            let fields = rows.into_iter().map(|[name, value]| (name, value.into()));
             format!("{}\n", serde_json::Value::Object(fields.collect()))
         }
-    })?;
-    Ok(Code::Done)
+    })
 }

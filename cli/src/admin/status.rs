@@ -1,19 +1,20 @@
 //! `quorate status`: the state of the cluster, as reported by all processes that answer.
 //!
-//! It is printed in any case; the exit code says whether the cluster serves.
+//! It prints a summary and one line for each machine; `-v` adds the protocol's details. The exit code says whether the
+//! cluster serves.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::{Client, Health};
+use quorate_client::{Client, ConnectError, Health};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
-use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::view::View;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
+use super::machine_table::{self, Row};
 use super::upgrade;
 use crate::args::{Format, Status};
 use crate::common::exit::{Code, Failure};
@@ -23,16 +24,18 @@ use crate::connect::Target;
 /// How often `status --watch` refreshes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Warn about certificates that expire within this many days.
-pub(crate) const WARN_DAYS: u64 = 30;
-
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     let target = Target::with_login(&args.connect)?;
     let client = target.client_of(&target.addresses)?;
     let format = args.output.format();
     loop {
         let health = Health::take(&client, args.timeout).await;
-        print(&health, &costliest(&client, &health, args.timeout).await, format)?;
+        let costliest = costliest(&client, &health, args.timeout).await;
+        print(&health, &costliest, format)?;
+        if args.verbose && format == Format::Text && health.reached() {
+            let (cluster, state) = (cluster_details(&health), state_details(&health, &costliest));
+            print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
+        }
         let mut verdict = judge(&health);
         if !health.reached() {
             verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
@@ -74,7 +77,7 @@ pub(crate) async fn costliest(
     all.into_iter().filter(|cost| seen.insert(cost.user.clone())).take(COSTLIEST_MAX).collect()
 }
 
-/// Prints everything.
+/// Prints the summary as text, or everything as JSON.
 pub(crate) fn print(
     health: &Health,
     costliest: &[UserCost],
@@ -87,12 +90,12 @@ pub(crate) fn print(
             all["costliest"] = costliest.iter().map(cost).collect();
             format!("{all}\n")
         }
-        Format::Text => format!(
-            "{}{}\n{}",
-            head_text(health),
-            state_text(health, costliest),
-            nodes_text(health)
-        ),
+        // The error says it all.
+        Format::Text if !health.reached() => String::new(),
+        Format::Text => {
+            let machines = machine_table::rows(health);
+            format!("{}\n{}", summary(health, &machines), machine_table::text(&machines))
+        }
     })
 }
 
@@ -116,12 +119,41 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
     Err(failure.hint("`quorate doctor` says what to do"))
 }
 
-fn head_text(health: &Health) -> String {
-    let mut lines = Vec::new();
-    lines.extend(health.found.cluster.map(|cluster| format!("cluster {cluster}")));
-    lines.push(format!("size    {}", health.tolerance()));
+/// Whether the cluster serves, and what needs attention.
+fn summary(health: &Health, machines: &[Row]) -> String {
+    let down = machines.iter().filter(|machine| machine.is_down()).count();
+    let verdict = match (health.outage(), down) {
+        (Some(why), _) => format!("NOT SERVING: {why}"),
+        (None, 0) => "serving".to_owned(),
+        (None, 1) => "serving, but 1 machine is down".to_owned(),
+        (None, _) => format!("serving, but {down} machines are down"),
+    };
+    let mut lines = vec![format!("status  {verdict}"), format!("size    {}", health.tolerance())];
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
     lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
+    match &health.found.server {
+        Ok((_, server)) => {
+            lines.extend(server.waiting_for.as_ref().map(|what| format!("waiting for {what}")));
+        }
+        Err(why) => lines.push(no_server(why)),
+    }
+    lines.extend(
+        upgrade::unfinished(health).map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
+    );
+    lines.join("\n") + "\n"
+}
+
+fn no_server(why: &ConnectError) -> String {
+    match why {
+        ConnectError::Unavailable { why } => format!("server  none answers: {why}"),
+        other => format!("server  {other}"),
+    }
+}
+
+/// The servers and the view.
+fn cluster_details(health: &Health) -> String {
+    let mut lines = Vec::new();
+    lines.extend(health.found.cluster.map(|cluster| format!("cluster {cluster}")));
     lines.push(match &health.found.server {
         Ok((address, server)) => {
             let others = server.servers.iter().filter(|seat| seat.address != server.address);
@@ -133,7 +165,7 @@ fn head_text(health: &Health) -> String {
             let leads = if server.servers.len() > 1 && server.leads { " (leads)" } else { "" };
             format!("server  {address}{leads}{}", others.collect::<String>())
         }
-        Err(why) => format!("server  {why}"),
+        Err(why) => no_server(why),
     });
     lines.push(match &health.view {
         Some(View { epoch, coordinator, members, .. }) => {
@@ -149,13 +181,12 @@ fn head_text(health: &Health) -> String {
             let who = names(&server.reporters);
             lines.push(format!("reports {who} cannot hear the coordinator"));
         }
-        lines.extend(server.waiting_for.as_ref().map(|what| format!("waiting {what}")));
     }
     lines.join("\n") + "\n"
 }
 
 /// What fills the state, and who may use it.
-fn state_text(health: &Health, costliest: &[UserCost]) -> String {
+fn state_details(health: &Health, costliest: &[UserCost]) -> String {
     let Some(state) = health.newest_state() else { return String::new() };
     let parts = state.memory.parts().map(|(name, bytes)| format!("{name} {}", size(bytes)));
     let mut lines = vec![
@@ -169,9 +200,6 @@ fn state_text(health: &Health, costliest: &[UserCost]) -> String {
         });
         lines.push(format!("costly  {}", users.collect::<Vec<_>>().join(", ")));
     }
-    lines.extend(
-        upgrade::unfinished(health).map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
-    );
     lines.join("\n") + "\n"
 }
 
@@ -183,12 +211,13 @@ fn size(bytes: u64) -> String {
     }
 }
 
-fn nodes_text(health: &Health) -> String {
+/// Each node with its own address, and its position in the log.
+fn node_details(health: &Health) -> String {
     if health.found.nodes.is_empty() {
         return "no nodes are known\n".to_owned();
     }
     let head =
-        ["node", "role", "address", "pid", "position", "applied", "lag", "heard ms", "notes"];
+        ["node", "role", "address", "pid", "position", "applied", "lag", "heard ms", "error"];
     let mut rows = vec![head.map(str::to_owned).to_vec()];
     for (node, json) in health.found.nodes.iter().zip(health.nodes_json()) {
         let mut row = vec![node.node.map_or_else(|| "-".to_owned(), |id| id.to_string())];
@@ -198,29 +227,10 @@ fn nodes_text(health: &Health) -> String {
             Json::String(text) => text.clone(),
             number => number.to_string(),
         }));
-        row.push(notes(node.status.as_ref().ok()).join("; "));
+        row.push(node.status.as_ref().err().cloned().unwrap_or_default());
         rows.push(row);
     }
     table(&rows)
-}
-
-/// What an operator should know about a node.
-fn notes(status: Option<&NodeStatus>) -> Vec<String> {
-    let Some(status) = status else { return vec!["does not answer".to_owned()] };
-    let mut notes = Vec::new();
-    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
-        notes.push(format!("certificate expires in {days} days: `quorate certs renew`"));
-    }
-    if status.lost_data {
-        notes.push("marked: lost acknowledged data".to_owned());
-    }
-    if status.needs_copy && status.node.is_some() {
-        notes.push("its state is being copied".to_owned());
-    }
-    if !status.suspects.is_empty() {
-        notes.push(format!("suspects {}", names(&status.suspects)));
-    }
-    notes
 }
 
 fn names(nodes: &[NodeId]) -> String {
@@ -229,7 +239,7 @@ fn names(nodes: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{ClusterStatus, ConnectError};
+    use quorate_client::ClusterStatus;
     use quorate_protocol::ids::{Epoch, Incarnation};
     use quorate_protocol::rpc::registry::ServerStatus;
 
@@ -258,14 +268,16 @@ mod tests {
             proposed: Some(view(4)),
             ..ServerStatus::default()
         }));
-        assert!(head_text(&health).contains("epoch 4 under n1, not active yet"));
-        assert!(nodes_text(&health).contains("does not answer"));
+        assert!(cluster_details(&health).contains("epoch 4 under n1, not active yet"));
+        let summary = summary(&health, &machine_table::rows(&health));
+        assert!(summary.starts_with("status  NOT SERVING: the coordinator, n1, does not answer\n"));
+        assert!(!summary.contains("epoch"), "{summary}");
         assert!(check_serves(&health).unwrap_err().is(Code::Unavailable));
     }
 
     #[test]
     fn a_silent_server_is_shown_with_the_reason() {
         let health = health_of(Err(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
-        assert!(head_text(&health).contains("server  nobody answers: nobody listens"));
+        assert!(summary(&health, &[]).contains("server  none answers: nobody listens"));
     }
 }

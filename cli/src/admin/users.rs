@@ -67,6 +67,10 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
 pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let users = Users::connect(args).await?;
     let changed = match command {
+        RoleCommand::List => {
+            print_data(list(&[], &users.client.roles(users.read_options()).await?))?;
+            Ok(())
+        }
         RoleCommand::Remove { role } => users.change(vec![AccessChange::RemoveRole { role }]).await,
         RoleCommand::Allow { role, prefix, read: read_only, write: write_only } => {
             let keys = Range::prefix(&prefix.into());
@@ -145,9 +149,8 @@ impl Users {
         let add = AccessChange::AddUser { user: user.clone(), password };
         match self.change(with_switch(add)).await {
             Err(Error::Failed(CommandError::Access(AccessError::UserExists(user)))) => {
-                let note = format!(
-                    "user {user} was there already; logins with its old password have ended"
-                );
+                let note =
+                    format!("user {user} already existed; logins with its old password have ended");
                 self.change(with_switch(AccessChange::SetPassword { user, password })).await?;
                 print_message(&note);
             }

@@ -132,6 +132,8 @@ pub(crate) enum RoleCommand {
         /// The role
         role: Name,
     },
+    /// Show all roles, and what they allow
+    List,
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]

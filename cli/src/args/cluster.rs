@@ -95,7 +95,7 @@ pub(crate) enum MachineCommand {
     /// A running one hands over its roles and then ends; a witness runs until it is stopped. To add it again
     /// later, empty its data directory. Its certificate is revoked, unless it is a witness or another machine uses it.
     Remove {
-        /// Their addresses, or the numbers of their nodes as `quorate status` shows them
+        /// Their names, numbers or addresses as `quorate status` shows them, such as n2, 2 or 10.0.0.2
         #[arg(value_name = "MACHINE", required = true, value_parser = parse_machine)]
         machines: Vec<Machine>,
     },
@@ -103,7 +103,7 @@ pub(crate) enum MachineCommand {
     ///
     /// The new one must keep data if the old one did. For a witness in its place, use `remove` and `add`.
     Replace {
-        /// The address of the lost machine, or the number of its node as `quorate status` shows it
+        /// The name, number or address of the lost machine, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
         old: Machine,
         /// The address of its replacement
@@ -111,7 +111,7 @@ pub(crate) enum MachineCommand {
     },
     /// Prepare a machine for a planned stop, if the others can do without it
     Drain {
-        /// Its address, or the number of its node as `quorate status` shows it
+        /// Its name, number or address as `quorate status` shows it, such as n2, 2 or 10.0.0.2
         #[arg(value_parser = parse_machine)]
         machine: Machine,
     },
@@ -123,6 +123,30 @@ pub(crate) enum Machine {
     Node(NodeId),
     /// The address of its server, or of its node.
     Address(String),
+}
+
+/// The machine that `quorate up kill` kills.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Victim {
+    Node(NodeId),
+    Coordinator,
+}
+
+impl From<NodeId> for Victim {
+    fn from(node: NodeId) -> Self {
+        Self::Node(node)
+    }
+}
+
+impl std::str::FromStr for Victim {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "coordinator" => Ok(Self::Coordinator),
+            _ => parse_node(text).map(Self::from).map_err(|why| format!("{why}, or `coordinator`")),
+        }
+    }
 }
 
 fn parse_machine(text: &str) -> Result<Machine, String> {

@@ -26,15 +26,18 @@ pub(crate) enum Data {
     #[command(aliases = ["del", "rm"])]
     Delete(Delete),
     /// List keys and their values, in key order
-    #[command(alias = "ls")]
     List(List),
-    /// Print the past changes of a key: the revision, when, by whom, and what
-    History(KeyArgs),
+    /// Show one level of the tree of keys, with `/` as the separator
+    Ls(Ls),
+    /// Print the past changes of a key or a prefix: the revision, when, by whom, and what
+    History(History),
     /// Read and change several keys atomically, under conditions
     Txn(Txn),
     /// Add to a counter, and print the result
     #[command(alias = "incr")]
     Add(Add),
+    /// Delete an existing key after some time
+    Expire(Expire),
     /// Print the time until a key expires
     Ttl(KeyArgs),
     /// Stop a key from expiring
@@ -73,7 +76,9 @@ impl Data {
             | Self::Write(Write { common, .. })
             | Self::Delete(Delete { common, .. })
             | Self::List(List { common, .. })
-            | Self::History(KeyArgs { common, .. })
+            | Self::Ls(Ls { common, .. })
+            | Self::History(History { common, .. })
+            | Self::Expire(Expire { common, .. })
             | Self::Txn(Txn { common, .. })
             | Self::Add(Add { common, .. })
             | Self::Ttl(KeyArgs { common, .. })
@@ -92,6 +97,7 @@ impl Data {
         match self {
             Self::Read(Read { consistency, .. })
             | Self::List(List { consistency, .. })
+            | Self::Ls(Ls { consistency, .. })
             | Self::Backup(Backup { consistency, .. })
             | Self::Export(Backup { consistency, .. }) => Some(consistency),
             _ => None,
@@ -165,6 +171,10 @@ pub(crate) struct Delete {
     #[arg(long, value_name = "REVISION", value_parser = parse_revision)]
     #[arg(conflicts_with_all = ["prefix", "all"])]
     pub(crate) if_revision: Option<u64>,
+    /// Only if the key has this value; `-`, `@FILE` and `@=TEXT` work as in `write`
+    #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
+    #[arg(conflicts_with_all = ["prefix", "all"])]
+    pub(crate) if_value: Option<String>,
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
@@ -215,6 +225,44 @@ pub(crate) struct List {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Ls {
+    /// The directory, such as services/web [default: the top level]
+    pub(crate) directory: Option<String>,
+    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) at: Option<At>,
+    #[command(flatten)]
+    pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct History {
+    /// The key. In bash, `$'a\nb'` is one with a newline
+    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
+    pub(crate) key: Option<String>,
+    /// All keys with this prefix, as far back as the history is kept
+    #[arg(long)]
+    pub(crate) prefix: Option<String>,
+    #[command(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Expire {
+    /// The key. In bash, `$'a\nb'` is one with a newline
+    pub(crate) key: String,
+    /// Its new time to live, such as 30s or 5m
+    #[arg(value_name = "TIME", value_parser = parse_duration)]
+    pub(crate) ttl: Duration,
+    #[command(flatten)]
+    pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
     /// The key. In bash, `$'a\nb'` is one with a newline
     pub(crate) key: String,
@@ -241,8 +289,8 @@ or none:
   if money >= 10             a whole number; or >, <, <=
   if lamp revision = 12      or !=, <, >
   if lock absent             or exists
-  write lamp off
-  add money -10
+  write lamp off             or with --ttl 30s at the end
+  add money -10              or with --ttl 30s, which applies if the key is new
   delete lock                or delete --prefix locks/, or delete --all
   read lamp                  or list lamps/
   else                       what follows runs if a condition does not hold
@@ -271,6 +319,9 @@ pub(crate) struct Add {
     /// How much to add; may be negative
     #[arg(allow_negative_numbers = true, default_value = "1", value_parser = parse_number::<i64>)]
     pub(crate) number: i64,
+    /// If this creates the key, delete it after this time, such as 1m. An existing key keeps its expiry
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
@@ -291,9 +342,13 @@ pub(crate) struct Watch {
     /// Exit after this many changes. All changes of a transaction are shown, even if they exceed it
     #[arg(long, value_name = "N", value_parser = parse_number::<u64>)]
     pub(crate) limit: Option<u64>,
-    /// Run this with `sh -c` for each change, one after the other. QUORATE_KEY, QUORATE_CHANGE (write or
-    /// delete) and QUORATE_REVISION say what happened, standard input is the value. To go on later with --after, save
-    /// the revision before that one: a transaction changes several keys in one revision
+    /// Begin with the present state, as writes at the current revision. They do not count for --limit. --exec runs
+    /// once for them, even if there are no keys
+    #[arg(long, conflicts_with = "after")]
+    pub(crate) initial: bool,
+    /// Run this with `sh -c` once for each revision, one after the other. QUORATE_REVISION is the revision, and
+    /// QUORATE_CHANGES names a file with all its changes, as `watch` prints them. QUORATE_KEY and QUORATE_CHANGE (write
+    /// or delete) describe the last of them, and standard input is its value
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<String>,
     #[command(flatten)]

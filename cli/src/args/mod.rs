@@ -3,10 +3,14 @@
 //! Options can also be set by environment variables; the flag wins. `--yes` cannot: a forgotten variable would
 //! confirm every question. Neither can options that say what a command acts on: see `data`.
 
+pub(crate) mod invocation;
+mod help;
 mod data;
 mod at;
 mod cluster;
 mod access;
+mod context;
+mod bench;
 mod trace;
 
 use std::path::PathBuf;
@@ -18,7 +22,6 @@ use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::units::{self, TIMES};
-use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
 #[cfg(test)]
 pub(crate) use access::AuthorityDir;
@@ -26,39 +29,27 @@ pub(crate) use access::{
     AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserRole,
 };
 pub(crate) use at::At;
+pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
     Child, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs, Rebuild, Serve,
-    Server, TlsArgs, UpgradeCommand,
+    Server, TlsArgs, UpgradeCommand, Victim,
 };
+pub(crate) use context::ContextCommand;
 pub(crate) use data::{
-    Add, Backup, Data, Delete, Elect, FromEtcd, Holding, Keep, KeyArgs, LeaseTime, List, Lock,
-    Read, Register, Restore, Txn, Watch, Write, parse_delete_prefix,
+    Add, Backup, Common, Data, Delete, Elect, Expire, FromEtcd, History, Holding, Keep, KeyArgs,
+    LeaseTime, List, Lock, Ls, Read, Register, Restore, Txn, Watch, Write, parse_delete_prefix,
 };
+pub(crate) use help::with_shared_heading;
 pub(crate) use trace::TraceCommand;
 
 /// The longest `sleep`: a day.
-pub(crate) const SLEEP_MS_MAX: u64 = 86_400_000;
+const SLEEP_MS_MAX: u64 = 86_400_000;
 
 /// The longest time to live of a key.
 const DURATION_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 
 /// The default directory of `quorate up`.
 pub(crate) const DATA_DEFAULT: &str = ".quorate";
-
-/// The following are limits of `quorate bench`. This one is also that of the setting `value_bytes_max`.
-const VALUE_BYTES_MAX: i64 = 15 << 20;
-
-const KEYS_MAX: i64 = 10_000_000;
-
-/// One connection has at most this many requests in flight.
-const CLIENTS_MAX: i64 = 4_096;
-
-/// Below the limit of a node, [`CLIENT_CONNECTIONS_MAX`], so that other clients can still connect.
-const CONNECTIONS_MAX: u32 = 500;
-const _: () = assert!((CONNECTIONS_MAX as usize) < CLIENT_CONNECTIONS_MAX);
-
-/// Requests per second.
-const RATE_MAX: i64 = 1_000_000;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \
 4 outcome unknown, 5 unavailable, 6 a condition does not hold, 7 (status) the store is full or no \
@@ -74,6 +65,11 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// See the design at work: a real cluster of four, told from its trace
+    ///
+    /// Shows an appointment, a write, a majority read, the repair of false data, an election and the removal of a
+    /// failed node. Then it stops the cluster, and leaves a timeline of the run in a new temporary directory.
+    Demo,
     /// Start a whole cluster on this machine, with a shell
     Up(Up),
     /// Stop a cluster that `quorate up` started
@@ -98,10 +94,10 @@ pub(crate) enum Command {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Do nothing for some milliseconds
+    /// Do nothing for a while
     Sleep {
-        /// How many milliseconds
-        #[arg(value_parser = value_parser!(u64).range(..=SLEEP_MS_MAX))]
+        /// How long, such as 500ms or 2s. A bare number is milliseconds
+        #[arg(value_name = "TIME", value_parser = parse_sleep)]
         ms: u64,
     },
     /// Read commands from the terminal, or lines from a pipe
@@ -140,6 +136,9 @@ pub(crate) enum Command {
     /// Check for common problems, and suggest remedies. Exits with 5 if the cluster does not serve, and with 7 if
     /// something else needs attention
     Doctor(OperatorArgs),
+    /// Save connections under a name, and choose the one that commands use
+    #[command(subcommand)]
+    Context(ContextCommand),
     /// Print the manual page
     Manual,
     /// Make and revoke certificates for machines and users
@@ -191,8 +190,8 @@ pub(crate) enum Command {
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ClusterArgs {
     /// Addresses of the servers; those of nodes also work for reads, writes and `status`
-    /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; if there is
-    /// none, 127.0.0.1:4747]
+    /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
+    /// current context; else 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
     #[arg(global = true)]
     pub(crate) server: Vec<String>,
@@ -208,6 +207,9 @@ pub(crate) struct ConnectArgs {
     /// Log in as this user. The password is taken from QUORATE_PASSWORD, or asked for
     #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true)]
     pub(crate) user: Option<String>,
+    /// Use this saved connection: see `quorate context`
+    #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
+    pub(crate) context: Option<String>,
     #[command(flatten)]
     pub(crate) tracing: Tracing,
 }
@@ -315,6 +317,9 @@ pub(crate) struct Run {
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
+    /// Also show the details: servers, epoch, memory, access control, and each node's position in the log
+    #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
+    pub(crate) verbose: bool,
     /// Show it again every second until interrupted
     #[arg(short, long, env = "QUORATE_WATCH", value_parser = FalseyValueParser::new())]
     pub(crate) watch: bool,
@@ -331,7 +336,7 @@ pub(crate) struct Status {
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
     #[command(subcommand)]
-    pub(crate) change: Option<SettingsChange>,
+    pub(crate) command: Option<SettingsCommand>,
     /// How long to try, such as 500ms, 10s or 1m
     #[arg(
         long,
@@ -349,7 +354,12 @@ pub(crate) struct Settings {
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SettingsChange {
+pub(crate) enum SettingsCommand {
+    /// Print the value of one setting
+    Get {
+        /// Its name, as `quorate settings` prints it
+        name: String,
+    },
     /// Change one setting while the cluster runs
     Set {
         /// Its name, as `quorate settings` prints it
@@ -404,96 +414,30 @@ pub(crate) const NODES_MAX: u32 = 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Control {
-    /// Start a machine again, killing it first if it runs. It then runs until `quorate down`, even if a
+    /// Start the machines that are down, or restart one. They then run until `quorate down`, even if a
     /// `quorate up` in the foreground is killed
-    Restart(LocalNode),
+    Restart {
+        /// The machine's name or number, such as n2 or 2. It is killed first if it runs [default: all that are down]
+        #[arg(value_name = "MACHINE", value_parser = parse_node)]
+        node: Option<NodeId>,
+        #[command(flatten)]
+        cluster: LocalCluster,
+    },
     /// Kill a machine, as with kill -9
-    Kill(LocalNode),
+    Kill {
+        /// `coordinator`, or the machine's name or number, such as n2 or 2
+        #[arg(value_name = "MACHINE")]
+        victim: Victim,
+        #[command(flatten)]
+        cluster: LocalCluster,
+    },
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct LocalNode {
-    /// The node's number, as `quorate status` shows it
-    #[arg(value_parser = parse_node)]
-    pub(crate) node: NodeId,
+pub(crate) struct LocalCluster {
     /// The directory of the cluster [default: .quorate, here or in a parent directory]
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-}
-
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Bench {
-    /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys
-    #[arg(long, env = "QUORATE_WORKLOAD", default_value = "write")]
-    pub(crate) workload: Workload,
-    /// Percentage of reads in `mixed` and `zipf` [default: 50]
-    #[arg(long, env = "QUORATE_READS", value_name = "PERCENT")]
-    #[arg(value_parser = value_parser!(u8).range(0..=100))]
-    pub(crate) reads: Option<u8>,
-    /// Size of each value, in bytes
-    #[arg(long, env = "QUORATE_VALUE_BYTES", value_name = "N", default_value = "256")]
-    #[arg(value_parser = value_parser!(u32).range(1..=VALUE_BYTES_MAX))]
-    pub(crate) value_bytes: u32,
-    /// Number of keys; all begin with `bench/`, and stay until `bench --clean`
-    #[arg(long, env = "QUORATE_KEYS", value_name = "N", default_value = "20000")]
-    #[arg(value_parser = value_parser!(u32).range(1..=KEYS_MAX))]
-    pub(crate) keys: u32,
-    /// Number of clients; each has one request in flight
-    #[arg(long, env = "QUORATE_CLIENTS", value_name = "N", default_value = "64")]
-    #[arg(value_parser = value_parser!(u32).range(1..=CLIENTS_MAX))]
-    pub(crate) clients: u32,
-    /// Number of connections that they share [default: one per client, at most 500]
-    #[arg(long, env = "QUORATE_CONNECTIONS", value_name = "N")]
-    #[arg(value_parser = value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
-    pub(crate) connections: Option<u32>,
-    #[command(flatten)]
-    pub(crate) consistency: Consistency,
-    /// How long to measure, such as 500ms, 10s or 1m
-    #[arg(long, env = "QUORATE_DURATION", value_name = "TIME", default_value = "10s")]
-    #[arg(value_parser = parse_timeout)]
-    pub(crate) duration: Duration,
-    /// How long to warm up before measuring; 0 skips it
-    #[arg(long, env = "QUORATE_WARMUP", value_name = "TIME", default_value = "1s")]
-    #[arg(value_parser = parse_wait)]
-    pub(crate) warmup: Duration,
-    /// Start this many requests per second, even if earlier ones are unanswered, and count latency from
-    /// the intended start [default: each client waits for its answer]
-    #[arg(long, env = "QUORATE_RATE", value_name = "N")]
-    #[arg(value_parser = value_parser!(u32).range(1..=RATE_MAX))]
-    pub(crate) rate: Option<u32>,
-    /// How long to try one request, such as 500ms, 10s or 1m
-    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
-    #[arg(value_parser = parse_timeout)]
-    pub(crate) timeout: Duration,
-    #[command(flatten)]
-    pub(crate) output: OutputArgs,
-    /// Only delete the keys of earlier runs
-    #[arg(long, env = "QUORATE_CLEAN", value_parser = FalseyValueParser::new())]
-    pub(crate) clean: bool,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Workload {
-    Write,
-    Read,
-    Mixed,
-    Zipf,
-}
-
-impl Bench {
-    pub(crate) fn reads_percent(&self) -> u8 {
-        match self.workload {
-            Workload::Write => 0,
-            Workload::Read => 100,
-            Workload::Mixed | Workload::Zipf => self.reads.unwrap_or(50),
-        }
-    }
-
-    pub(crate) fn connections(&self) -> u32 {
-        self.connections.unwrap_or(self.clients.min(CONNECTIONS_MAX))
-    }
 }
 
 /// Parses a node id: `2` or `n2`.
@@ -508,6 +452,15 @@ fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
 
 fn parse_revision(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "write a revision, such as 17".to_owned())
+}
+
+/// Parses the time of `sleep`, in milliseconds.
+pub(crate) fn parse_sleep(text: &str) -> Result<u64, String> {
+    match text.parse().ok().or_else(|| units::parse(text, TIMES)) {
+        None => Err("write a time such as 500ms or 2s".to_owned()),
+        Some(ms) if ms > SLEEP_MS_MAX => Err("at most 1d".to_owned()),
+        Some(ms) => Ok(ms),
+    }
 }
 
 /// Parses a timeout: as [`parse_duration`], but at most an hour.
@@ -526,7 +479,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `sleep` and `timeout` in a shell.
+/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `timeout` in a Unix shell.
 fn parse_wait(text: &str) -> Result<Duration, String> {
     let ms = units::parse(text, TIMES).or_else(|| units::parse(&format!("{text}s"), TIMES));
     match ms.map(Duration::from_millis) {
@@ -557,7 +510,7 @@ mod tests {
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
-                            etcd-cacert etcd-cert etcd-key etcd-user";
+                            etcd-cacert etcd-cert etcd-key etcd-user initial";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;
@@ -569,6 +522,14 @@ mod tests {
             command.get_subcommands().for_each(check);
         }
         check(&Cli::command());
+    }
+
+    #[test]
+    fn sleep_takes_a_unit_or_milliseconds() {
+        for (text, ms) in [("0", 0), ("250", 250), ("250ms", 250), ("1s", 1_000)] {
+            assert_eq!(parse_sleep(text), Ok(ms), "{text}");
+        }
+        assert!(parse_sleep("2d").is_err());
     }
 
     #[test]

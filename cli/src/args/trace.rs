@@ -68,5 +68,8 @@ pub(crate) enum TraceCommand {
         /// How coordinators came and went
         #[arg(long, env = "QUORATE_ELECTION", value_parser = FalseyValueParser::new())]
         election: bool,
+        /// List background traffic too, such as calls to servers that do not lead
+        #[arg(long, env = "QUORATE_BACKGROUND", value_parser = FalseyValueParser::new())]
+        background: bool,
     },
 }

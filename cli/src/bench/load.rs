@@ -211,7 +211,7 @@ mod tests {
 
     #[tokio::test]
     async fn every_due_request_is_started_once_and_times_do_not_drift() {
-        // A third of a millisecond is no whole number of nanoseconds.
+        // A third of a millisecond is not a whole number of nanoseconds.
         let run = paced("3000", "100ms");
         // After the end, all are overdue, and count from exactly when they were due.
         std::thread::sleep(Duration::from_millis(100));

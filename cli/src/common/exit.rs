@@ -34,8 +34,8 @@ pub(crate) enum Failure {
     Error {
         code: Code,
         why: String,
-        /// The exit status of this process. For a command run by `lock`, `elect` or `register`, that of the command.
-        status: u8,
+        /// The exit status of a command that `lock`, `elect` or `register` ran. It becomes that of this process.
+        status: Option<u8>,
     },
     /// The reader of standard output has had enough, as `head` does. That ends the process without a message.
     StdoutClosed,
@@ -43,8 +43,8 @@ pub(crate) enum Failure {
 
 impl Failure {
     pub(crate) fn new(code: Code, why: impl fmt::Display) -> Self {
-        assert_ne!(code, Code::Done, "success is no failure");
-        Self::Error { code, why: why.to_string(), status: code as u8 }
+        assert_ne!(code, Code::Done, "success is not a failure");
+        Self::Error { code, why: why.to_string(), status: None }
     }
 
     /// The user has to change the command line or a file.
@@ -73,13 +73,17 @@ impl Failure {
         let number = number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1);
         // As in a shell, 126 and 127 mean that it could not be started.
         let code = if matches!(number, 126 | 127) { Code::Usage } else { Code::Refused };
-        Self::Error { code, why: format!("the command ended with {status}"), status: number }
+        Self::Error { code, why: format!("the command ended with {status}"), status: Some(number) }
     }
 
     /// The command could not be started. A shell uses the same codes.
     pub(crate) fn cannot_run(program: &str, error: &std::io::Error) -> Self {
         let status = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
-        Self::Error { code: Code::Usage, why: format!("cannot run {program}: {error}"), status }
+        Self::Error {
+            code: Code::Usage,
+            why: format!("cannot run {program}: {error}"),
+            status: Some(status),
+        }
     }
 
     /// Whether this is an error with this code.

@@ -95,7 +95,36 @@ pub(crate) fn print_message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Replaces the progress line on the terminal. Prints nothing if standard error is no terminal.
+/// Prints an error as one line of JSON. It goes to standard error, because a command may have printed data before.
+pub(crate) fn print_json_error(code: Code, message: &str) {
+    let error = match code {
+        Code::Done => return,
+        Code::Missing => "missing",
+        Code::Usage => "usage",
+        Code::Refused => "refused",
+        Code::Unknown => "unknown",
+        Code::Unavailable => "unavailable",
+        Code::Unmet => "unmet",
+        Code::Degraded => "degraded",
+    };
+    print_named_error(error, code as u8, message);
+}
+
+/// The same for any name and exit status.
+pub(crate) fn print_named_error(error: &str, code: u8, message: &str) {
+    let json = serde_json::json!({ "error": error, "code": code, "message": message });
+    print_message(&json.to_string());
+}
+
+/// Prints an error on standard error, as text or as JSON.
+pub(crate) fn print_error(format: Format, code: Code, message: &str) {
+    match format {
+        Format::Text => print_message(message),
+        Format::Json => print_json_error(code, message),
+    }
+}
+
+/// Replaces the progress line on the terminal. Prints nothing if standard error is not a terminal.
 pub(crate) fn progress(text: &str) {
     let mut out = io::stderr().lock();
     if out.is_terminal() {

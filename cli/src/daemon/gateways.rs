@@ -22,16 +22,22 @@ pub(crate) fn open_endpoints(
         let listen = with_port(listen, quorate_web::PORT);
         // Only to refuse an unprotected address: the endpoint uses the certificates of the node.
         open_tls(secure, process, &listen)?;
-        let (listener, _) = self::listen(&listen, "--http")?;
-        print_message(&format!("the dashboard is at {listen}"));
-        let config = quorate_web::Config {
-            servers: node.servers.clone(),
-            node: node.own.address().to_owned(),
-            cluster: node.cluster.clone(),
-        };
-        spawn_thread("http", async move {
-            Ok(quorate_web::serve(TcpListener::from_std(listener)?, config).await?)
-        })?;
+        match self::listen(&listen, "--http") {
+            Ok((listener, _)) => {
+                print_message(&format!("the dashboard is at {listen}"));
+                let config = quorate_web::Config {
+                    servers: node.servers.clone(),
+                    node: node.own.address().to_owned(),
+                    cluster: node.cluster.clone(),
+                };
+                spawn_thread("http", async move {
+                    Ok(quorate_web::serve(TcpListener::from_std(listener)?, config).await?)
+                })?;
+            }
+            // `quorate up` offers it only if the port is free.
+            Err(failure) if process.child.announce => print_message(&failure.to_string()),
+            Err(failure) => return Err(failure),
+        }
     }
     if let Some(listen) = &args.etcd {
         let listen = with_port(listen, ETCD_PORT);

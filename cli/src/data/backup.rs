@@ -179,7 +179,7 @@ fn bad(file: &Path, why: &BadBackup) -> Failure {
 pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let (opened, file) = open(path)?;
     let Source::Backup(mut reader) = Source::new(&opened, file)? else {
-        let why = format!("{} is no backup, so it has no checksum to verify", file.display());
+        let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
         return Err(Failure::usage(why));
     };
     while reader.next_key().map_err(|why| bad(file, &why))?.is_some() {}

@@ -1,11 +1,13 @@
-//! The commands on keys: read, write, delete, list, ttl and keep.
+//! The commands on keys: read, write, delete, list, ttl, expire and keep.
+
+use std::time::Duration;
 
 use quorate_client::command::{
     Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::{
-    ChangeOptions, Client, Committed, Key, LeaseId, QueryResult, ReadOptions, Revision, Value,
-    held_condition, item_json, put_bytes,
+    ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions, Revision,
+    Value, held_condition, item_json, put_bytes,
 };
 use serde_json::{Value as Json, json};
 
@@ -137,6 +139,17 @@ pub(crate) fn reply_to(
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
+/// A lease for keys that expire. Nothing renews it after this command.
+pub(crate) async fn lease_for(
+    client: &Client,
+    request: RequestArgs,
+    ttl: Duration,
+) -> Result<Lease, Failure> {
+    // `lease` takes no deadline. So first wait for a coordinator, at most until ours.
+    client.committed(request.timeout).await?;
+    Ok(client.lease(ttl).await?)
+}
+
 pub(crate) async fn write(
     client: &Client,
     args: args::Write,
@@ -151,16 +164,11 @@ pub(crate) async fn write(
     compares.extend(if_absent.then(|| compare(&key, Target::Created(Revision(0)))));
     compares.extend(if_revision.map(|it| compare(&key, Target::Modified(Revision(it)))));
     compares.extend(if_value.map(|it| compare(&key, Target::Value(it.into()))));
-    // Nothing renews the lease after this command, so the key expires.
     let lease = match ttl {
-        Some(ttl) => {
-            // `lease` takes no deadline. So first wait for a coordinator, at most until ours.
-            client.committed(common.request.timeout).await?;
-            Some(client.lease(ttl).await?)
-        }
+        Some(ttl) => Some(lease_for(client, common.request, ttl).await?),
         None => None,
     };
-    let id = lease.as_ref().map_or(LeaseId::NONE, quorate_client::Lease::id);
+    let id = lease.as_ref().map_or(LeaseId::NONE, Lease::id);
     let put = Operation::Put(Put { lease: Some(id), ..Put::of(key.clone(), value) });
     match change(client, common.request, (&key, &holding), compares, put).await? {
         Ok(committed) => Ok(reply_to(&committed, "written", json!({ "key": name }))),
@@ -174,7 +182,11 @@ pub(crate) async fn write(
     }
 }
 
-pub(crate) async fn delete(client: &Client, args: args::Delete) -> Result<CommandOutput, Failure> {
+pub(crate) async fn delete(
+    client: &Client,
+    args: args::Delete,
+    if_value: Option<Vec<u8>>,
+) -> Result<CommandOutput, Failure> {
     let args::Delete { key, prefix, if_revision, holding, common, .. } = args;
     let (name, range) = match (key, prefix) {
         (Some(key), _) => (key.clone(), Range::Key(key.into())),
@@ -187,7 +199,8 @@ pub(crate) async fn delete(client: &Client, args: args::Delete) -> Result<Comman
     let first = range.first().clone();
     let compares = if_revision.map(|it| compare(&first, Target::Modified(Revision(it))));
     let delete = Operation::Delete(Delete::of(range.clone()));
-    let compares = compares.into_iter().collect();
+    let has_value = if_value.map(|it| compare(&first, Target::Value(it.into())));
+    let compares = compares.into_iter().chain(has_value).collect();
     let result = change(client, common.request, (&first, &holding), compares, delete).await?;
     let committed = match result {
         Ok(committed) => committed,
@@ -279,16 +292,36 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
     }))
 }
 
+pub(crate) async fn expire(client: &Client, args: args::Expire) -> Result<CommandOutput, Failure> {
+    let args::Expire { key, ttl, holding, common } = args;
+    let lease = lease_for(client, common.request, ttl).await?;
+    let reply = set_lease(client, common.request, (&key, &holding), lease.id()).await?;
+    if reply.code != Code::Done {
+        // The lease has no key. If this fails, it expires by itself.
+        let _ = lease.revoke().await;
+    }
+    Ok(reply)
+}
+
 pub(crate) async fn keep(client: &Client, args: args::Keep) -> Result<CommandOutput, Failure> {
-    let args::Keep { key: name, holding, common } = args;
-    let key = Key::from(name.as_str());
-    let lease = Some(LeaseId::NONE);
-    let put = Operation::Put(Put { key: key.clone(), value: None, lease, previous: false });
-    match change(client, common.request, (&key, &holding), Vec::new(), put).await {
-        Ok(Ok(committed)) => Ok(reply_to(&committed, "kept", json!({ "key": name }))),
+    set_lease(client, args.common.request, (&args.key, &args.holding), LeaseId::NONE).await
+}
+
+/// Changes the lease of an existing key, and keeps its value.
+async fn set_lease(
+    client: &Client,
+    request: RequestArgs,
+    (name, holding): (&str, &Holding),
+    lease: LeaseId,
+) -> Result<CommandOutput, Failure> {
+    let key = Key::from(name);
+    let note = if lease == LeaseId::NONE { "kept" } else { "will expire" };
+    let put = Put { key: key.clone(), value: None, lease: Some(lease), previous: false };
+    match change(client, request, (&key, holding), Vec::new(), Operation::Put(put)).await {
+        Ok(Ok(committed)) => Ok(reply_to(&committed, note, json!({ "key": name }))),
         Ok(Err(unmet)) => Ok(unmet),
         Err(failure) if failure.is(Code::Missing) => {
-            Ok(CommandOutput::missing(&name, json!({ "key": name, "revision": null })))
+            Ok(CommandOutput::missing(name, json!({ "key": name, "revision": null })))
         }
         Err(failure) => Err(failure),
     }

@@ -1,11 +1,12 @@
 //! The commands on keys, which applications and their developers type.
 //!
-//! * `keys`, `txn`, `watch`, `lock`, `backup`: the commands.
+//! * `keys`, [`tree`], `txn`, `watch`, `lock`, `backup`: the commands.
 //! * `from_etcd`: the import of a running etcd.
 //! * `setup`: what a restore writes besides keys.
 //! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
 mod keys;
+pub(crate) mod tree;
 mod txn;
 mod watch;
 pub(crate) mod lock;
@@ -23,7 +24,7 @@ use quorate_client::Client;
 use self::value::take_value;
 use crate::args::{ConnectArgs, Data};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_data, print_message};
+use crate::common::output::{CommandOutput, print_data, print_error, print_message};
 use crate::connect::{Target, data_dir};
 use crate::supervisor::runtime::RuntimeFile;
 
@@ -46,6 +47,10 @@ impl Input {
             Data::Write(args) => {
                 input.value = take_value(&args.value, stdin_is_free)?;
                 let stdin_is_free = stdin_is_free && args.value != "-";
+                let if_value = args.if_value.as_deref();
+                input.if_value = if_value.map(|it| take_value(it, stdin_is_free)).transpose()?;
+            }
+            Data::Delete(args) => {
                 let if_value = args.if_value.as_deref();
                 input.if_value = if_value.map(|it| take_value(it, stdin_is_free)).transpose()?;
             }
@@ -73,7 +78,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     let data = if raw { reply.data } else { reply.for_command(request.format()) };
     data.map(print_data).transpose()?;
     if reply.code != Code::Done {
-        print_message(&reply.note);
+        print_error(request.format(), reply.code, &reply.note);
     }
     Ok(reply.code)
 }
@@ -107,7 +112,7 @@ async fn explain_outage(client: &Client, failure: Failure) -> Failure {
     let here = RuntimeFile::read(&data_dir()).ok().flatten();
     let remedy = match here {
         Some(here) if here.addresses().contains(&address) => {
-            "\n`quorate up restart NUMBER` starts a node that is down"
+            "\n`quorate up restart` starts the machines that are down"
         }
         _ => "",
     };
@@ -122,12 +127,14 @@ async fn run(
     Ok(Some(match command {
         Data::Read(args) => keys::read(client, args).await?,
         Data::Write(args) => keys::write(client, args, input.value, input.if_value).await?,
-        Data::Delete(args) => keys::delete(client, args).await?,
+        Data::Delete(args) => keys::delete(client, args, input.if_value).await?,
         Data::Add(args) => txn::add(client, args).await?,
         Data::Ttl(args) => keys::ttl(client, args).await?,
+        Data::Expire(args) => keys::expire(client, args).await?,
         Data::Keep(args) => keys::keep(client, args).await?,
         Data::Txn(args) => txn::txn(client, args, input.txn).await?,
         Data::List(args) => return keys::list(client, args).await,
+        Data::Ls(args) => return tree::ls(client, args).await,
         Data::History(args) => return watch::history(client, args).await.map(|()| None),
         Data::Watch(args) => return watch::watch(client, args).await.map(|()| None),
         Data::Lock(args) => return lock::lock(client, args).await,

@@ -3,16 +3,19 @@
 //! The cluster can compare values, but not do arithmetic. So keys with numbers are read first, and the transaction is
 //! retried if one of them has changed since.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quorate_client::command::{
     Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation, Target, Txn,
 };
-use quorate_client::{ChangeOptions, Client, Committed, Key, ReadOptions, Revision, item_json};
+use quorate_client::{
+    ChangeOptions, Client, Committed, Key, Lease, ReadOptions, Revision, item_json,
+};
 use serde_json::json;
 
-use super::keys::{LOCK_LOST, fenced, prefix_range, reply_to, unfenced};
+use super::keys::{LOCK_LOST, fenced, lease_for, prefix_range, reply_to, unfenced};
 use super::value::{read_file, take_value};
 use super::words::split_words;
 use crate::args::{self, Holding, RequestArgs};
@@ -41,6 +44,8 @@ struct NumberCondition {
 struct Branch {
     operations: Vec<Operation>,
     adds: Vec<AddLine>,
+    /// The `--ttl` of writes, by their index in `operations`.
+    ttls: BTreeMap<usize, Duration>,
 }
 
 /// `add KEY N`.
@@ -48,12 +53,17 @@ struct Branch {
 struct AddLine {
     key: Key,
     more: i64,
+    /// Applies only if the key is new.
+    ttl: Option<Duration>,
     /// How many of the other operations come before it.
     after: usize,
 }
 
 /// The keys that should have numbers, as they were read; `None` if there is no such key.
 type Numbers = BTreeMap<Key, Option<Item>>;
+
+/// One lease for each time to live in a transaction.
+type Leases = BTreeMap<Duration, Lease>;
 
 /// Reads and parses the lines.
 pub(crate) fn take(args: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
@@ -84,18 +94,30 @@ impl Statements {
     ) -> Result<(Committed, Numbers), Failure> {
         let options = ChangeOptions::default().timeout(request.timeout);
         let deadline = Instant::now() + request.timeout;
+        let mut leases = Leases::new();
         loop {
             let numbers = self.read_numbers(client, request).await?;
-            let txn = fenced(self.txn(&numbers)?, holding)?;
+            for ttl in self.then.ttls(&numbers).into_iter().chain(self.otherwise.ttls(&numbers)) {
+                if let Entry::Vacant(entry) = leases.entry(ttl) {
+                    entry.insert(lease_for(client, request, ttl).await?);
+                }
+            }
+            let txn = fenced(self.txn(&numbers, &leases)?, holding)?;
             let committed = client.txn_with(txn, options).await?;
             let numbers_changed = unfenced(&committed).is_some_and(|(unchanged, _)| !unchanged);
             if numbers_changed && Instant::now() < deadline {
                 continue;
             }
+            let mut used = Vec::new();
             if let Ok((succeeded, _)) = result(&committed) {
                 // An impossible branch was sent without its operations, so nothing was done. Say why.
                 let taken = if succeeded { &self.then } else { &self.otherwise };
                 taken.sums(&numbers)?;
+                used = taken.ttls(&numbers);
+            }
+            for (_, lease) in leases.into_iter().filter(|(ttl, _)| !used.contains(ttl)) {
+                // The lease has no key. If this fails, it expires by itself.
+                let _ = lease.revoke().await;
             }
             return Ok((committed, numbers));
         }
@@ -125,10 +147,10 @@ impl Statements {
 
     /// The transaction for these numbers, inside one that requires that they are still the same.
     ///
-    /// Only the cluster knows which branch it takes. So a branch whose sums are impossible is no error yet: it is sent
+    /// Only the cluster knows which branch it takes. So a branch whose sums are impossible is not an error yet: it is sent
     /// without operations.
-    fn txn(&self, numbers: &Numbers) -> Result<Txn, Failure> {
-        let operations = |branch: &Branch| branch.operations(numbers).unwrap_or_default();
+    fn txn(&self, numbers: &Numbers, leases: &Leases) -> Result<Txn, Failure> {
+        let operations = |branch: &Branch| branch.operations(numbers, leases).unwrap_or_default();
         let mut inner = Txn {
             compares: self.compares.clone(),
             then: operations(&self.then),
@@ -174,17 +196,32 @@ impl Branch {
         self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
     }
 
-    fn add(&mut self, key: Key, more: i64) {
-        self.adds.push(AddLine { key, more, after: self.operations.len() });
+    fn add(&mut self, key: Key, more: i64, ttl: Option<Duration>) {
+        self.adds.push(AddLine { key, more, ttl, after: self.operations.len() });
+    }
+
+    /// The times to live that need a lease.
+    fn ttls(&self, numbers: &Numbers) -> Vec<Duration> {
+        let new_counters = self.adds.iter().filter(|add| numbers[&add.key].is_none());
+        new_counters.filter_map(|add| add.ttl).chain(self.ttls.values().copied()).collect()
     }
 
     /// All operations, in the order of their lines.
-    fn operations(&self, numbers: &Numbers) -> Result<Vec<Operation>, Failure> {
+    fn operations(&self, numbers: &Numbers, leases: &Leases) -> Result<Vec<Operation>, Failure> {
         let mut operations = self.operations.clone();
+        for (at, ttl) in &self.ttls {
+            if let Operation::Put(put) = &mut operations[*at] {
+                put.lease = Some(leases[ttl].id());
+            }
+        }
         for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
             let put = Put::of(add.key.clone(), sum.to_string().into());
-            // `None` keeps the lease of a key, which a new key does not have.
-            let lease = if numbers[&add.key].is_none() { put.lease } else { None };
+            let lease = match (&numbers[&add.key], add.ttl) {
+                // `None` keeps the lease of a key, which a new key does not have.
+                (Some(_), _) => None,
+                (None, Some(ttl)) => Some(leases[&ttl].id()),
+                (None, None) => put.lease,
+            };
             operations.insert(add.after, Operation::Put(Put { lease, ..put }));
         }
         Ok(operations)
@@ -201,10 +238,10 @@ fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static 
 }
 
 pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
-    let args::Add { key: name, number, holding, common } = args;
+    let args::Add { key: name, number, ttl, holding, common } = args;
     let key = Key::from(name.as_str());
     let mut then = Branch::default();
-    then.add(key.clone(), number);
+    then.add(key.clone(), number, ttl);
     let statements = Statements { then, ..Statements::default() };
     let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
     if let Err(why) = result(&committed) {
@@ -286,10 +323,14 @@ fn parse(text: &str) -> Result<Statements, String> {
             ["if", condition @ ..] => txn.compares.push(parse_condition(condition, line)?),
             command => {
                 let branch = if is_else { &mut txn.otherwise } else { &mut txn.then };
+                let (command, ttl) = split_ttl(command, line)?;
                 match command {
-                    ["add", key] => branch.add((*key).into(), 1),
-                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?),
-                    _ => branch.operations.push(parse_operation(command, line)?),
+                    ["add", key] => branch.add((*key).into(), 1, ttl),
+                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?, ttl),
+                    _ => {
+                        branch.ttls.extend(ttl.map(|ttl| (branch.operations.len(), ttl)));
+                        branch.operations.push(parse_operation(command, line)?);
+                    }
                 }
             }
         }
@@ -303,12 +344,27 @@ fn parse(text: &str) -> Result<Statements, String> {
     if is_empty { Err("the transaction is empty".to_owned()) } else { Ok(txn) }
 }
 
+/// Takes `--ttl TIME` off the end of a `write` or an `add`.
+fn split_ttl<'a>(
+    words: &'a [&'a str],
+    line: &str,
+) -> Result<(&'a [&'a str], Option<Duration>), String> {
+    match words {
+        ["write" | "put" | "set" | "add", _, .., "--ttl", time] => {
+            let ttl = args::parse_duration(time)
+                .map_err(|why| format!("invalid --ttl in '{line}': {why}"))?;
+            Ok((&words[..words.len() - 2], Some(ttl)))
+        }
+        _ => Ok((words, None)),
+    }
+}
+
 /// Parses the number in a key. A missing key counts as 0.
 fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
     let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
     value.to_string().trim().parse().map_err(|_| {
         let shown: String = value.to_string().chars().take(40).collect();
-        Failure::refused(format!("{key} holds '{shown}', which is no whole number"))
+        Failure::refused(format!("{key} holds '{shown}', which is not an integer"))
     })
 }
 
@@ -321,7 +377,7 @@ fn sum(numbers: &Numbers, key: &Key, more: i64) -> Result<i64, Failure> {
 }
 
 fn parse_number(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("'{text}' is no whole number"))
+    text.parse().map_err(|_| format!("'{text}' is not an integer"))
 }
 
 /// `add` uses the number from before the transaction, so no other line may change the same key.
@@ -391,7 +447,7 @@ fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
         [key, "exists"] => compare(key, Relation::NotEqual, Target::Created(Revision(0))),
         [key, "absent"] => compare(key, Relation::Equal, Target::Created(Revision(0))),
         [key, "revision", sign, number] => {
-            let number = number.parse().map_err(|_| format!("'{number}' is no revision"))?;
+            let number = number.parse().map_err(|_| format!("'{number}' is not a revision"))?;
             compare(key, relation(sign)?, Target::Modified(Revision(number)))
         }
         [key, sign @ ("=" | "!="), value] => {
@@ -415,11 +471,13 @@ mod tests {
             ("if a ~ b", "if KEY = VALUE"),
             ("if a>=10", "spaces around the sign"),
             ("if a = b c", "needs quotes"),
-            ("if a revision = x", "no revision"),
+            ("if a revision = x", "not a revision"),
             ("write a 'b", "not closed"),
-            ("if a > b", "no whole number"),
+            ("if a > b", "not an integer"),
             ("delete --prefix ''", "--all"),
             ("add a\ndelete --prefix a", "another line"),
+            ("write a b --ttl soon", "invalid --ttl"),
+            ("delete a --ttl 1s", "write KEY VALUE"),
             ("add a\nadd a", "another line"),
             ("if a = 1\nelse\nif b = 1", "conditions come first"),
             ("add a -3\nif a >= 0", "conditions come first"),

@@ -1,12 +1,14 @@
 //! `watch` prints future changes, `history` past ones.
 
-use std::io::Write;
+use std::io::{BufWriter, Write};
 use std::process::{Command, Stdio};
 
-use quorate_client::command::{self, KeyChange, Range, Txn};
+use futures::FutureExt;
+use quorate_client::command::{self, Get, KeyChange, Range, Txn};
 use quorate_client::{Client, Error, ReadOptions, Revision, put_bytes};
 use quorate_protocol::access::Name;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use super::keys::{first, prefix_range};
 use super::time;
@@ -14,19 +16,47 @@ use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
 use crate::common::output::{escaped, print_data, print_message};
 
-pub(crate) async fn history(client: &Client, args: args::KeyArgs) -> Result<(), Failure> {
-    let args::KeyArgs { key, common } = args;
-    let options = ReadOptions::default().timeout(common.request.timeout);
-    let now = client.query(Txn::get(key.as_str()), options).await?.result;
-    let oldest = client.history(&key, &now, |changes| print(&changes, common.request)).await?;
+pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
+    let args::History { key, prefix, common: args::Common { request, .. } } = args;
+    let oldest = match key {
+        Some(key) => {
+            let options = ReadOptions::default().timeout(request.timeout);
+            let now = client.query(Txn::get(key.as_str()), options).await?.result;
+            client.history(&key, &now, |changes| print(&changes, request)).await?
+        }
+        None => range_history(client, prefix_range(&prefix.unwrap_or_default()), request).await?,
+    };
     if let Some(oldest) = oldest {
         print_message(&command::CommandError::Compacted { oldest }.to_string());
     }
     Ok(())
 }
 
+/// Prints the changes of a range up to now. Returns the oldest revision that is kept, if older ones were dropped.
+async fn range_history(
+    client: &Client,
+    range: Range,
+    request: RequestArgs,
+) -> Result<Option<Revision>, Failure> {
+    let newest = first(client, request, range.clone()).await?.result.revision;
+    // Revision 1 is the empty state, so there are no changes before it.
+    let mut changes = client.changes(range.clone(), Revision(1));
+    let mut dropped = None;
+    loop {
+        match changes.next_until(newest).await {
+            Ok(None) => return Ok(dropped),
+            Ok(Some(happened)) => print(&happened, request)?,
+            Err(Error::Compacted { oldest }) => {
+                dropped = Some(oldest);
+                changes = client.changes(range.clone(), oldest);
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+}
+
 pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
-    let args::Watch { key, prefix, after, limit, exec, common } = args;
+    let args::Watch { key, prefix, after, limit, initial, exec, common } = args;
     if let Some(key) = key.as_ref().filter(|key| key.ends_with('/')) {
         print_message(&format!("this watches one key; for all keys below it, use --prefix {key}"));
     }
@@ -45,21 +75,33 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
         Some(after) => Revision(after.max(1)),
         None => newest,
     };
+    let request = common.request;
+    if initial {
+        present_state(client, range.clone(), newest, exec.as_deref(), request).await?;
+    }
     let mut changes = client.changes(range, after);
     let (mut left, mut last) = (limit.unwrap_or(u64::MAX), Revision(0));
+    // The changes of the revision `last`, until we know that we have all of them: they may come in several answers.
+    let mut pending: Option<Run<'_>> = None;
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         let next = async {
-            match left {
-                0 => changes.next_until(last).await,
-                _ => changes.next().await.map(Some),
+            match left == 0 || pending.is_some() {
+                true => changes.next_until(last).await,
+                false => changes.next().await.map(Some),
             }
         };
         let happened = tokio::select! {
             happened = next => happened?,
             _ = &mut interrupted => return Ok(()),
         };
-        let Some(mut happened) = happened else { return Ok(()) };
+        let Some(mut happened) = happened else {
+            match pending.take() {
+                Some(run) => run.finish().await?,
+                None => return Ok(()),
+            }
+            continue;
+        };
         // The limit never divides a revision. Otherwise `--after` would skip the rest of it.
         happened.retain(|change| {
             let is_due = left > 0 || change.revision == last;
@@ -68,20 +110,52 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
             }
             is_due
         });
-        match &exec {
-            None => print(&happened, common.request)?,
-            Some(command) => {
-                for change in &happened {
-                    run(command, change);
-                    // Check for Ctrl-C. The runtime only notices it when this task yields.
-                    tokio::select! {
-                        biased;
-                        _ = &mut interrupted => return Ok(()),
-                        () = tokio::task::yield_now() => {}
-                    }
+        let Some(command) = &exec else {
+            print(&happened, request)?;
+            continue;
+        };
+        for change in happened {
+            if let Some(run) = pending.take_if(|run| run.revision != change.revision) {
+                run.finish().await?;
+                if (&mut interrupted).now_or_never().is_some() {
+                    return Ok(());
                 }
             }
+            let run = match &mut pending {
+                Some(run) => run,
+                None => pending.insert(Run::new(command, change.revision)?),
+            };
+            run.add(change, request)?;
         }
+    }
+}
+
+/// Reports the keys of a range as writes at `revision`, so that `--after` can continue from there.
+async fn present_state(
+    client: &Client,
+    range: Range,
+    revision: Revision,
+    exec: Option<&str>,
+    request: RequestArgs,
+) -> Result<(), Failure> {
+    let options = ReadOptions::default().timeout(request.timeout);
+    let mut listing = client.list(Get { at: Some(revision), ..Get::of(range) }, options);
+    let mut run = exec.map(|command| Run::new(command, revision)).transpose()?;
+    while let Some(items) = listing.next().await? {
+        for item in items {
+            let (time, key) = (item.time, item.key.clone());
+            // A record does not say who wrote it.
+            let change =
+                KeyChange { revision, time, user: None, key, item: Some(item), previous: None };
+            match &mut run {
+                Some(run) => run.add(change, request)?,
+                None => print(&[change], request)?,
+            }
+        }
+    }
+    match run {
+        Some(run) => run.finish().await,
+        None => Ok(()),
     }
 }
 
@@ -90,6 +164,10 @@ fn what(change: &KeyChange) -> &'static str {
 }
 
 fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
+    print_data(lines(changes, request))
+}
+
+fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
     let mut text = String::new();
     for change in changes {
         let value = change.item.as_ref().map(|item| item.value.as_bytes());
@@ -113,34 +191,62 @@ fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
             }
         };
     }
-    print_data(text)
+    text
 }
 
-/// Runs the command for a change. If it fails, prints a message, and the watch continues.
-fn run(command: &str, change: &KeyChange) {
-    let value = change.item.as_ref().map(|item| item.value.as_bytes()).unwrap_or_default();
-    let started = Command::new("sh")
-        .args(["-c", command])
-        .env("QUORATE_KEY", escaped(change.key.as_bytes()))
-        .env("QUORATE_CHANGE", what(change))
-        .env("QUORATE_REVISION", change.revision.to_string())
-        .stdin(Stdio::piped())
-        .spawn();
-    let ended = started.and_then(|mut child| {
-        if let Some(mut stdin) = child.stdin.take() {
-            // The command need not read its input.
-            let _ = stdin.write_all(value);
+/// One run of the command of `--exec`, for one revision.
+struct Run<'a> {
+    command: &'a str,
+    revision: Revision,
+    /// The changes go to a file, because one revision can change more keys than fit into memory.
+    changes: BufWriter<NamedTempFile>,
+    last: Option<KeyChange>,
+}
+
+const SPOOL: &str = "write the changes to a temporary file";
+
+impl<'a> Run<'a> {
+    fn new(command: &'a str, revision: Revision) -> Result<Self, Failure> {
+        let file = NamedTempFile::new().map_err(Failure::cannot(SPOOL))?;
+        Ok(Self { command, revision, changes: BufWriter::new(file), last: None })
+    }
+
+    fn add(&mut self, change: KeyChange, request: RequestArgs) -> Result<(), Failure> {
+        let line = lines(std::slice::from_ref(&change), request);
+        self.last = Some(change);
+        self.changes.write_all(line.as_bytes()).map_err(Failure::cannot(SPOOL))
+    }
+
+    /// Runs the command. If it fails, prints a message, and the watch continues.
+    async fn finish(mut self) -> Result<(), Failure> {
+        self.changes.flush().map_err(Failure::cannot(SPOOL))?;
+        let last = self.last.as_ref();
+        let item = last.and_then(|change| change.item.as_ref());
+        let started = Command::new("sh")
+            .args(["-c", self.command])
+            .env("QUORATE_REVISION", self.revision.to_string())
+            .env("QUORATE_CHANGES", self.changes.get_ref().path())
+            .env("QUORATE_KEY", last.map(|it| escaped(it.key.as_bytes())).unwrap_or_default())
+            .env("QUORATE_CHANGE", last.map_or("", what))
+            .stdin(Stdio::piped())
+            .spawn();
+        let ended = started.and_then(|mut child| {
+            if let Some(mut stdin) = child.stdin.take() {
+                // The command need not read its input.
+                let _ = stdin.write_all(item.map(|it| it.value.as_bytes()).unwrap_or_default());
+            }
+            child.wait()
+        });
+        match ended {
+            Ok(status) if status.success() => {}
+            Ok(status) => {
+                let revision = self.revision;
+                print_message(&format!("revision {revision}: the command ended with {status}"));
+            }
+            Err(error) => print_message(&format!("cannot run the command: {error}")),
         }
-        child.wait()
-    });
-    match ended {
-        Ok(status) if status.success() => {}
-        Ok(status) => {
-            print_message(&format!(
-                "revision {}: the command ended with {status}",
-                change.revision
-            ));
-        }
-        Err(error) => print_message(&format!("cannot run the command: {error}")),
+        // The runtime only notices a Ctrl-C when this task yields.
+        tokio::task::yield_now().await;
+        Ok(())
     }
 }

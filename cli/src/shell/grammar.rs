@@ -6,7 +6,10 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_protocol::ids::NodeId;
 
-use crate::args::{Consistency, Data, RequestArgs, SLEEP_MS_MAX, parse_node};
+use crate::args::{
+    Cli, Consistency, Data, RequestArgs, SettingsCommand, Victim, parse_node, parse_sleep,
+    with_shared_heading,
+};
 use crate::data::words::split_words;
 
 #[derive(Debug, Parser)]
@@ -20,25 +23,29 @@ struct Line {
 pub(crate) enum Step {
     #[command(flatten)]
     Data(Box<Data>),
-    /// Do nothing for some milliseconds
+    /// Do nothing for a while
     Sleep {
-        /// How many milliseconds
-        #[arg(value_parser = clap::value_parser!(u64).range(..=SLEEP_MS_MAX))]
+        /// How long, such as 500ms or 2s. A bare number is milliseconds
+        #[arg(value_name = "TIME", value_parser = parse_sleep)]
         ms: u64,
     },
-    /// Show the server and every node
-    Status,
-    /// Kill machine N, as with kill -9 (under `quorate up`)
-    Kill {
-        /// The node's number
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
+    /// Show or change the settings of the cluster
+    Settings {
+        #[command(subcommand)]
+        command: Option<SettingsCommand>,
     },
-    /// Start machine N again (under `quorate up`)
+    /// Show the state of every machine
+    Status,
+    /// Kill machine N or the coordinator, as with kill -9 (under `quorate up`)
+    Kill {
+        /// The node's number, or `coordinator`
+        node: Victim,
+    },
+    /// Start machine N again, or all that are down (under `quorate up`)
     Restart {
         /// The node's number
         #[arg(value_parser = parse_node)]
-        node: NodeId,
+        node: Option<NodeId>,
     },
     /// Leave
     #[command(alias = "exit")]
@@ -66,13 +73,40 @@ pub(crate) struct Grammar {
 
 impl Grammar {
     pub(crate) fn new(request: RequestArgs, consistency: Consistency) -> Self {
-        Self { command: Line::command(), request, consistency }
+        Self { command: with_shared_heading(Line::command()), request, consistency }
     }
 
-    /// The names of all commands.
-    pub(crate) fn names() -> Vec<String> {
-        let line = Line::command();
-        line.get_subcommands().map(|command| command.get_name().to_owned()).collect()
+    /// Leaves out of help and completion what only works in the shell of `quorate up`.
+    pub(crate) fn without_processes(mut self) -> Self {
+        for name in ["kill", "restart"] {
+            self.command = self.command.mut_subcommand(name, |command| command.hide(true));
+        }
+        self
+    }
+
+    /// The names of all commands that `help` lists.
+    pub(crate) fn names(&self) -> Vec<String> {
+        let mut command = self.command.clone();
+        // This adds `help` itself.
+        command.build();
+        let listed = command.get_subcommands().filter(|command| !command.is_hide_set());
+        let names = listed.flat_map(|it| it.get_visible_aliases().chain([it.get_name()]));
+        names.map(str::to_owned).collect()
+    }
+
+    /// Whether the word after these is a key, or a prefix of keys.
+    pub(crate) fn expects_key(&self, words: &[String]) -> bool {
+        match words {
+            [name] => {
+                let command = self.command.find_subcommand(name.to_ascii_lowercase());
+                let first = command.and_then(|command| command.get_positionals().next());
+                first.is_some_and(|it| {
+                    matches!(it.get_id().as_str(), "key" | "prefix" | "directory")
+                })
+            }
+            [.., option] => matches!(option.as_str(), "--prefix" | "--from" | "--to"),
+            [] => false,
+        }
     }
 
     pub(crate) fn parse(&mut self, line: &str) -> Result<Step, ParseError> {
@@ -82,6 +116,12 @@ impl Grammar {
     fn parse_words(&mut self, mut words: Vec<String>) -> Result<Step, ParseError> {
         let first = words.first_mut().ok_or(ParseError::Empty)?;
         first.make_ascii_lowercase();
+        let is_unknown = self.command.find_subcommand(&*first).is_none();
+        if is_unknown && Cli::command().find_subcommand(&*first).is_some() {
+            return Err(ParseError::Wrong(format!(
+                "'{first}' does not work in this shell; run `quorate {first}` outside it"
+            )));
+        }
         let matches =
             self.command.try_get_matches_from_mut(words).map_err(|error| from_clap(&error))?;
         let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
@@ -93,7 +133,7 @@ impl Grammar {
 
     fn inherit_options(&self, data: &mut Data, given: &ArgMatches) -> Result<(), ParseError> {
         let is_given = |flag| given.value_source(flag) == Some(ValueSource::CommandLine);
-        let connection = ["server", "tls", "user", "trace", "trace_name"];
+        let connection = ["server", "tls", "user", "context", "trace", "trace_name"];
         if let Some(flag) = connection.into_iter().find(|it| is_given(it)) {
             let flag = flag.replace('_', "-");
             return Err(ParseError::Wrong(format!(
@@ -185,7 +225,7 @@ mod tests {
             panic!()
         };
         assert_eq!(data.consistency().unwrap().level, Level::Majority);
-        for flag in ["--server", "--tls", "--user", "--trace", "--trace-name"] {
+        for flag in ["--server", "--tls", "--user", "--context", "--trace", "--trace-name"] {
             assert!(wrong(&format!("read k {flag} x")).contains(flag), "{flag}");
         }
     }
@@ -199,6 +239,7 @@ mod tests {
             ("sleep soon", "invalid value"),
             ("kill all", "number"),
             ("status now", "unexpected"),
+            ("doctor", "run `quorate doctor`"),
             ("wriet k v", "'write'"),
         ];
         for (line, hint) in table {
@@ -210,6 +251,30 @@ mod tests {
         );
         assert!(matches!(grammar().parse(" # why"), Err(ParseError::Empty)));
         assert!(matches!(grammar().parse("restart n1"), Ok(Step::Restart { .. })));
+    }
+
+    #[test]
+    fn completion_knows_exactly_what_help_lists() {
+        for (mut grammar, has_kill) in [(grammar(), true), (grammar().without_processes(), false)] {
+            let names = grammar.names();
+            let Err(ParseError::Help(help)) = grammar.parse("help") else { panic!() };
+            let entries = help.lines().filter(|line| !line.starts_with("   "));
+            for name in entries.filter_map(|line| line.split_whitespace().next()) {
+                assert!(names.iter().any(|known| known == name), "{name}");
+            }
+            assert_eq!(names.iter().any(|name| name == "kill"), has_kill);
+        }
+    }
+
+    #[test]
+    fn keys_are_completed_only_where_one_belongs() {
+        let expects_key = |line| grammar().expects_key(&split_words(line).unwrap());
+        for line in ["read", "GET", "ls", "list", "watch --prefix"] {
+            assert!(expects_key(line), "{line}");
+        }
+        for line in ["", "write k", "backup", "sleep", "nonsense"] {
+            assert!(!expects_key(line), "{line}");
+        }
     }
 
     #[test]

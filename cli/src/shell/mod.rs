@@ -6,6 +6,7 @@
 pub(crate) mod session;
 mod grammar;
 mod terminal;
+mod completion;
 
 use std::io::{self, BufRead, IsTerminal};
 
@@ -13,18 +14,19 @@ use rustix::process::Signal;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
+use self::completion::Completion;
 use self::grammar::{Grammar, ParseError, Step, is_short_step};
 use self::session::Session;
 use self::terminal::{LineReader, TerminalGuard};
 use crate::args::{self, Data, Run, Shell};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
+use crate::common::output::{print_error, print_message};
 use crate::common::signals::Signals;
 use crate::data::value::read_file;
 
 pub(crate) async fn shell(args: Shell) -> Result<Code, Failure> {
     let session = Session::open(&args.connect, args.request, args.consistency).await?;
-    Ok(run_lines(&session, input(), is_interactive()).await)
+    Ok(run_lines(&session, input(&session), is_interactive()).await)
 }
 
 /// Runs a file, standard input, or the steps on the command line.
@@ -99,12 +101,13 @@ pub(crate) fn is_interactive() -> bool {
 }
 
 /// Lines typed at a prompt, or those of standard input if it is not a terminal.
-pub(crate) fn input() -> Lines {
+pub(crate) fn input(session: &Session) -> Lines {
     if !is_interactive() {
         return standard_input();
     }
     let guard = TerminalGuard::save();
-    let lines = Lines::spawn(|| LineReader::open().map_err(io::Error::other));
+    let completion = Completion::new(session.grammar(), session.client.clone());
+    let lines = Lines::spawn(|| LineReader::open(completion).map_err(io::Error::other));
     Lines { _terminal: Some(guard), ..lines }
 }
 
@@ -127,15 +130,19 @@ fn lines_in(from: impl BufRead) -> impl Iterator<Item = io::Result<String>> {
 pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: bool) -> Code {
     let mut first_failure = None;
     let mut number = 0;
-    let mut grammar = Grammar::new(session.request, session.consistency);
+    let mut grammar = session.grammar();
     let mut ending = JoinSet::new();
     while let Some(line) = lines.next().await {
         number += 1;
         // After a line that is not UTF-8, the next one may be valid.
         let is_broken = line.as_ref().is_err_and(|why| why.kind() != io::ErrorKind::InvalidData);
-        let parsed = match line {
+        let mut parsed = match line {
             Ok(line) => grammar.parse(&line),
             Err(why) => Err(ParseError::Wrong(format!("cannot read the line: {why}"))),
+        };
+        let format = match &mut parsed {
+            Ok(Step::Data(data)) => data.common().request.format(),
+            _ => session.request.format(),
         };
         let outcome = match parsed {
             Ok(Step::Quit) => break,
@@ -158,9 +165,9 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
             Ok(()) => {}
             // Standard output is closed: stop, and exit with the current code.
             Err(Failure::StdoutClosed) => break,
-            Err(failure) if interactive => print_message(&failure.to_string()),
+            Err(Failure::Error { code, why, .. }) if interactive => print_error(format, code, &why),
             Err(Failure::Error { code, why, .. }) => {
-                print_message(&format!("line {number}: {why}"));
+                print_error(format, code, &format!("line {number}: {why}"));
                 first_failure.get_or_insert(code);
             }
         }
@@ -225,7 +232,7 @@ async fn run_steps(session: &Session, steps: Vec<Step>) -> Code {
             Ok(()) => {}
             Err(Failure::StdoutClosed) => break,
             Err(Failure::Error { code, why, .. }) => {
-                print_message(&format!("step {}: {why}", at + 1));
+                print_error(session.request.format(), code, &format!("step {}: {why}", at + 1));
                 first_failure.get_or_insert(code);
             }
         }

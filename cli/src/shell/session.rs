@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use quorate_client::{Client, Health};
 
-use super::grammar::Step;
-use crate::admin::status;
+use super::grammar::{Grammar, Step};
+use crate::admin::{settings, status};
 use crate::args::{ConnectArgs, Consistency, Format, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_data;
@@ -34,6 +34,11 @@ impl Session {
         Ok(Self { client, request, consistency, up: None })
     }
 
+    pub(crate) fn grammar(&self) -> Grammar {
+        let grammar = Grammar::new(self.request, self.consistency);
+        if self.up.is_some() { grammar } else { grammar.without_processes() }
+    }
+
     /// Runs one step and prints its result. A missing key is a result, not an error.
     pub(crate) async fn perform(&self, step: Step) -> Result<(), Failure> {
         match step {
@@ -50,6 +55,10 @@ impl Session {
                 if reply.code == Code::Unmet {
                     return Err(Failure::new(Code::Unmet, reply.note));
                 }
+            }
+            Step::Settings { command } => {
+                let request = self.request;
+                settings::perform(&self.client, command, request.timeout, request.format()).await?;
             }
             Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
             Step::Status => {

@@ -1,4 +1,4 @@
-//! The prompt of the shell: line editing, history, and completion of command names.
+//! The prompt of the shell: line editing and history.
 //!
 //! The prompt is written to the terminal itself, because standard output is for data and may be redirected. If the
 //! terminal does not support editing, plain lines are read.
@@ -11,16 +11,12 @@ use std::io;
 use std::path::PathBuf;
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcsetattr};
-use rustyline::completion::Completer;
 use rustyline::config::Behavior;
 use rustyline::error::ReadlineError;
-use rustyline::highlight::Highlighter;
-use rustyline::hint::Hinter;
 use rustyline::history::FileHistory;
-use rustyline::validate::Validator;
-use rustyline::{CompletionType, Config, Context, Editor, Helper};
+use rustyline::{CompletionType, Config, Editor};
 
-use super::grammar::Grammar;
+use super::completion::Completion;
 
 const PROMPT: &str = "quorate> ";
 
@@ -46,12 +42,12 @@ impl Drop for TerminalGuard {
 
 /// Reads lines at the prompt.
 pub(crate) struct LineReader {
-    editor: Editor<CommandNames, FileHistory>,
+    editor: Editor<Completion, FileHistory>,
     history: Option<PathBuf>,
 }
 
 impl LineReader {
-    pub(crate) fn open() -> rustyline::Result<Self> {
+    pub(crate) fn open(completion: Completion) -> rustyline::Result<Self> {
         let config = Config::builder()
             .behavior(Behavior::PreferTerm)
             .completion_type(CompletionType::List)
@@ -60,7 +56,7 @@ impl LineReader {
             .history_ignore_space(true)
             .max_history_size(HISTORY_LINES_MAX)?;
         let mut editor = Editor::with_config(config.build())?;
-        editor.set_helper(Some(CommandNames(Grammar::names())));
+        editor.set_helper(Some(completion));
         let history = history_file();
         if let Some(file) = &history {
             // If there is no readable file, start with an empty history.
@@ -105,35 +101,3 @@ fn history_file() -> Option<PathBuf> {
         .or_else(|| Some(absolute("HOME")?.join(".local").join("state")))?;
     Some(state.join("quorate").join("history"))
 }
-
-/// Completes the first word of a line.
-pub(crate) struct CommandNames(Vec<String>);
-
-impl Completer for CommandNames {
-    type Candidate = String;
-
-    fn complete(
-        &self,
-        line: &str,
-        at: usize,
-        _: &Context<'_>,
-    ) -> rustyline::Result<(usize, Vec<String>)> {
-        let before_cursor = line.get(..at).unwrap_or_default();
-        let word = before_cursor.trim_start();
-        if word.contains(char::is_whitespace) {
-            return Ok((at, Vec::new()));
-        }
-        let matching = self.0.iter().filter(|name| name.starts_with(&word.to_ascii_lowercase()));
-        Ok((before_cursor.len() - word.len(), matching.map(|name| format!("{name} ")).collect()))
-    }
-}
-
-impl Hinter for CommandNames {
-    type Hint = String;
-}
-
-impl Highlighter for CommandNames {}
-
-impl Validator for CommandNames {}
-
-impl Helper for CommandNames {}

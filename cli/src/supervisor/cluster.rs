@@ -1,5 +1,7 @@
 //! Starts, supervises and stops the processes of a cluster.
 
+use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -36,6 +38,8 @@ pub(crate) const SCRATCH_PREFIX: &str = "quorate-";
 pub(crate) struct Cluster {
     pub(crate) dir: PathBuf,
     pub(crate) runtime: RuntimeFile,
+    /// The port of the dashboard of each machine that we started, by slot.
+    pub(crate) dashboards: BTreeMap<u32, u16>,
     /// Our child processes.
     started: Vec<ChildProcess>,
     /// Whether the processes that it starts outlive this one.
@@ -44,7 +48,7 @@ pub(crate) struct Cluster {
 
 impl Cluster {
     pub(crate) fn new(dir: PathBuf, runtime: RuntimeFile, detached: bool) -> Self {
-        Self { dir, runtime, started: Vec::new(), detached }
+        Self { dir, runtime, dashboards: BTreeMap::new(), started: Vec::new(), detached }
     }
 
     /// Starts the machines. If the runtime file of a killed cluster is left, its ports are used again.
@@ -188,7 +192,7 @@ impl Cluster {
         alphanumeric: bool,
     ) -> Result<(), Failure> {
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-        let (files, name) = (self.files(), format!("node-{slot}"));
+        let (files, name) = (self.files().to_owned(), format!("node-{slot}"));
         let mut command = Command::new(program);
         command.args(["serve", "--listen", server, "--cluster", &self.runtime.servers.join(",")]);
         command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);
@@ -197,6 +201,11 @@ impl Cluster {
         }
         if let Some(port) = etcd_port(slot) {
             command.args(["--etcd", &format!("127.0.0.1:{port}")]);
+        }
+        // A dashboard polls the cluster, which would fill a trace.
+        let dashboard = dashboard_port(slot).filter(|_| self.runtime.trace.is_none());
+        if let Some(port) = dashboard {
+            command.args(["--http", &format!("127.0.0.1:{port}")]);
         }
         if alphanumeric {
             command.arg("--alphanumeric");
@@ -207,6 +216,7 @@ impl Cluster {
         // The earlier process of this directory has ended, because the directory is locked while it runs.
         self.started.retain(|started| started.slot != slot);
         self.started.push(node);
+        self.dashboards.extend(dashboard.map(|port| (slot, port)));
         self.runtime.nodes.retain(|node| node.slot != slot);
         let server = server.to_owned();
         self.runtime.nodes.push(MachineEntry { slot, id, address, server, process });
@@ -243,7 +253,7 @@ impl Cluster {
                 return Err(Failure::unavailable(format!(
                     "node {slot} runs again (process {pid}), but has not registered, so it does not \
                      count yet: too few servers of the registry run. Start more machines with \
-                     `quorate up restart NUMBER`, and the node will register"
+                     `quorate up restart`, and the node will register"
                 )));
             }
             if Instant::now() >= deadline {
@@ -290,6 +300,14 @@ pub(crate) fn remove_scratch(scratch: &Path) {
     if name.is_some_and(|name| name.starts_with(SCRATCH_PREFIX)) {
         let _ = std::fs::remove_dir_all(scratch);
     }
+}
+
+/// A free port for a dashboard: 4780 for the first machine, 4781 for the second, and so on. If another cluster has
+/// that one, 100 higher, up to nine times.
+fn dashboard_port(slot: u32) -> Option<u16> {
+    let first = quorate_web::PORT.checked_add(u16::try_from(slot).ok()?.checked_sub(1)?)?;
+    let mut ports = (first..=u16::MAX).step_by(100).take(10);
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
 }
 
 /// The port of the etcd API: 2379 for the first machine, 12379 for the second, and so on.

@@ -1,20 +1,20 @@
-//! Kills, restarts and stops the machines of a cluster: `quorate up kill N`, `quorate up restart N` and `quorate down`.
+//! Kills, restarts and stops the machines of a cluster: `quorate up kill`, `quorate up restart` and `quorate down`.
 //!
 //! The runtime file says which processes there are, and a [`lock`] lets one command at a time change them.
 
 use std::fs::File;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Credentials};
+use quorate_client::{Client, Credentials, Health};
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
-use super::cluster::{Cluster, remove_scratch};
+use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
 use super::ports;
 use super::process::{Process, lock_file, processes_using, wait_gone};
 use super::runtime::RuntimeFile;
-use crate::args::{DATA_DEFAULT, NODES_MAX};
+use crate::args::{DATA_DEFAULT, NODES_MAX, Victim};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
 
@@ -30,37 +30,75 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a killed process may take to end.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How long `kill coordinator` waits for an election to end.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The pause between two looks at the election.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
 /// Kills a machine of the cluster in `dir`.
-pub(crate) async fn kill(dir: &Path, node: NodeId) -> Result<(), Failure> {
+pub(crate) async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> {
     let (cluster, _lock) = open(dir).await?;
+    let (node, title) = match victim.into() {
+        Victim::Node(node) => (node, ""),
+        Victim::Coordinator => (coordinator(&cluster).await?, "coordinator "),
+    };
     let process = cluster.entry(node)?.process;
     if !process.is_alive() {
         print_message(&format!("{node} is not running"));
         return Ok(());
     }
     kill_process(process).await?;
-    print_message(&format!("{node} killed (process {})", process.pid));
+    print_message(&format!("{title}{node} killed (process {})", process.pid));
     Ok(())
 }
 
-/// Starts a machine of the cluster in `dir` again. Kills it first if it runs.
+/// The coordinator that serves now.
+async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
+    let client = Client::connect_lazily(cluster.runtime.addresses(), Credentials::default())?;
+    let deadline = Instant::now() + ELECTION_TIMEOUT;
+    loop {
+        let health = Health::take(&client, ASK_TIMEOUT).await;
+        if let (None, Some(view)) = (health.outage(), &health.view) {
+            return Ok(view.coordinator);
+        }
+        if Instant::now() >= deadline {
+            let failure = Failure::unavailable("the cluster has no working coordinator");
+            return Err(failure.hint("`quorate up restart` starts the machines that are down"));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Starts a machine of the cluster in `dir` again, and kills it first if it runs. Without a node, starts all machines
+/// that are down.
 ///
-/// It no longer belongs to a `quorate up` in the foreground: if that is killed, it runs until `quorate down`.
-pub(crate) async fn restart(dir: &Path, node: NodeId) -> Result<(), Failure> {
+/// They no longer belong to a `quorate up` in the foreground: if that is killed, they run until `quorate down`.
+pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), Failure> {
     let (mut cluster, _lock) = open(dir).await?;
-    let entry = cluster.entry(node)?.clone();
-    // So that no other cluster takes its ports in between.
+    let entries = match node.into() {
+        Some(node) => vec![cluster.entry(node)?.clone()],
+        None => cluster.runtime.nodes.iter().filter(|it| !it.process.is_alive()).cloned().collect(),
+    };
+    if entries.is_empty() {
+        print_message("all machines are running; to restart one, give its number");
+        return Ok(());
+    }
+    // So that no other cluster takes their ports in between.
     let port_lock = ports::lock().await;
-    kill_process(entry.process).await?;
-    cluster.start_machine(entry.slot, &entry.server, Some(node), false)?;
+    // Start all before waiting for any: registering takes a majority.
+    for entry in &entries {
+        kill_process(entry.process).await?;
+        cluster.start_machine(entry.slot, &entry.server, entry.id, false)?;
+    }
     drop(port_lock);
     // Do not connect: all machines may be down.
     let client = Client::connect_lazily(cluster.runtime.addresses(), Credentials::default())?;
-    let now = cluster.wait_registered(&client, entry.slot).await?;
-    let pid = cluster.entry(now)?.process.pid;
-    print_message(&format!(
-        "{now} started again (process {pid}), and catches up; `quorate status` shows how far"
-    ));
+    for entry in &entries {
+        let now = cluster.wait_registered(&client, entry.slot).await?;
+        let pid = cluster.entry(now)?.process.pid;
+        print_message(&format!("{now} started again (process {pid}) and is catching up"));
+    }
     Ok(())
 }
 

@@ -66,7 +66,7 @@ impl RuntimeFile {
         };
         let wrong = |why: String| {
             Failure::usage(format!(
-                "{} is no runtime file of this release ({why}); if no cluster runs there, remove it",
+                "{} is not a runtime file of this release ({why}); if no cluster runs there, remove it",
                 path.display()
             ))
         };

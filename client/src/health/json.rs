@@ -60,6 +60,7 @@ impl Health {
                 "id": node.node.map(|id| id.0),
                 "role": self.role(node.node, known),
                 "address": Some(&node.address).filter(|address| !address.is_empty()),
+                "version": known.map(|status| &status.version).filter(|it| !it.is_empty()),
                 "pid": known.map(|status| status.pid),
                 "reachable": known.is_some(),
                 "why": node.status.as_ref().err(),
@@ -96,6 +97,7 @@ impl Health {
             Some((id, view)) if view.members.contains(id) => "member",
             // An address from the command line, such as that of a machine that was replaced.
             _ if id.is_none() && status.is_none() => "unknown",
+            _ if status.is_none() => "down",
             _ => "learner",
         }
     }

@@ -57,9 +57,7 @@ impl Health {
         if self.server().is_some_and(ServerStatus::is_leaderless) {
             return Some("no server leads: until that is fixed, no machine may be lost".to_owned());
         }
-        let not_voting = self.seats().iter().filter(|seat| !seat.votes);
-        let absent_servers: Vec<_> =
-            not_voting.map(|seat| format!("the server at {}", seat.address)).collect();
+        let absent_servers: Vec<_> = self.seats().iter().filter(|seat| !seat.votes).collect();
         let present = self.present(view);
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
         let absent_nodes: Vec<_> = nodes.filter(|node| !present.contains(*node)).collect();
@@ -74,13 +72,20 @@ impl Health {
                 "{one} and {other} do not reach each other: until that is fixed, no machine may be lost"
             ));
         }
+        // A machine whose server and node are both absent is named once.
+        let is_named = |seat: &SeatStatus| {
+            let beside = self.server().map(|server| server.nodes.beside(&seat.address));
+            beside.is_some_and(|nodes| nodes.iter().any(|node| absent_nodes.contains(&node)))
+        };
         let missing: Vec<_> = absent_servers
             .into_iter()
+            .filter(|seat| !is_named(seat))
+            .map(|seat| format!("the server at {}", seat.address))
             .chain(absent_nodes.iter().map(ToString::to_string))
             .collect();
-        let verb = if missing.len() == 1 { "does" } else { "do" };
+        let verb = if missing.len() == 1 { "is" } else { "are" };
         Some(format!(
-            "{} {verb} not take part: until that is fixed, no other machine may be lost",
+            "{} {verb} down or catching up: until that is fixed, no other machine may be lost",
             missing.join(" and ")
         ))
     }

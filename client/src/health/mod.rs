@@ -35,8 +35,8 @@ pub struct Health {
 impl Health {
     /// Asks every process, and waits at most `timeout` for each.
     ///
-    /// A coordinator that adds or removes a member does not serve for some milliseconds. That is no outage, so ask
-    /// again.
+    /// A coordinator that adds or removes a member does not serve for some milliseconds. That is not an outage, so
+    /// ask again.
     pub async fn take(client: &Client, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         loop {
@@ -93,17 +93,17 @@ impl Health {
 
     /// Why the cluster does not serve; `None` if it does.
     pub fn outage(&self) -> Option<String> {
-        let Some(view) = &self.view else { return Some("no view is active".to_owned()) };
-        let View { epoch, coordinator, members, .. } = view;
+        let Some(view) = &self.view else { return Some("it has no coordinator".to_owned()) };
+        let View { coordinator, members, .. } = view;
         if self.role_of(*coordinator) != Role::Coordinator {
-            return Some(format!(
-                "{coordinator}, which coordinates epoch {}, does not answer or does not serve (yet)",
-                epoch.0
-            ));
+            let answers = self.status_of(*coordinator).is_some();
+            let what = if answers { "is not ready" } else { "does not answer" };
+            return Some(format!("the coordinator, {coordinator}, {what}"));
         }
         let present = members.iter().filter(|node| self.counts(view, *node)).count();
         let needed = members.write_quorum();
-        (present < needed).then(|| format!("it needs {needed} of {members}, and has {present}"))
+        (present < needed)
+            .then(|| format!("it needs {needed} nodes for a majority, and has {present}"))
     }
 
     /// Whether this member counts for writes: it is registered and undamaged, and the coordinator hears it. If it does

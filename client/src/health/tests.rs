@@ -130,7 +130,7 @@ fn it_does_not_serve_without_a_majority() {
         assert!(health.outage().is_none() || health.degraded().is_none());
         health.outage()
     };
-    let few = Some("it needs 2 of {n1 n2 n3}, and has 1".to_owned());
+    let few = Some("it needs 2 nodes for a majority, and has 1".to_owned());
     assert_eq!(outage(|_| {}), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(3)]), None);
     assert_eq!(outage(|all| all[0].suspects = vec![NodeId(2), NodeId(3)]), few);
@@ -175,11 +175,17 @@ fn it_is_degraded_if_it_would_not_survive_another_loss() {
     let mut nodes = vec![node(1, Role::Coordinator, None, 9)];
     assert_eq!(health(Some(alone.clone()), None, nodes.clone()).degraded(), None);
     nodes.push(node(2, Role::Learner, None, 0));
-    assert!(health(Some(alone), None, nodes).degraded().unwrap().contains("n2 does not take"));
+    assert!(health(Some(alone), None, nodes).degraded().unwrap().contains("n2 is down or"));
 }
 
 #[test]
-fn a_silent_address_that_the_cluster_does_not_know_is_no_learner() {
+fn a_dead_node_outside_the_view_is_down() {
+    let dead = NodeReport { status: Err("no answer".to_owned()), ..node(4, Role::Member, None, 0) };
+    assert_eq!(health(Some(view(3, 1)), None, vec![dead]).nodes_json()[0]["role"], "down");
+}
+
+#[test]
+fn a_silent_address_that_the_cluster_does_not_know_is_not_a_learner() {
     let mut found = health(Some(view(3, 1)), None, Vec::new()).found;
     found.silent.insert("old:4747".to_owned(), "no answer".to_owned());
     let nodes = Health::of(found).nodes_json();

@@ -1,6 +1,6 @@
 //! Replaces the `:authority` of requests in HTTP/2, before hyper sees it.
 //!
-//! Old clients in Go send one that is no host name, such as `#initially=[http://10.0.0.1:2379]`, and hyper would reset
+//! Old clients in Go send one that is not a host name, such as `#initially=[http://10.0.0.1:2379]`, and hyper would reset
 //! their streams. Nothing here needs it, so each becomes `x`.
 //!
 //! Both ends keep a table of recent headers (HPACK). Our entry is never longer than the client's, so our table has

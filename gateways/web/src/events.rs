@@ -1,43 +1,89 @@
-//! Recent changes of coordinator and members, found by polling the cluster.
+//! "What happened": outages, nodes that fell silent, and changes of coordinator and members. They are found by polling,
+//! so a short outage may be missing.
 
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::time::Duration;
+use std::collections::{BTreeMap, VecDeque};
 
+use quorate_client::Health;
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::view::{Members, View};
 use serde_json::{Value as Json, json};
-
-use super::{CLUSTER_TIMEOUT, HttpState};
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 const EVENTS_MAX: usize = 100;
 
 #[derive(Default)]
 pub(super) struct Events {
     view: Option<View>,
-    entries: VecDeque<(u64, String)>,
+    service: Service,
+    /// Whether each node answered at the last poll.
+    answers: BTreeMap<NodeId, bool>,
+    entries: VecDeque<Event>,
 }
 
-/// Polls the cluster forever.
-pub(super) async fn watch(state: Arc<HttpState>) {
-    loop {
-        let status = state.client.status(CLUSTER_TIMEOUT).await;
-        if let Ok((_, server)) = status.server {
-            state.events().observe(server.active);
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
+#[derive(Clone, Copy, Default)]
+enum Service {
+    /// We have not seen the cluster serve yet. Its start is not an outage.
+    #[default]
+    Starting,
+    Serving,
+    Out {
+        since_ms: u64,
+    },
+}
+
+struct Event {
+    at_ms: u64,
+    /// The page's name for its colour: `good`, `info`, `warn` or `bad`.
+    tone: &'static str,
+    what: String,
 }
 
 impl Events {
-    fn observe(&mut self, view: Option<View>) {
+    pub(super) fn observe(&mut self, health: &Health) {
+        let nodes = health.found.nodes.iter();
+        self.observe_nodes(nodes.filter_map(|it| Some((it.node?, it.status.is_ok()))).collect());
+        self.observe_view(health.view.clone());
+        self.observe_service(health.outage().is_none(), now_ms());
+    }
+
+    fn observe_nodes(&mut self, answers: BTreeMap<NodeId, bool>) {
+        for (node, now) in &answers {
+            match (self.answers.get(node), now) {
+                (Some(true), false) => self.add("warn", format!("{node} stopped answering")),
+                (Some(false), true) => self.add("good", format!("{node} answers again")),
+                _ => {}
+            }
+        }
+        self.answers = answers;
+    }
+
+    fn observe_service(&mut self, serves: bool, at_ms: u64) {
+        match (self.service, serves) {
+            (Service::Starting, true) => self.service = Service::Serving,
+            (Service::Serving, false) => {
+                self.service = Service::Out { since_ms: at_ms };
+                self.add("bad", "Outage: the cluster stopped serving".to_owned());
+            }
+            (Service::Out { since_ms }, true) => {
+                self.service = Service::Serving;
+                let seconds = at_ms.saturating_sub(since_ms).div_ceil(1_000);
+                self.add("good", format!("The cluster serves again, after about {seconds} s"));
+            }
+            _ => {}
+        }
+    }
+
+    fn observe_view(&mut self, view: Option<View>) {
         let Some(new) = view else { return };
+        // If only nodes that lag answer, they report an older view.
+        let age = |view: &View| (view.incarnation, view.epoch);
+        if self.view.as_ref().is_some_and(|known| age(known) > age(&new)) {
+            return;
+        }
         let before = self.view.replace(new.clone());
         let Some(before) = before.filter(|before| before.epoch != new.epoch) else { return };
         if before.coordinator != new.coordinator {
-            self.add(format!("{} took over from {}", new.coordinator, before.coordinator));
+            self.add("info", format!("{} took over from {}", new.coordinator, before.coordinator));
         }
         let without = |members: &Members, others: &Members| {
             let left = members.iter().filter(|node| !others.contains(*node));
@@ -46,29 +92,30 @@ impl Events {
         let (left, joined) =
             (without(&before.members, &new.members), without(&new.members, &before.members));
         if !left.is_empty() {
-            self.add(format!("{left} left"));
+            self.add("info", format!("{left} left"));
         }
         if !joined.is_empty() {
-            self.add(format!("{joined} joined"));
+            self.add("info", format!("{joined} joined"));
         }
     }
 
-    fn add(&mut self, what: String) {
+    fn add(&mut self, tone: &'static str, what: String) {
         if self.entries.len() == EVENTS_MAX {
             self.entries.pop_back();
         }
-        self.entries.push_front((now_ms(), what));
+        self.entries.push_front(Event { at_ms: now_ms(), tone, what });
     }
 
     /// Newest first.
     pub(super) fn json(&self) -> Json {
-        self.entries.iter().map(|(at_ms, what)| json!({ "at_ms": at_ms, "what": what })).collect()
+        let entries = self.entries.iter();
+        entries.map(|it| json!({ "at_ms": it.at_ms, "tone": it.tone, "what": it.what })).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_protocol::ids::{Epoch, Incarnation, NodeId};
+    use quorate_protocol::ids::{Epoch, Incarnation};
 
     use super::*;
 
@@ -80,11 +127,23 @@ mod tests {
             Some(View { incarnation: Incarnation(0), epoch, coordinator, members })
         };
         let mut events = Events::default();
-        events.observe(view(1, 1, &[1, 2, 3]));
-        events.observe(None);
-        events.observe(view(2, 2, &[2, 3]));
-        events.observe(view(3, 2, &[1, 2, 3]));
-        let entries: Vec<_> = events.entries.iter().map(|(_, what)| what.as_str()).collect();
+        events.observe_view(view(1, 1, &[1, 2, 3]));
+        events.observe_view(None);
+        events.observe_view(view(2, 2, &[2, 3]));
+        events.observe_view(view(3, 2, &[1, 2, 3]));
+        let entries: Vec<_> = events.entries.iter().map(|it| it.what.as_str()).collect();
         assert_eq!(entries, ["n1 joined", "n1 left", "n2 took over from n1"]);
+    }
+
+    #[test]
+    fn an_outage_is_listed_once_and_the_start_is_not() {
+        let mut events = Events::default();
+        for (second, serves) in (0..).zip([false, true, false, false, true, true]) {
+            events.observe_service(serves, second * 1_000);
+        }
+        let entries: Vec<_> = events.entries.iter().map(|it| it.what.as_str()).collect();
+        let expected =
+            ["The cluster serves again, after about 2 s", "Outage: the cluster stopped serving"];
+        assert_eq!(entries, expected);
     }
 }

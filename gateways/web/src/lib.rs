@@ -1,16 +1,18 @@
 //! `quorate serve --http`: health checks, metrics for Prometheus, and the dashboard.
 //!
 //! It has its own thread and queries the cluster as any client does, so it hardly loads the node. With access
-//! control, everything but health checks and metrics needs a login, and shows what that user may read.
+//! control, everything but health checks and metrics needs a login, and has the rights of that user.
 //!
 //! * `metrics`: the metrics for Prometheus.
-//! * `events`: recent changes of the cluster, for the dashboard.
-//! * `page/`: the dashboard itself.
+//! * `page`: the files of the dashboard; `api`: the data of its sections.
+//! * `events`, `charts`: what this machine remembers for the dashboard, also while no page is open.
 
-mod events;
 mod metrics;
+mod page;
+mod api;
+mod events;
+mod charts;
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -18,20 +20,21 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use bytes::Bytes;
-use http_body_util::Full;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::body::Incoming;
 use hyper::header::{
-    AUTHORIZATION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, ORIGIN,
+    AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, HOST, HeaderValue, ORIGIN,
     WWW_AUTHENTICATE, X_CONTENT_TYPE_OPTIONS,
 };
 use hyper::http::uri::Authority;
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_client::ConnectError;
 use quorate_client::Health;
-use quorate_client::command::{Get, Range, Txn};
-use quorate_client::{Client, Denial, Error, Key, Level, ReadOptions, Refused};
+use quorate_client::{Client, Denial, Error, Level, ReadOptions, Refused};
 use quorate_protocol::access::Principal;
+use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
 use quorate_transport::{KnownCluster, browser};
@@ -40,6 +43,8 @@ use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
 
+use self::api::{EDIT_BYTES_MAX, Edit, Outcome};
+use self::charts::{Charts, Sample};
 use self::events::Events;
 
 /// The default port.
@@ -51,7 +56,7 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A further connection takes the place of the one that was idle longest.
 const CONNECTIONS_MAX: usize = 256;
 
-/// The most that is buffered of a request. None has a body.
+/// The most that is buffered of a request, besides the body of an edit.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// How many requests one connection may have in flight.
@@ -63,22 +68,15 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A connection is closed if no request arrives for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How many requests may read values at once. Each may hold megabytes.
+/// How many requests may read values at once, and how many may edit one. Each may hold megabytes.
 const READERS_MAX: usize = 4;
 
 /// The page loads nothing from elsewhere, runs no inline script, and cannot be framed.
-const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; \
+const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// How many keys, or changes of a key, are shown.
-const SHOWN_MAX: u32 = 100;
-
-/// Longer values are cut.
-const VALUE_CHARS_MAX: usize = 200;
-
-const HTML: &str = include_str!("page/index.html");
-const CSS: &str = include_str!("page/dashboard.css");
-const SCRIPT: &str = include_str!("page/dashboard.js");
+/// How often the cluster is polled for events. Every second poll adds a point to the charts.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 type HttpResponse = Response<Full<Bytes>>;
 
@@ -106,11 +104,14 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
         client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
         node,
         is_loopback,
+        has_tls: cluster.credentials().tls.is_some(),
         scrapers: Semaphore::new(READERS_MAX),
         events: Mutex::default(),
+        charts: Mutex::default(),
         readers: Semaphore::new(READERS_MAX),
+        editors: Semaphore::new(READERS_MAX),
     });
-    tokio::spawn(events::watch(state.clone()));
+    tokio::spawn(state.clone().observe());
     let serving =
         quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, visitor| {
             let connection = Arc::new(Connection { visitor, login: tokio::sync::Mutex::default() });
@@ -120,7 +121,7 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
             let service = hyper::service::service_fn(move |request| {
                 asks.notify_one();
                 let (state, connection) = (state.clone(), connection.clone());
-                async move { Ok::<_, Infallible>(state.answer(&request, &connection).await) }
+                async move { Ok::<_, Infallible>(state.answer(request, &connection).await) }
             });
             async move {
                 // TLS offers both versions of HTTP, and most clients then choose the second.
@@ -164,10 +165,14 @@ struct HttpState {
     /// The node of this machine.
     node: String,
     is_loopback: bool,
+    /// Whether the cluster uses TLS. On loopback, this port does not.
+    has_tls: bool,
     /// One permit for each request for the metrics. Each asks all machines.
     scrapers: Semaphore,
     events: Mutex<Events>,
+    charts: Mutex<Charts>,
     readers: Semaphore,
+    editors: Semaphore,
 }
 
 /// A browser's connection.
@@ -179,10 +184,8 @@ struct Connection {
 }
 
 impl HttpState {
-    async fn answer<B>(&self, request: &Request<B>, connection: &Connection) -> HttpResponse {
-        let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
-        let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
-        if let Err(why) = browser::check(host, header(ORIGIN), self.is_loopback) {
+    async fn answer(&self, request: Request<Incoming>, connection: &Connection) -> HttpResponse {
+        if let Err(why) = check_page(&request, self.is_loopback) {
             return status(StatusCode::FORBIDDEN, why.to_owned());
         }
         match request.uri().path() {
@@ -192,30 +195,80 @@ impl HttpState {
                 let _turn = self.scrapers.acquire().await;
                 page(metrics(&self.client, &self.node, None).await, "text/plain; version=0.0.4")
             }
-            "/" => page(HTML, "text/html; charset=utf-8"),
-            "/dashboard.css" => page(CSS, "text/css; charset=utf-8"),
-            "/dashboard.js" => page(SCRIPT, "text/javascript; charset=utf-8"),
-            path @ ("/api/cluster" | "/api/keys" | "/api/history") => {
-                let client = match self.client_of(request, connection).await {
-                    Ok(client) => client,
-                    Err(error) => return failure(error),
-                };
-                let uri = request.uri();
-                let _turn = match path {
-                    "/api/cluster" => None,
-                    _ => Some(self.readers.acquire().await),
-                };
-                let found = match path {
-                    "/api/cluster" => Ok(self.cluster(&client).await),
-                    "/api/keys" => keys(&client, &parameter(uri, "prefix")).await,
-                    _ => history(&client, &parameter(uri, "key")).await,
-                };
-                found.map_or_else(failure, |found| page(found.to_string(), "application/json"))
+            path if path.starts_with("/api/") => {
+                self.answer_api(request, connection).await.unwrap_or_else(failure)
             }
-            _ => status(
-                StatusCode::NOT_FOUND,
-                "there is /, /healthz, /readyz and /metrics".to_owned(),
-            ),
+            path => page::file(path).map_or_else(not_found, |(text, kind)| page(text, kind)),
+        }
+    }
+
+    async fn answer_api(
+        &self,
+        request: Request<Incoming>,
+        connection: &Connection,
+    ) -> Result<HttpResponse, Error> {
+        let (client, who) = self.client_of(&request, connection).await?;
+        let found = match request.uri().path() {
+            "/api/cluster" => Some(self.cluster(&client).await),
+            "/api/key" if request.method() == Method::POST => {
+                return self.edit(&client, &who, request).await;
+            }
+            _ => {
+                let _turn = self.readers.acquire().await;
+                api::read(&client, request.uri()).await?
+            }
+        };
+        Ok(found.map_or_else(not_found, |found| page(found.to_string(), "application/json")))
+    }
+
+    /// Writes or deletes a key.
+    async fn edit(
+        &self,
+        client: &Client,
+        who: &Principal,
+        request: Request<Incoming>,
+    ) -> Result<HttpResponse, Error> {
+        let refuse = |code, why: &str| Ok(status(code, why.to_owned()));
+        // Without TLS, nothing else stops a page that points its own host name at this machine.
+        if !self.has_tls && check_page(&request, true).is_err() {
+            let why = "without TLS, open the dashboard as localhost or by its IP address to edit";
+            return refuse(StatusCode::FORBIDDEN, why);
+        }
+        // A form cannot send this type, and another page's script needs our consent for it.
+        if request.headers().get(CONTENT_TYPE).is_none_or(|it| it != "application/json") {
+            return refuse(StatusCode::UNSUPPORTED_MEDIA_TYPE, "send application/json");
+        }
+        // The other ports of such a cluster take no write without a certificate or a login.
+        if self.has_tls && *who == Principal::Unknown {
+            let why = "this cluster uses TLS, so editing needs a login; turn on access control";
+            return refuse(StatusCode::FORBIDDEN, why);
+        }
+        let _turn = self.editors.acquire().await;
+        let body = Limited::new(request.into_body(), EDIT_BYTES_MAX).collect();
+        let Ok(Ok(body)) = timeout(IDLE_TIMEOUT, body).await else {
+            return refuse(StatusCode::BAD_REQUEST, "the edit is too long, or did not arrive");
+        };
+        let Some(edit) = Edit::parse(&body.to_bytes()) else {
+            return refuse(StatusCode::BAD_REQUEST, "an edit needs a key, a value and a revision");
+        };
+        match edit.apply(client).await? {
+            Outcome::Applied(revision) => {
+                Ok(page(json!({ "revision": revision.0 }).to_string(), "application/json"))
+            }
+            Outcome::Conflict => refuse(StatusCode::CONFLICT, "the key has another revision now"),
+        }
+    }
+
+    /// Polls the cluster forever, for the events and the charts.
+    async fn observe(self: Arc<Self>) {
+        for poll in 0_u64.. {
+            let health = Health::take(&self.client, CLUSTER_TIMEOUT).await;
+            lock(&self.events).observe(&health);
+            if poll.is_multiple_of(2) {
+                let sample = sample(&self.client, &health).await;
+                lock(&self.charts).add(now_ms(), sample, health.outage().is_none());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -228,7 +281,7 @@ impl HttpState {
     async fn check_ready(&self) -> Result<(), String> {
         let role = self.own_status().await?.role;
         if !matches!(role, Role::Coordinator | Role::Member) {
-            return Err(format!("the node is no member of the cluster yet: {role:?}"));
+            return Err(format!("the node is not a member of the cluster yet: {role:?}"));
         }
         // A node that is cut off keeps its role.
         let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
@@ -238,30 +291,23 @@ impl HttpState {
     /// The state of all machines, for the dashboard.
     async fn cluster(&self, client: &Client) -> Json {
         let health = Health::take(client, CLUSTER_TIMEOUT).await;
-        let mut metrics = Vec::new();
-        for node in &health.found.nodes {
-            let found = match &node.status {
-                Ok(_) => client.metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok(),
-                Err(_) => None,
-            };
-            metrics.push(json!(found.as_ref().map(metrics::as_json)));
-        }
+        let sample = sample(client, &health).await;
+        let nodes = health.found.nodes.iter();
         let mut all = health.json();
-        all["metrics"] = json!(metrics);
-        all["events"] = self.events().json();
+        all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
+        all["outage"] = json!(health.outage());
+        all["events"] = lock(&self.events).json();
+        // The charts are made of metrics, which not every user may see.
+        all["points"] = json!((!sample.is_empty()).then(|| lock(&self.charts).json()));
         all
     }
 
-    fn events(&self) -> std::sync::MutexGuard<'_, Events> {
-        self.events.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// A client with the rights of whoever asks.
+    /// A client with the rights of the caller, and who that is.
     async fn client_of<B>(
         &self,
         request: &Request<B>,
         connection: &Connection,
-    ) -> Result<Client, Error> {
+    ) -> Result<(Client, Principal), Error> {
         let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
         let mut login = connection.login.lock().await;
         let who = match (request.headers().get(AUTHORIZATION), &*login) {
@@ -286,8 +332,32 @@ impl HttpState {
             return Err(denied);
         }
         connection.visitor.acts_as(&who);
-        Ok(client)
+        Ok((client, who))
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The metrics of all nodes that answer, as far as this client may see them.
+async fn sample(client: &Client, health: &Health) -> Sample {
+    let mut sample = Sample::new();
+    for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
+        let found = client.metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok();
+        // All but administrators get empty ones.
+        if let Some(metrics) = found.filter(|metrics| *metrics != Metrics::default()) {
+            sample.insert(node.address.clone(), metrics);
+        }
+    }
+    sample
+}
+
+/// Refuses a request that may come from another web page: see [`browser::check`].
+fn check_page<B>(request: &Request<B>, is_loopback: bool) -> Result<(), &'static str> {
+    let header = |name| request.headers().get(name).map(|it| it.to_str().unwrap_or_default());
+    let host = header(HOST).or(request.uri().authority().map(Authority::as_str));
+    browser::check(host, header(ORIGIN), is_loopback)
 }
 
 /// `USER:PASSWORD` from an `Authorization` header.
@@ -312,56 +382,13 @@ fn failure(error: Error) -> HttpResponse {
                 .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Quorate\""));
             answer
         }
+        Error::Refused(Refused::Invalid { why }) => status(StatusCode::BAD_REQUEST, why),
         error => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
 
-/// The first keys with a prefix.
-async fn keys(client: &Client, prefix: &str) -> Result<Json, Error> {
-    let range = Range::prefix(&Key::from(prefix));
-    let get = Get { limit: Some(SHOWN_MAX), ..Get::of(range) };
-    let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
-    let (mut listing, mut rows) = (client.list(get, options), Vec::new());
-    while let Some(items) = listing.next().await? {
-        rows.extend(items.iter().map(|item| {
-            json!({
-                "key": item.key.to_string(),
-                "value": shown(&item.value.to_string()),
-                "revision": item.modified.0,
-                "changes": item.changes,
-                "expires": item.lease != quorate_client::LeaseId::NONE,
-            })
-        }));
-    }
-    Ok(rows.into())
-}
-
-/// The last changes of a key, newest first.
-async fn history(client: &Client, key: &str) -> Result<Json, Error> {
-    let now = client.query(Txn::get(key), ReadOptions::default()).await?.result;
-    let mut last = VecDeque::new();
-    client
-        .history(key, &now, |changes| {
-            last.extend(changes.into_iter().map(|change| {
-                let value = change.item.as_ref().map(|item| shown(&item.value.to_string()));
-                json!({ "revision": change.revision.0, "value": value })
-            }));
-            last.drain(..last.len().saturating_sub(SHOWN_MAX as usize));
-            Ok::<_, Error>(())
-        })
-        .await?;
-    Ok(last.into_iter().rev().collect())
-}
-
-fn shown(value: &str) -> String {
-    value.chars().take(VALUE_CHARS_MAX).collect()
-}
-
-/// Returns a decoded query parameter.
-fn parameter(uri: &Uri, name: &str) -> String {
-    let query = uri.query().unwrap_or_default();
-    let mut pairs = form_urlencoded::parse(query.as_bytes());
-    pairs.find(|(key, _)| key == name).map(|(_, value)| value.into_owned()).unwrap_or_default()
+fn not_found() -> HttpResponse {
+    status(StatusCode::NOT_FOUND, "there is /, /healthz, /readyz and /metrics".to_owned())
 }
 
 /// The response to a health check.
@@ -378,6 +405,7 @@ fn page(text: impl Into<Bytes>, kind: &'static str) -> HttpResponse {
         (CONTENT_TYPE, kind),
         (CONTENT_SECURITY_POLICY, CONTENT_POLICY),
         (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (CACHE_CONTROL, "no-store"),
     ] {
         answer.headers_mut().insert(name, HeaderValue::from_static(value));
     }
@@ -388,16 +416,4 @@ fn status(code: StatusCode, text: String) -> HttpResponse {
     let mut answer = page(text + "\n", "text/plain; charset=utf-8");
     *answer.status_mut() = code;
     answer
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parameters_are_decoded() {
-        let uri: Uri = "/api/keys?x=1&prefix=a%2Fb+c%zz&y=2".parse().unwrap();
-        assert_eq!(parameter(&uri, "prefix"), "a/b c%zz");
-        assert_eq!(parameter(&uri, "none"), "");
-    }
 }

@@ -159,12 +159,13 @@ fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histo
     let _ = writeln!(text, "{name}_count {total}");
 }
 
-/// The data for the charts of the dashboard.
+/// What the dashboard shows of one node.
 pub(super) fn as_json(metrics: &Metrics) -> Json {
     json!({
         "ends_us": BUCKETS_US,
         "reads": metrics.reads.counts,
         "changes": metrics.changes.counts,
         "slow": metrics.slow,
+        "version": metrics.version,
     })
 }

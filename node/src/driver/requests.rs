@@ -257,6 +257,7 @@ impl Driver {
             state_bytes_max: self.state_room(),
             log_bytes: self.log_bytes,
             pid: std::process::id(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
             // The shell fills in the rest.
             certificate_valid_s: None,
             certificate: None,

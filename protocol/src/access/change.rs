@@ -104,17 +104,17 @@ impl fmt::Display for AccessChange {
 /// Why users or roles were not changed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AccessError {
-    #[error("there is no user {0}; `quorate user list` shows those there are")]
+    #[error("there is no user {0}; `quorate user list` shows all users")]
     NoUser(Name),
     #[error("there is no role {0}; `quorate role allow` creates it")]
     NoRole(Name),
-    #[error("there is a user {0} already")]
+    #[error("user {0} already exists")]
     UserExists(Name),
-    #[error("there is a role {0} already")]
+    #[error("role {0} already exists")]
     RoleExists(Name),
-    #[error("the user does not have the role {0}; `quorate user list` shows who has")]
+    #[error("the user does not have the role {0}; `quorate user list` shows who has it")]
     RoleNotHeld(Name),
-    #[error("the role {0} has no such prefix; `quorate user list` shows those it has")]
+    #[error("the role {0} has no such prefix; `quorate user list` shows its prefixes")]
     NoGrant(Name),
     #[error("access control needs an administrator: `quorate user add {ROOT}`")]
     NoRoot,

@@ -139,7 +139,7 @@ pub struct KeyChange {
     pub revision: Revision,
     /// When it was made, by the clock of the coordinator.
     pub time: Timestamp,
-    /// Who made it. `None` if that was no user: a client without a login, a machine, or the end of a lease.
+    /// Who made it. `None` if that was not a user: a client without a login, a machine, or the end of a lease.
     pub user: Option<Name>,
     pub key: Key,
     /// The new state; `None` if the key was deleted.
@@ -176,7 +176,7 @@ pub enum CommandError {
     Future { newest: Revision },
     #[error("there is no lease {lease}; it has expired or was never granted")]
     NoLease { lease: LeaseId },
-    #[error("there is a lease {lease} already; choose another number")]
+    #[error("lease {lease} already exists; choose another number")]
     LeaseExists { lease: LeaseId },
     /// A `Put` without a value or a lease needs an existing key.
     #[error("there is no key {key} whose value or lease could be kept")]

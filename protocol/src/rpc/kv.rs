@@ -12,6 +12,7 @@ use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
 use crate::settings::REVOKED_MAX;
+use crate::since::Since;
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, NODES_MAX, View};
 
@@ -375,6 +376,9 @@ pub struct NodeStatus {
     pub etcd_port: Option<u16>,
     /// It hears no serving coordinator, so its state may be old.
     pub is_behind: bool,
+    /// The version of its program, such as `0.1.0`. Empty if that is too old to report it.
+    #[serde(with = "Since::<15>")]
+    pub version: String,
 }
 
 /// About how many bytes each part of a state takes.

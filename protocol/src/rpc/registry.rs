@@ -228,7 +228,7 @@ fn how_to_get_access(for_machines: bool) -> &'static str {
     match for_machines {
         true => "only a process with a machine certificate may",
         false => {
-            "the servers know no passwords: give the certificate of root or of a machine with --tls DIR"
+            "the servers do not check passwords: give the certificate of root or of a machine with --tls DIR"
         }
     }
 }

@@ -44,7 +44,7 @@ impl Core {
                 if self.state.is_rebuilt_from((cluster, incarnation), epoch, &nodes) {
                     return Ok(());
                 }
-                let why = "this server has a registry already; there is nothing to rebuild";
+                let why = "this server already has a registry; there is nothing to rebuild";
                 Err(RegistryError::BadCommand { why: why.to_owned() })
             }
         }

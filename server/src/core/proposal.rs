@@ -65,12 +65,12 @@ impl Core {
         } else if !members.contains(coordinator) {
             format!("{members} lacks {coordinator}, which proposes it; to leave, resign")
         } else if members.len() > MEMBERS_MAX {
-            format!("{} members are too many; {MEMBERS_MAX} is the most", members.len())
+            format!("{} members are too many; the limit is {MEMBERS_MAX}", members.len())
         } else if !self.state.copies().allows(members) {
             let needed = self.state.copies().needed(members);
             format!("{members} are too few: a write must be on {needed} machines")
         } else if members == old {
-            format!("{members} are the members already")
+            format!("{members} are already the members")
         } else {
             return Ok(());
         };

@@ -132,7 +132,7 @@ impl Core {
         if self.state.directory.len() >= NODES_MAX && !self.remove_replaced() {
             return Err(RegistryError::BadProposal {
                 why: format!(
-                    "{NODES_MAX} nodes are registered, which is the most; start the node \
+                    "{NODES_MAX} nodes are registered, which is the limit; start the node \
                      on the directory of one of those that are not running"
                 ),
             });
@@ -307,7 +307,7 @@ pub(super) fn check_address(address: &str) -> Result<(), RegistryError> {
             let shown: String = address.chars().take(80).collect();
             Err(RegistryError::BadProposal {
                 why: format!(
-                    "'{}' is no address that others can use; advertise one of the form HOST:PORT",
+                    "'{}' is not an address that others can use; advertise one of the form HOST:PORT",
                     shown.escape_debug()
                 ),
             })

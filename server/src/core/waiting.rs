@@ -29,8 +29,9 @@ impl Core {
         if let Some(proposed) = &self.state.proposed {
             let view = &proposed.view;
             let known = self.activation.as_ref().is_some_and(|it| it.accepted);
-            let what = if known { "to activate" } else { "to accept and activate" };
-            return Some(format!("{} {what} {view}", view.coordinator));
+            let what = if known { "start serving" } else { "accept its appointment" };
+            let members = names(&view.members);
+            return Some(format!("{} to {what} as coordinator of {members}", view.coordinator));
         }
         match &self.state.active {
             None => Some("a node to register".to_owned()),
@@ -73,9 +74,8 @@ impl Core {
         let has_enough =
             members.filter(counts).len() >= needed && machines.filter(counts).len() >= copies;
         let way_out = if has_enough { String::new() } else { Self::way_out(&machines, is_there) };
-        format!(
-            "an election, which needs answers from {needed} of {members}{in_all}: {answers}{way_out}"
-        )
+        let voters = some_of(needed, &members);
+        format!("an election, which needs answers from {voters}{in_all}: {answers}{way_out}")
     }
 
     /// Which members must return, if too few of the active view are in contact.
@@ -84,7 +84,7 @@ impl Core {
         if self.is_silent(members) {
             let needed = members.takeover_quorum();
             let way_out = Self::way_out(members, |node| self.is_in_contact(node));
-            return Some(format!("{needed} of {members} to be heard again{way_out}"));
+            return Some(format!("{} to come back{way_out}", some_of(needed, members)));
         }
         if !self.is_in_contact(active.coordinator) {
             return self.missing_reports(active);
@@ -93,8 +93,9 @@ impl Core {
         let silent: Members = members.iter().filter(|node| !heard(node)).collect();
         let missing = members.write_quorum().checked_sub(members.len() - silent.len())?;
         (missing > 0).then(|| {
+            let who = some_of(missing, &silent);
             format!(
-                "{missing} of {silent} to return, for writes to go on; if they cannot, {ABANDON}"
+                "{who} to come back, so that writes can resume; if that is impossible, {ABANDON}"
             )
         })
     }
@@ -106,12 +107,11 @@ impl Core {
         // After a start of the server, the coordinator first needs time to report.
         self.is_silent(&alone).then(|| {
             let needed = members.takeover_quorum();
-            let others = members.without(*coordinator);
             let reports = self.reports.as_ref().map_or(0, |reports| reports.votes.len());
             let way_out = Self::way_out(members, |node| self.is_in_contact(node));
             format!(
-                "{coordinator}, the coordinator, to be heard again, or to be reported by {needed} \
-                 of {others} ({reports} did){way_out}"
+                "the coordinator, {coordinator}, to come back, or for {needed} votes to replace it \
+                 ({reports} so far){way_out}"
             )
         })
     }
@@ -120,7 +120,25 @@ impl Core {
     fn way_out(members: &Members, is_there: impl Fn(NodeId) -> bool) -> String {
         let away: Members = members.iter().filter(|node| !is_there(*node)).collect();
         let away = if away.is_empty() { members } else { &away };
-        format!("; start {away} again: the data is on disk; if that is impossible, {ABANDON}")
+        let away = names(away);
+        format!("; restart {away}: the data is on disk; if that is impossible, {ABANDON}")
+    }
+}
+
+/// The nodes as a list in a sentence: "n1, n2 and n3".
+fn names(nodes: &Members) -> String {
+    let names: Vec<_> = nodes.iter().map(|node| node.to_string()).collect();
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}
+
+/// "2 of n1, n2 and n3", or only the names if all are needed.
+fn some_of(count: usize, nodes: &Members) -> String {
+    match count == nodes.len() {
+        true => names(nodes),
+        false => format!("{count} of {}", names(nodes)),
     }
 }
 

@@ -158,7 +158,7 @@ impl Seat {
                 let mut seats = state.seats.iter().filter(|(_, at)| *at == old);
                 if servers.contains(new) {
                     Err(format!(
-                        "{new} has a seat already; remove {old} with `quorate machine remove`"
+                        "{new} already has a seat; remove {old} with `quorate machine remove`"
                     ))
                 } else if seats.any(|(it, _)| *it == self.disk_id() || self.confirmed_lately(*it)) {
                     Err(format!("{old} is alive: stop it first"))
@@ -176,7 +176,7 @@ impl Seat {
 
     fn check_addition(&self, address: &String, servers: usize) -> Result<SeatChange, String> {
         if servers >= SERVERS_MAX {
-            return Err(format!("{SERVERS_MAX} machines have a seat, which is the most"));
+            return Err(format!("{SERVERS_MAX} machines have a seat, which is the limit"));
         }
         let applicants = self.applicants();
         if applicants.contains(address) {

@@ -82,10 +82,13 @@ impl Seat {
             None if silent.is_empty() => "the servers to make a registry; if other machines have \
                  data of a cluster, that takes `quorate rebuild`"
                 .to_owned(),
-            None => format!("every server to be there for the first start: {}", silent.join(", ")),
-            Some(_) if silent.is_empty() => "the servers to choose one that leads".to_owned(),
+            None => format!(
+                "all servers, which the first start needs; no answer from {}",
+                silent.join(", ")
+            ),
+            Some(_) if silent.is_empty() => "the servers to elect a leader".to_owned(),
             Some(_) => format!(
-                "a majority of the {} servers; not heard: {}",
+                "a majority of the {} servers; no answer from {}",
                 servers.len(),
                 silent.join(", ")
             ),

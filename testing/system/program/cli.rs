@@ -152,6 +152,15 @@ fn addresses_with_the_same_fault_share_its_reason() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
+fn without_a_cluster_the_error_ends_with_what_to_do() {
+    let Ended { code, stderr, .. } = run(&["read", "k", "--server", &closed_address()]);
+    assert_eq!(code, 5, "{stderr}");
+    let first = stderr.lines().next().unwrap_or_default();
+    assert!(first.ends_with("check the address and the port"), "{stderr}");
+}
+
+#[test]
 fn status_prints_json_even_without_a_cluster() {
     let closed = closed_address();
     let Ended { code, stdout, stderr } = run(&["status", "--server", &closed, "--json"]);

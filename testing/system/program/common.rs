@@ -22,6 +22,8 @@ pub(crate) fn quorate(dir: &Path, args: &[&str]) -> Command {
             command.env_remove(name);
         }
     }
+    // Not the saved contexts of the user who runs the tests.
+    command.env("XDG_CONFIG_HOME", dir.join("config"));
     command.args(args).current_dir(dir).stdin(Stdio::null());
     command.stdout(Stdio::piped()).stderr(Stdio::piped());
     command
@@ -107,6 +109,14 @@ pub(crate) struct Detached(tempfile::TempDir);
 impl Detached {
     pub(crate) fn start(args: &[&str]) -> Self {
         Self::start_in(tempfile::tempdir().unwrap(), args)
+    }
+
+    /// Also returns what `up` said.
+    pub(crate) fn start_and_listen(args: &[&str]) -> (Self, String) {
+        let cluster = Self(tempfile::tempdir().unwrap());
+        let up = quorate(cluster.dir(), &[&["up", "--detach"], args].concat()).output().unwrap();
+        assert!(up.status.success(), "{}", stderr(&up));
+        (cluster, stderr(&up))
     }
 
     pub(crate) fn start_in(dir: tempfile::TempDir, args: &[&str]) -> Self {

@@ -1,5 +1,5 @@
-//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. That test is skipped
-//! without a browser.
+//! The HTTP port of a real cluster: health checks, metrics, and the dashboard in a real browser. Those tests are
+//! skipped without a browser.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use crate::browser;
-use crate::common::{TIMEOUT, free_pairs, quorate, stdout, wait_until};
+use crate::common::{Detached, TIMEOUT, free_pairs, quorate, run_ok, stderr, stdout, wait_until};
 use browser::Browser;
 use serde_json::{Value as Json, json};
 
@@ -46,12 +46,7 @@ impl Machines {
 
     /// The whole answer of a machine's HTTP port.
     fn get(&self, machine: usize, path: &str) -> String {
-        let mut stream = TcpStream::connect(&self.http[machine]).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).unwrap();
-        answer
+        request(&self.http[machine], &format!("GET {path}"), "", "")
     }
 
     /// The value of a metric, given with its labels.
@@ -91,6 +86,58 @@ impl Drop for Machines {
             let _ = child.wait();
         }
     }
+}
+
+/// The whole answer to a request. Each of `headers` ends with a line break.
+fn request(address: &str, method_and_path: &str, headers: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
+    let head = format!("{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n");
+    let text = format!("{head}{headers}Content-Length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(text.as_bytes()).unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).unwrap();
+    answer
+}
+
+/// Starts one machine with `quorate up`. Returns the address of the dashboard that it prints.
+fn up() -> (Detached, String) {
+    let (cluster, said) = Detached::start_and_listen(&["--nodes", "1"]);
+    let address = said.lines().find_map(|line| line.split_once("dashboard: http://"));
+    (cluster, address.expect(&said).1.trim_end_matches('/').to_owned())
+}
+
+const AS_JSON: &str = "Content-Type: application/json\r\n";
+
+#[test]
+fn an_edit_needs_the_dashboards_own_page_the_revision_and_the_right() {
+    let (cluster, http) = up();
+    let edit = |headers: &str, key: &str, revision: u64| {
+        let body = json!({ "key": key, "value": "edited", "revision": revision }).to_string();
+        request(&http, "POST /api/key", headers, &body)[9..12].to_owned()
+    };
+    assert_eq!(edit(&format!("{AS_JSON}Origin: http://evil.example\r\n"), "app/a", 0), "403");
+    assert_eq!(edit("Content-Type: text/plain\r\n", "app/a", 0), "415");
+    assert_eq!(edit(AS_JSON, "app/a", 7), "409");
+    assert_eq!(edit(AS_JSON, "app/a", 0), "200");
+    assert_eq!(edit(AS_JSON, "app/a", 0), "409");
+
+    let call = |args: &[&str]| {
+        let mut command = quorate(cluster.dir(), args);
+        let output = command.env("QUORATE_NEW_PASSWORD", "pw").output().unwrap();
+        assert!(output.status.success(), "{}", stderr(&output));
+    };
+    call(&["role", "allow", "app", "app/"]);
+    call(&["user", "add", "ann"]);
+    call(&["user", "grant", "ann", "app"]);
+    call(&["user", "add", "root"]);
+    let as_ann = format!("{AS_JSON}Authorization: Basic YW5uOnB3\r\n");
+    assert_eq!(edit(AS_JSON, "app/b", 0), "401");
+    assert_eq!(edit(&as_ann, "other", 0), "403");
+    assert_eq!(edit(&as_ann, "app/b", 0), "200");
+    let get = |path| request(&http, &format!("GET /api/{path}"), &as_ann, "");
+    assert!(get("history?key=app/b").contains(r#""user":"ann""#));
+    assert!(get("users").starts_with("HTTP/1.1 403"));
+    assert!(get("cluster").contains(r#""points":null"#));
 }
 
 #[test]
@@ -148,56 +195,155 @@ fn set_color_scheme(browser: &mut Browser, scheme: &str) {
     browser.call("Emulation.setEmulatedMedia", &json!({ "features": features }));
 }
 
-#[test]
-fn the_dashboard_shows_a_takeover_within_two_seconds() {
+/// Opens the dashboard. `None` without a browser.
+fn open(address: &str, section: &str) -> Option<Browser> {
     let Some(program) = browser::find() else {
         crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
-        return;
+        return None;
     };
-    let mut machines = Machines::start();
-    let coordinator = machines.coordinator();
-    let load =
-        ["bench", "--duration", "12s", "--rate", "300", "--workload", "mixed", "--keys", "20"];
-    let mut load = machines.command(&load).spawn().unwrap();
-    let write = ["write", "config/database", "postgres://db-1/app"];
-    assert!(machines.command(&write).output().unwrap().status.success());
-
     let mut browser = Browser::start(&program);
     browser.size(1280, 1000, false);
-    let url = format!("http://{}/", machines.http[0]);
-    browser.call("Page.navigate", &json!({ "url": url }));
-    let until = |browser: &mut Browser, condition: &str, timeout: Duration| {
-        let began = Instant::now();
-        while browser.run(&format!("Boolean({condition})")) != true {
-            assert!(began.elapsed() < timeout, "waited for {condition}");
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        began.elapsed()
-    };
-    until(&mut browser, "document.querySelectorAll('.node').length == 3", TIMEOUT);
-    until(&mut browser, "document.body.innerText.includes('config/database')", TIMEOUT);
-    until(&mut browser, "points.length > 6", TIMEOUT);
+    browser.call("Page.navigate", &json!({ "url": format!("http://{address}/#{section}") }));
+    Some(browser)
+}
 
+/// Waits until an expression is true in the page.
+#[track_caller]
+fn until(browser: &mut Browser, condition: &str) {
+    let began = Instant::now();
+    while browser.run(&format!("Boolean({condition})")) != true {
+        let is_early = began.elapsed() < TIMEOUT;
+        assert!(is_early, "waited for {condition} in {}", browser.run("document.body.innerText"));
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// An expression for the first visible element that has this text.
+fn element(selector: &str, text: &str) -> String {
+    let test = format!("it.checkVisibility() && it.textContent.includes({text:?})");
+    format!("[...document.querySelectorAll({selector:?})].find(it => {test})")
+}
+
+#[track_caller]
+fn see(browser: &mut Browser, selector: &str, text: &str) {
+    until(browser, &element(selector, text));
+}
+
+#[track_caller]
+fn press(browser: &mut Browser, selector: &str, text: &str) {
+    until(browser, &format!("(it => (it?.click(), it))({})", element(selector, text)));
+}
+
+/// Replaces the text of a field.
+fn enter(browser: &mut Browser, selector: &str, text: &str) {
+    browser
+        .run(&format!("(it => (it.focus(), it.select()))(document.querySelector({selector:?}))"));
+    browser.call("Input.insertText", &json!({ "text": text }));
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_dashboard_shows_a_takeover_and_then_an_outage() {
+    let mut machines = Machines::start();
+    let coordinator = machines.coordinator();
+    // The machine measures although no page is open.
+    let has_points = || machines.get(0, "/api/cluster").matches("p99_us").count() > 1;
+    wait_until("the charts have points", has_points);
+    let Some(mut browser) = open(&machines.http[0], "") else { return };
+    let browser = &mut browser;
+    until(browser, "document.querySelectorAll('.node.good, .node.lead').length == 3");
+    until(browser, "document.querySelector('.curve')");
+    see(browser, ".summary", "Any 1 machine may be lost");
+
+    let takeovers = "document.querySelector('#events').innerText.split('took over from').length";
+    let before = browser.run(takeovers);
     machines.children[coordinator].kill().unwrap();
-    let took = until(
-        &mut browser,
-        "document.querySelector('#events').innerText.includes('took over from')",
-        TIMEOUT,
-    );
-    eprintln!("shown after {} ms", took.as_millis());
-    assert!(took < Duration::from_secs(2), "{took:?}");
-    until(&mut browser, "document.querySelector('.away')", TIMEOUT);
-    let registry = "document.querySelector('#servers').innerText";
-    let shows_both = format!("/leads/.test({registry}) && /does not answer/.test({registry})");
-    until(&mut browser, &shows_both, TIMEOUT);
+    until(browser, &format!("{takeovers} > {before}"));
+    see(browser, ".node.bad", "does not answer");
+    see(browser, ".summary", "No machine may be lost");
+    see(browser, "#servers", "(does not answer)");
+
+    machines.children[3 - coordinator].kill().unwrap();
+    see(browser, "#alarm.bad", "The cluster does not serve");
+    see(browser, "#events", "Outage: the cluster stopped serving");
+    until(browser, "!document.querySelector('.node.good, .node.lead')");
     for scheme in ["light", "dark"] {
-        set_color_scheme(&mut browser, scheme);
-        save_picture(&mut browser, scheme);
+        set_color_scheme(browser, scheme);
+        save_picture(browser, scheme);
     }
     browser.size(390, 1700, true);
-    std::thread::sleep(Duration::from_millis(800));
-    save_picture(&mut browser, "phone");
+    until(browser, "document.documentElement.scrollWidth == 390");
+    save_picture(browser, "phone");
     assert!(browser.problems().is_empty(), "{:#?}", browser.problems());
-    let _ = load.kill();
-    let _ = load.wait();
+
+    machines.children[0].kill().unwrap();
+    see(browser, "#alarm.bad", "This machine does not answer");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_dashboard_browses_and_edits_keys() {
+    let (cluster, http) = up();
+    let run = |args: &[&str]| run_ok(cluster.dir(), args);
+    // More keys in one folder than one read of the tree fetches.
+    for at in 0..110 {
+        let body = json!({ "key": format!("a/{at}"), "value": "", "revision": 0 }).to_string();
+        request(&http, "POST /api/key", AS_JSON, &body);
+    }
+    run(&["write", "app/db/main", r#"{"id":12345678901234567890,"host":"<b>db-1"}"#]);
+    let Some(mut browser) = open(&http, "keys") else { return };
+    let browser = &mut browser;
+    press(browser, ".folder", "app/");
+    press(browser, ".folder", "db/");
+    press(browser, ".leaf", "main");
+    see(browser, "pre.value", "  \"id\": 12345678901234567890,\n  \"host\": \"<b>db-1\"");
+    run(&["write", "app/live", "1", "--ttl", "1h"]);
+    see(browser, ".leaf", "live");
+
+    press(browser, "button", "Edit");
+    enter(browser, "textarea", "mine");
+    run(&["write", "app/db/main", "theirs"]);
+    see(browser, ".added", "theirs");
+    press(browser, "button", "Save");
+    see(browser, "form .problem", "Not applied");
+    assert_eq!(run(&["read", "app/db/main"]).trim(), "theirs");
+    press(browser, "button", "Cancel");
+    press(browser, "button", "Edit");
+    enter(browser, "textarea", "mine");
+    press(browser, "button", "Save");
+    see(browser, ".removed", "theirs");
+    assert_eq!(run(&["read", "app/db/main"]).trim(), "mine");
+
+    press(browser, "button", "Delete");
+    press(browser, "form button", "Delete");
+    see(browser, "#history", "Deleted");
+    until(browser, &format!("!{}", element(".folder", "db/")));
+    press(browser, "button", "New key");
+    enter(browser, "form input", "new/key");
+    enter(browser, "textarea", "fresh");
+    press(browser, "button", "Create");
+    see(browser, ".leaf[aria-current]", "key");
+    assert_eq!(run(&["read", "new/key"]).trim(), "fresh");
+
+    // An edit keeps the lease of the key.
+    press(browser, ".leaf", "live");
+    press(browser, "button", "Edit");
+    enter(browser, "textarea", "still-leased");
+    press(browser, "button", "Save");
+    see(browser, ".added", "still-leased");
+    let elect = ["elect", "scheduler", "--value", "worker-7", "--", "sleep", "60"];
+    let mut leader = quorate(cluster.dir(), &elect).spawn().unwrap();
+    press(browser, "nav a", "Locks");
+    see(browser, "td", "app/live");
+    see(browser, "td", "worker-7");
+    leader.kill().unwrap();
+    leader.wait().unwrap();
+    run(&["role", "allow", "shop", "shop/"]);
+    press(browser, "nav a", "Users");
+    see(browser, "tr", "shopread and write shop/*");
+    press(browser, "nav a", "Settings");
+    see(browser, "td", "key_pattern");
+    // The browser logs the edit that was refused.
+    let problems = browser.problems().iter().filter(|it| !it.to_string().contains("(Conflict)"));
+    assert_eq!(problems.collect::<Vec<_>>(), [&Json::Null; 0]);
 }

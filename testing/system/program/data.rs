@@ -143,7 +143,7 @@ fn all_keys_are_deleted_only_on_request_and_a_wrong_password_is_refused() {
     assert_eq!(login(&["read", "a", "--user", "root"], "right").0, Some(1));
     // These need no login. They ask the nodes, which may lag.
     wait_until("status shows it", || {
-        run(&cluster, &["status"]).1.contains("access  control is on")
+        run(&cluster, &["status", "-v"]).1.contains("access  control is on")
     });
     assert_eq!(run_ok(dir, &["auth", "status"]), "on\n");
     assert_eq!(run(&cluster, &["auth", "disable"]).0, 3);
@@ -391,7 +391,7 @@ fn a_list_as_json_is_imported_and_one_bad_line_writes_nothing() {
     assert!(code == 0 && said.starts_with("2 keys are imported"), "{said}");
 
     let (code, _, said) = run(&cluster, &["verify", "lines"]);
-    assert!(code == 2 && said.contains("is no backup"), "{said}");
+    assert!(code == 2 && said.contains("is not a backup"), "{said}");
     let written = "{\"key\":\"lamp\",\"value\":\"off\"}\n";
     let number = format!("{written}{{\"key\":\"n\",\"value\":7}}\n");
     let (code, _, said) = import(&number, &["--merge"]);

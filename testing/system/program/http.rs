@@ -73,3 +73,15 @@ fn many_wrong_passwords_at_once_take_little_memory() {
     let peak_kib: u64 = peak.trim_end_matches("kB").trim().parse().unwrap();
     assert!(peak_kib < 300 << 10, "{peak}");
 }
+
+#[test]
+fn a_cluster_with_tls_takes_no_edit_without_a_login() {
+    let mut fleet = Fleet::new(1);
+    run_ok(fleet.dir(), &["certs", "init"]);
+    run_ok(fleet.dir(), &["certs", "issue", "machine"]);
+    let http = start(&mut fleet, &["--tls", "quorate-certs/machine"]);
+    let edit = b"POST /api/key HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+        Content-Type: application/json\r\nContent-Length: 0\r\n\r\n";
+    let answer = std::io::read_to_string(send(&http, edit)).unwrap();
+    assert!(answer.contains("editing needs a login"), "{answer}");
+}

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use quorate_client::Client;
+use quorate_protocol::view::node_beside;
 
 use crate::common::{stderr, stdout, wait_until};
 use crate::fleet::Fleet;
@@ -147,6 +148,25 @@ fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease()
 }
 
 #[test]
+fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
+    let fleet = Fleet::founded(3);
+    let node = &fleet.status()["nodes"][1];
+    let (id, own) = (&node["id"], node["address"].as_str().unwrap());
+    let is_beside = |server: &&String| node_beside(server).as_deref() == Some(own);
+    let server = fleet.addresses.iter().find(is_beside).unwrap();
+    let other = fleet.addresses.iter().find(|address| *address != server).unwrap();
+    for name in [&format!("n{id}"), &id.to_string(), server, own] {
+        // A machine with a seat cannot replace it. The refusal shows which machine was meant.
+        let refused = fleet.run(&["machine", "replace", name, other, "--timeout", "200ms"]);
+        assert!(
+            stderr(&refused).contains(&format!("remove {server} with")),
+            "{}",
+            stderr(&refused)
+        );
+    }
+}
+
+#[test]
 fn a_witness_holds_a_seat_and_no_data() {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 3, &[]);
@@ -156,6 +176,8 @@ fn a_witness_holds_a_seat_and_no_data() {
     let status = fleet.run_ok(&["status"]);
     assert!(status.contains("2 with data and 1 with only a seat"), "{status}");
     assert!(status.contains("writes are on one disk only"), "{status}");
+    let witness = status.lines().find(|line| line.contains(&fleet.addresses[1]));
+    assert!(witness.is_some_and(|line| line.contains("witness")), "{status}");
     assert!(!fleet.dir().join("data-1/node").exists());
     let writer = Writer::start(&fleet);
     for machine in 0..3 {

@@ -1,9 +1,11 @@
 //! Tests of the program `quorate`, as a user runs it. They are one test program, because linking takes long.
 //!
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
+//! * [`everyday`], [`context`]: the tree, expiry, `watch --exec` and errors as JSON; saved connections.
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
+//! * [`demo`]: the steps of `quorate demo`.
 //! * [`tidy`]: rules about the source text.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
@@ -18,9 +20,12 @@ mod skip;
 
 mod bench;
 mod cli;
+mod context;
 mod dashboard;
 mod data;
+mod demo;
 mod etcd;
+mod everyday;
 mod http;
 mod import;
 mod locks;

@@ -34,6 +34,7 @@ fn every_example_prints_what_the_page_shows() {
         for (name, _) in quorate(cluster.dir(), &[]).get_envs() {
             shell.env_remove(name);
         }
+        shell.env("XDG_CONFIG_HOME", cluster.dir().join("config"));
         shell.env("PATH", &path).args(["-c", &command]).current_dir(cluster.dir());
         let output = shell.output().unwrap();
         assert_eq!(stdout(&output), printed, "{command}\n{}", stderr(&output));

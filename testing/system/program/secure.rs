@@ -159,8 +159,8 @@ fn without_a_certificate_of_the_cluster_nobody_gets_in() {
     assert_eq!(output.status.code(), Some(5));
     assert!(stderr(&output).contains("TLS is on there"), "{}", stderr(&output));
     for why in [
-        "our certificate is of another authority",
-        "its certificate is of another authority",
+        "our certificate is from another authority",
+        "its certificate is from another authority",
         "its certificate has expired",
         "a client has not logged in",
         "the other end does not use TLS",

@@ -95,6 +95,13 @@ fn the_shell_has_editing_completion_and_history() {
     terminal.press("\r");
     terminal.wait_for("valu\r\n");
     terminal.wait_for(PROMPT);
+    // Tab completes a key, one level at a time.
+    terminal.press("write room/lamp bright\r");
+    terminal.wait_for("(written)");
+    terminal.wait_for(PROMPT);
+    terminal.press("read ro\t\t\r");
+    terminal.wait_for("bright\r\n");
+    terminal.wait_for(PROMPT);
     terminal.press(" write secret word\r");
     terminal.wait_for("(written)");
     terminal.wait_for(PROMPT);

@@ -462,6 +462,35 @@ fn a_foreground_cluster_can_be_controlled_from_another_terminal() {
 }
 
 #[test]
+fn the_coordinator_is_killed_by_that_name_and_restart_starts_all_that_are_down() {
+    let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
+    let dir = cluster.dir();
+    // Move it first, so that killing node 1 would be wrong.
+    run_ok(dir, &["machine", "drain", "n1"]);
+    wait_until("another coordinates", || {
+        let (code, status) = status(dir);
+        code == Some(0) && status["coordinator"] != 1
+    });
+    let coordinator = format!("n{}", status(dir).1["coordinator"]);
+    run_ok(dir, &["up", "kill", "coordinator"]);
+    wait_until("status says degraded", || status(dir).0 == Some(7));
+    let said = stdout(&quorate(dir, &["status"]).output().unwrap());
+    let line = said.lines().find(|line| line.starts_with(&coordinator)).unwrap_or_default();
+    assert!(line.contains(" down ") && said.contains("1 machine is down"), "{said}");
+    assert!(said.contains(env!("CARGO_PKG_VERSION")) && !said.contains("epoch"), "{said}");
+    assert!(stdout(&quorate(dir, &["status", "-v"]).output().unwrap()).contains("epoch"));
+
+    // The last one keeps running: otherwise another test's cluster could take the ports.
+    run_ok(dir, &["up", "kill", "coordinator"]);
+    assert_eq!(pids(dir).into_iter().filter(|pid| is_alive(*pid)).count(), 1);
+    run_ok(dir, &["up", "restart"]);
+    let running = pids(dir);
+    assert!(running.iter().all(|pid| is_alive(*pid)));
+    run_ok(dir, &["up", "restart"]);
+    assert_eq!(pids(dir), running);
+}
+
+#[test]
 fn a_killed_node_restarts_with_its_id() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let dir = cluster.dir();

@@ -23,7 +23,7 @@ pub struct Host(Arc<str>);
 /// An invalid host name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{name:?} is no host name for a trace: use 1 to {HOST_BYTES_MAX} printable ASCII characters \
+    "{name:?} is not a valid host name for a trace: use 1 to {HOST_BYTES_MAX} printable ASCII characters \
      without spaces, quotes or backslashes"
 )]
 pub struct BadHost {

@@ -234,13 +234,22 @@ fn explain_and_why_describe_requests_and_elections() {
     let (story, _) = run.trace(&["explain", "traces", "--election"]);
     for part in [
         " was killed\n",
+        " voted for node-",
+        " appointed node-",
         " took over from node-",
+        "sent the message report_coordinator to server-",
         "— the coordinator is silent",
         "— an election begins",
         "— appointed: ",
         "— serving: ",
     ] {
         assert!(story.contains(part), "no {part} in\n{story}");
+    }
+
+    // These are the server's, whichever process it shares.
+    for kind in ["— an election begins", "— appointing: ", "— view active: "] {
+        let mut lines = story.lines().filter(|line| line.contains(kind));
+        assert!(lines.all(|line| line.contains("  server-")), "{kind} in\n{story}");
     }
 
     let (slow, _) = run.trace(&["why", "traces", "--key", "own/1", "--limit", "3"]);
@@ -316,6 +325,8 @@ fn the_page_shows_a_real_run() {
     stage.run("document.querySelector('#timeline [data-goto]').click()");
     assert_ne!(stage.state()["selected"], -1);
 
+    check_background_and_requests(&mut stage, events);
+
     // Select the answer to a write: its causes and effects are highlighted.
     let (texts, keys) = (strings_of(&document, "text"), strings_of(&document, "key"));
     let expected = Expected::new(&document);
@@ -347,6 +358,33 @@ fn the_page_shows_a_real_run() {
     stage.run("quorate.reset()");
 
     pictures(&mut stage, &document, answer);
+}
+
+/// Background traffic is hidden until it is asked for, and a click on a request shows its steps.
+fn check_background_and_requests(stage: &mut Stage, events: usize) {
+    let lanes = stage.run("document.getElementById('lanes').textContent");
+    let lanes = lanes.as_str().unwrap();
+    assert!(lanes.contains("server-") && lanes.contains("killed"), "{lanes}");
+    assert!(stage.state()["shown"].as_u64().unwrap() < events as u64);
+    stage.run("document.getElementById('background').click()");
+    stage.until(&format!("quorate.state().shown === {events}"));
+    stage.run("document.getElementById('background').click()");
+    stage.until(&format!("quorate.state().shown < {events}"));
+
+    // The slowest writes may have crossed a takeover. Some other one was synced by three nodes.
+    stage.run("quorate.clear(); quorate.fit(); window.whole = quorate.state().window");
+    let found = stage.run(
+        "[...document.querySelectorAll('#timeline [data-answer]')].some((request) => {
+           request.click();
+           const rows = [...document.querySelectorAll('#steps tbody tr')];
+           const has = (row, column) => row.children[column]?.querySelector('button');
+           return rows.filter((row) => has(row, 1) && has(row, 2)).length >= 3;
+         })",
+    );
+    assert_eq!(found, true, "a write with the append and the sync of three nodes");
+    stage.until(
+        "quorate.state().window[1] - quorate.state().window[0] < (whole[1] - whole[0]) * 0.9",
+    );
 }
 
 /// Saves the screenshots for the documentation.

@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
 
+use super::background::background;
 use super::clocks::{Counts, with_clocks};
+use super::lanes::lane_host;
 use super::question::{Question, select_events};
 use super::timeline::incidents;
 use crate::read::{EventRef, Finding, FindingKind, Trace, duration, plural};
@@ -28,11 +30,36 @@ impl Question {
 }
 
 /// Lists the events in causal order, and marks those that are concurrent. Returns how many there are.
+/// Background traffic, such as calls to servers that do not lead, is only counted in a line of its own.
 ///
 /// # Errors
 /// When `out` cannot be written.
-pub fn explain(trace: &Trace, question: &Question, mut out: impl Write) -> io::Result<usize> {
-    let chosen = select_events(trace, question);
+pub fn explain(trace: &Trace, question: &Question, out: impl Write) -> io::Result<usize> {
+    let mut chosen = select_events(trace, question);
+    let (all, is_background) = (chosen.len(), background(trace));
+    chosen.retain(|&index| !is_background[index as usize]);
+    write_events(trace, question, &chosen, all - chosen.len(), out)
+}
+
+/// Like [`explain`], but lists background traffic too.
+///
+/// # Errors
+/// When `out` cannot be written.
+pub fn explain_with_background(
+    trace: &Trace,
+    question: &Question,
+    out: impl Write,
+) -> io::Result<usize> {
+    write_events(trace, question, &select_events(trace, question), 0, out)
+}
+
+fn write_events(
+    trace: &Trace,
+    question: &Question,
+    chosen: &BTreeSet<u32>,
+    hidden: usize,
+    mut out: impl Write,
+) -> io::Result<usize> {
     let events: Vec<u32> =
         trace.order.iter().copied().filter(|index| chosen.contains(index)).collect();
     let title = question.title();
@@ -57,6 +84,10 @@ pub fn explain(trace: &Trace, question: &Question, mut out: impl Write) -> io::R
         plural(processes.len(), "process"),
         duration(last - zero)
     )?;
+    if hidden > 0 {
+        let hidden = plural(hidden, "event");
+        writeln!(out, "Not listed: {hidden} of background traffic (--background lists them).")?;
+    }
     writeln!(out, "It begins {} after the trace does.\n", duration(zero))?;
     if *question == Question::Elections {
         write_incidents(trace, zero, &mut out)?;
@@ -76,7 +107,7 @@ pub fn explain(trace: &Trace, question: &Question, mut out: impl Write) -> io::R
             out,
             "{number:>4}. {:>11}  {} {words}",
             offset(event.at_ns() - zero),
-            event.process().host
+            lane_host(event)
         )?;
         let near = before.iter().rev().take(CONCURRENT_SEARCH_MAX);
         let concurrent: Vec<_> = near
@@ -104,7 +135,7 @@ pub fn explain(trace: &Trace, question: &Question, mut out: impl Write) -> io::R
     Ok(events.len())
 }
 
-/// Writes a line for each start, stop and takeover.
+/// Writes a line for each start, stop, vote, appointment and takeover.
 fn write_incidents(trace: &Trace, zero: i64, mut out: impl Write) -> io::Result<()> {
     for one in incidents(trace) {
         let at = offset(trace.event(one.index).at_ns() - zero);
@@ -194,7 +225,7 @@ fn sentence(trace: &Trace, event: EventRef<'_>, receipts: &BTreeMap<u32, Vec<u32
         let took = duration(event.at_ns() - send.at_ns());
         return format!(
             "received {what} {kind} from {}, {took} after it was sent{about}",
-            send.process().host
+            lane_host(send)
         );
     }
     if event.receives() {
@@ -206,8 +237,7 @@ fn sentence(trace: &Trace, event: EventRef<'_>, receipts: &BTreeMap<u32, Vec<u32
     }
     if event.sends() {
         let receipts = receipts.get(&event.index()).map_or(&[][..], Vec::as_slice);
-        let mut to: Vec<_> =
-            receipts.iter().map(|&index| trace.event(index).process().host.clone()).collect();
+        let mut to: Vec<_> = receipts.iter().map(|&index| lane_host(trace.event(index))).collect();
         let arrived = !to.is_empty();
         to.dedup();
         let to = if arrived { to.join(", ") } else { event.field("to").unwrap_or_default() };

@@ -1,14 +1,15 @@
 //! One trace of all processes, for Chrome and Perfetto.
 //!
-//! Each process has a track `events` with a short slice for every event of its log. Arrows lead from
-//! the slice of a send to that of its receipt: viewers draw arrows between slices only. Every span has
-//! a unique id, so viewers keep them apart.
+//! Each process has a track `events` with a short slice for every event of its log. A server that shares
+//! its process with a node has a second track, `server`. Arrows lead from the slice of a send to that of
+//! its receipt: viewers draw arrows between slices only. Every span has a unique id, so viewers keep them apart.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
 
 use serde_json::{Map, Value, json};
 
+use super::lanes::is_of_server;
 use super::page::Micros;
 use crate::read::{EventRef, Finding, NO_EVENT, SpanEvent, Trace};
 
@@ -17,6 +18,9 @@ const SLICE_NS_MAX: i64 = 20_000;
 
 /// The track of a process's events.
 const EVENTS_TRACK: u64 = 1;
+
+/// The track of the events of a server that shares its process with a node.
+const SERVER_TRACK: u64 = 2;
 
 /// The track of a process's first thread.
 const THREADS_FROM: u64 = 10;
@@ -52,6 +56,9 @@ pub fn merge(trace: &Trace, out: impl Write) -> io::Result<Merged> {
         writer.metadata(number, 0, "process_name", &json!({ "name": name.trim_end() }))?;
         writer.metadata(number, 0, "process_sort_index", &json!({ "sort_index": number }))?;
         writer.metadata(number, EVENTS_TRACK, "thread_name", &json!({ "name": "events" }))?;
+        if process.events.clone().any(|index| is_of_server(trace.event(index as u32))) {
+            writer.metadata(number, SERVER_TRACK, "thread_name", &json!({ "name": "server" }))?;
+        }
     }
     writer.events(trace)?;
     writer.spans(trace)?;
@@ -105,7 +112,8 @@ impl<W: Write> MergeWriter<W> {
             let last = trace.processes[process].events.end - 1 == index as usize;
             let next = if last { i64::MAX } else { trace.events[index as usize + 1].at };
             let long = next.saturating_sub(at).min(SLICE_NS_MAX);
-            self.entry('X', process, EVENTS_TRACK, at)?;
+            let track = if is_of_server(event) { SERVER_TRACK } else { EVENTS_TRACK };
+            self.entry('X', process, track, at)?;
             write!(
                 self.out,
                 ",\"dur\":{},\"cat\":\"event\",\"name\":{},\"args\":{}}}",
@@ -119,10 +127,10 @@ impl<W: Write> MergeWriter<W> {
                 if send != index {
                     break;
                 }
-                self.arrow('s', process, at, event, receipt)?;
+                self.arrow('s', (process, track), at, event, receipt)?;
             }
             if let Some(send) = event.from() {
-                self.arrow('f', process, at, send, index)?;
+                self.arrow('f', (process, track), at, send, index)?;
                 self.merged.arrows += 1;
             }
         }
@@ -133,12 +141,12 @@ impl<W: Write> MergeWriter<W> {
     fn arrow(
         &mut self,
         phase: char,
-        process: usize,
+        (process, track): (usize, u64),
         at_ns: i64,
         send: EventRef<'_>,
         receipt: u32,
     ) -> io::Result<()> {
-        self.entry(phase, process, EVENTS_TRACK, at_ns)?;
+        self.entry(phase, process, track, at_ns)?;
         let name = send.field("rpc").unwrap_or_else(|| send.kind().to_owned());
         let binding = if phase == 'f' { ",\"bp\":\"e\"" } else { "" };
         write!(

@@ -1,6 +1,8 @@
 //! The output formats of a trace: for Chrome and Perfetto, for ShiViz and TSViz, as text, and as the
 //! data of a web page.
 
+mod lanes;
+mod background;
 mod merge;
 mod shiviz;
 mod clocks;
@@ -10,7 +12,7 @@ mod entry_ranges;
 mod timeline;
 mod page;
 
-pub use explain::explain;
+pub use explain::{explain, explain_with_background};
 pub use merge::{Merged, merge};
 pub use page::page;
 pub use question::Question;

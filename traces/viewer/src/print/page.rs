@@ -5,7 +5,9 @@ use std::io::{self, Write};
 
 use serde_json::{Value, json};
 
-use super::timeline::timeline;
+use super::background::background;
+use super::lanes::{is_of_server, server_name};
+use super::timeline::{killed, timeline};
 use crate::read::Trace;
 
 /// Stores every string once.
@@ -39,7 +41,8 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     let mut kinds = Strings::default();
     write!(out, "{{\"title\":{},", json!(title))?;
     write!(out, "\"start_unix_ns\":\"{}\",", trace.start_unix_ns)?;
-    column(&mut out, "processes", trace.processes.iter().map(process))?;
+    let lanes = Lanes::of(trace);
+    column(&mut out, "processes", lanes.described.iter())?;
 
     // The index of each event in the document.
     let mut positions = vec![0u32; trace.events.len()];
@@ -49,7 +52,10 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     write!(out, "\"events\":{{")?;
     let events = || trace.order.iter().map(|&index| &trace.events[index as usize]);
     let symbols = &trace.symbols;
-    column(&mut out, "process", events().map(|event| event.process))?;
+    column(&mut out, "process", trace.order.iter().map(|&index| lanes.of_event[index as usize]))?;
+    let is_background = background(trace);
+    let flag = |&index: &u32| u8::from(is_background[index as usize]);
+    column(&mut out, "background", trace.order.iter().map(flag))?;
     column(&mut out, "at", events().map(|event| Micros(event.at)))?;
     let kind = |event: &crate::read::Event| kinds.add(symbols.get(event.kind));
     column(&mut out, "kind", events().map(kind))?;
@@ -66,7 +72,11 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     last_column(&mut out, "request", events().map(request))?;
 
     write!(out, "}},\"spans\":{{")?;
-    column(&mut out, "process", spans.iter().map(|span| span.process))?;
+    let lane = spans.iter().map(|span| match lanes.servers.get(&span.process) {
+        Some(&server) if span.name == "election" => server,
+        _ => span.process,
+    });
+    column(&mut out, "process", lane)?;
     column(&mut out, "name", spans.iter().map(|span| strings.add(&span.name)))?;
     column(&mut out, "start", spans.iter().map(|span| Micros(span.start_ns)))?;
     column(&mut out, "end", spans.iter().map(|span| Micros(span.end_ns)))?;
@@ -76,7 +86,11 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     write!(out, "}},")?;
     let timeline = timeline(trace).into_iter().map(|one| {
         let took = one.took_ns.map(|ns| ns as f64 / 1e3);
-        json!([positions[one.index as usize], took, one.text])
+        let first = positions[one.index as usize];
+        match one.answer {
+            Some(answer) => json!([first, took, one.text, positions[answer as usize]]),
+            None => json!([first, took, one.text]),
+        }
     });
     column(&mut out, "timeline", timeline)?;
     let findings = trace.findings.iter().chain(&of_spans).map(|finding| json!(finding.text));
@@ -86,8 +100,49 @@ pub fn page(trace: &Trace, title: &str, mut out: impl Write) -> io::Result<()> {
     writeln!(out, "}}")
 }
 
-fn process(process: &crate::read::Process) -> Value {
+/// The processes of the document: those of the trace, then each server that shares its process with a node.
+struct Lanes {
+    described: Vec<Value>,
+    /// The lane of each event, by its index.
+    of_event: Vec<usize>,
+    /// For a process of the trace, the lane of its server.
+    servers: HashMap<usize, usize>,
+}
+
+impl Lanes {
+    fn of(trace: &Trace) -> Self {
+        let processes = trace.processes.iter().zip(killed(trace));
+        let mut described: Vec<_> =
+            processes.map(|(one, was_killed)| process(trace, one, was_killed)).collect();
+        let mut servers = HashMap::new();
+        let mut of_event = Vec::with_capacity(trace.events.len());
+        for (index, event) in (0..).zip(&trace.events) {
+            let own = event.process as usize;
+            if !is_of_server(trace.event(index)) {
+                of_event.push(own);
+                continue;
+            }
+            of_event.push(*servers.entry(own).or_insert_with(|| {
+                let mut server = described[own].clone();
+                server["name"] = server_name(&trace.processes[own].host).into();
+                server["host"] = server_name(&trace.processes[own].name).into();
+                server["role"] = "server".into();
+                server["node"] = Value::Null;
+                server["first"] = 1.into();
+                described.push(server);
+                described.len() - 1
+            }));
+        }
+        Self { described, of_event, servers }
+    }
+}
+
+fn process(trace: &Trace, process: &crate::read::Process, was_killed: bool) -> Value {
+    let micros = |index: usize| trace.events[index].at as f64 / 1e3;
     json!({
+        "begin": micros(process.events.start),
+        "end": micros(process.events.end - 1),
+        "killed": was_killed,
         "name": process.host,
         "host": process.name,
         "run": process.run,

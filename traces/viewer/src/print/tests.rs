@@ -11,6 +11,7 @@ use crate::read::Trace;
 use crate::read::fixture::{BEGIN_NS, Scene, corrupt, scene_of, step};
 
 mod chrome_rules;
+mod cluster;
 mod shiviz_rules;
 
 /// Compares with a file of `golden/`; `UPDATE_GOLDENFILES=1` writes it anew.

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
 
+use super::lanes::lane_name;
 use super::question::{Question, select_events};
 use crate::read::{NO_EVENT, Process, Trace, duration};
 
@@ -13,29 +14,42 @@ const LISTED_MAX: usize = 100;
 /// Steps that took less than one twentieth of the request are left out.
 const SHOWN_DIVISOR: i64 = 20;
 
+/// The longest pause between two calls that look for the coordinator. After a longer one, the client was idle.
+const LOOKUP_PAUSE_NS_MAX: i64 = 1_000_000_000;
+
+/// The longest time from finding the coordinator to the first call there. After a longer one, the client was idle.
+const CONNECT_NS_MAX: i64 = 50_000_000;
+
 /// One line of a timeline.
 pub(super) struct TimelineEntry {
     /// The index of its first event.
     pub(super) index: u32,
     pub(super) took_ns: Option<i64>,
     pub(super) text: String,
+    /// For a request: the index of its answer.
+    pub(super) answer: Option<u32>,
 }
 
 impl TimelineEntry {
+    fn incident(index: u32, text: String) -> Self {
+        Self { index, took_ns: None, text, answer: None }
+    }
+
     fn order(&self, trace: &Trace) -> (i64, u32) {
         (trace.events[self.index as usize].at, self.index)
     }
 }
 
-/// The slowest requests and all starts, stops and takeovers, sorted by time.
+/// The slowest requests and all incidents, sorted by time.
 pub(super) fn timeline(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all: Vec<_> = requests(trace)
         .into_iter()
         .take(LISTED_MAX)
         .map(|request| TimelineEntry {
-            index: request.first,
+            index: request.begin,
             took_ns: Some(request.took_ns),
             text: request.name(trace),
+            answer: Some(request.last),
         })
         .collect();
     all.extend(incidents(trace));
@@ -43,9 +57,10 @@ pub(super) fn timeline(trace: &Trace) -> Vec<TimelineEntry> {
     all
 }
 
-/// All starts, stops and takeovers, sorted by time.
+/// All starts, stops, votes, appointments and takeovers, sorted by time.
 pub(super) fn incidents(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = lifetimes(trace);
+    all.extend(elections(trace));
     all.extend(takeovers(trace));
     all.sort_by_key(|one| one.order(trace));
     all
@@ -77,8 +92,11 @@ pub fn slowest_requests(
     Ok(requests.len())
 }
 
-/// A client's request about a key, from its first message to the answer.
+/// A client's request about a key, from its first attempt to the answer.
 struct Request {
+    /// The first of the calls that looked for the coordinator, or else `first`.
+    begin: u32,
+    /// The first message that names the key.
     first: u32,
     last: u32,
     took_ns: i64,
@@ -102,12 +120,37 @@ fn requests(trace: &Trace) -> Vec<Request> {
             && details.field("refused").is_none()
             && let Some(first) = open.remove(&about)
         {
-            let took_ns = event.at - trace.events[first as usize].at;
-            all.push(Request { first, last: index, took_ns });
+            let begin = first_attempt(trace, first);
+            let took_ns = event.at - trace.events[begin as usize].at;
+            all.push(Request { begin, first, last: index, took_ns });
         }
     }
     all.sort_by_key(|request| Reverse(request.took_ns));
     all
+}
+
+/// Where a request began. Right before its message `first`, a client may have asked who the coordinator is, and
+/// how far that has committed.
+fn first_attempt(trace: &Trace, first: u32) -> u32 {
+    let start = trace.event(first).process().events.start as u32;
+    let mut begin = first;
+    for index in (start..first).rev() {
+        let (event, next) = (trace.event(index), trace.event(index + 1));
+        let pause_max = match (next.receives(), next.kind()) {
+            // The client waited for this answer.
+            (true, _) => i64::MAX,
+            (false, "coordinator") => LOOKUP_PAUSE_NS_MAX,
+            (false, _) => CONNECT_NS_MAX,
+        };
+        let is_lookup = matches!(event.kind(), "coordinator" | "committed");
+        if !is_lookup || next.at_ns() - event.at_ns() > pause_max {
+            break;
+        }
+        if event.sends() {
+            begin = index;
+        }
+    }
+    begin
 }
 
 impl Request {
@@ -155,6 +198,10 @@ impl Request {
             trace.processes[trace.events[index as usize].process as usize].name.as_str()
         };
         let mut steps = BTreeMap::new();
+        if self.begin != self.first {
+            let ns = trace.event(self.first).at_ns() - trace.event(self.begin).at_ns();
+            steps.insert("to reach the coordinator".to_owned(), ns);
+        }
         let mut index = self.last;
         while index != self.first {
             let event = trace.event(index);
@@ -191,21 +238,69 @@ impl Request {
 /// When servers and nodes started and stopped.
 fn lifetimes(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = Vec::new();
-    for process in trace.processes.iter().filter(|process| process.address.is_some()) {
+    let processes = trace.processes.iter().zip(killed(trace));
+    for (process, was_killed) in processes.filter(|(process, _)| process.address.is_some()) {
         let mut add = |index: usize, what: &str| {
             let text = format!("{} {what}", process.name);
-            all.push(TimelineEntry { index: index as u32, took_ns: None, text });
+            all.push(TimelineEntry::incident(index as u32, text));
         };
         if process.lost_head == 0 {
             add(process.events.start, "started");
         }
-        let was_restarted = |other: &Process| other.name == process.name && other.run > process.run;
-        let what = match (process.lost_tail, trace.processes.iter().any(was_restarted)) {
+        let what = match (process.lost_tail, was_killed) {
             (false, _) => "stopped",
             (true, true) => "was killed",
             (true, false) => "still runs, or was killed",
         };
         add(process.events.end - 1, what);
+    }
+    all
+}
+
+/// For each process: whether it was killed. The log of a running process has no `stop` either, so it takes more:
+/// the process was started again, or the cluster went on without its node.
+pub(super) fn killed(trace: &Trace) -> Vec<bool> {
+    let views = trace.events().filter(|event| event.kind() == "view_active");
+    let views: Vec<_> = views.filter_map(|event| Some((event, event.field("view")?))).collect();
+    let was_killed = |process: &Process| {
+        let is_next_run = |other: &Process| other.name == process.name && other.run > process.run;
+        let end = trace.events[process.events.end - 1].at;
+        let was_dropped = process.node.as_deref().is_some_and(|node| {
+            let later = views.iter().filter(|(event, _)| event.at_ns() > end);
+            let mut later = later.filter(|(event, _)| event.process().cluster == process.cluster);
+            later.any(|(_, view)| !view.split([' ', '{', '}']).any(|member| member == node))
+        });
+        process.lost_tail && (was_dropped || trace.processes.iter().any(is_next_run))
+    };
+    trace.processes.iter().map(was_killed).collect()
+}
+
+/// Who voted for whom, and whom the server appointed. Both are repeated until they succeed, and listed once.
+fn elections(trace: &Trace) -> Vec<TimelineEntry> {
+    let name_of = |node: String| {
+        let process = trace.processes.iter().find(|process| process.node.as_ref() == Some(&node));
+        process.map_or(node, |process| process.name.clone())
+    };
+    let mut listed = BTreeSet::new();
+    let mut all = Vec::new();
+    for event in trace.events() {
+        let (round, text) = match event.kind() {
+            "report_coordinator" => {
+                let (Some(voter), Some(vote)) = (event.field("reporter"), event.field("vote"))
+                else {
+                    continue;
+                };
+                (event.field("epoch"), format!("{} voted for {}", name_of(voter), name_of(vote)))
+            }
+            "appointing" => {
+                let Some(node) = event.field("node") else { continue };
+                (event.field("view"), format!("{} appointed {}", lane_name(event), name_of(node)))
+            }
+            _ => continue,
+        };
+        if listed.insert((round, text.clone())) {
+            all.push(TimelineEntry::incident(event.index(), text));
+        }
     }
     all
 }
@@ -222,7 +317,7 @@ fn takeovers(trace: &Trace) -> Vec<TimelineEntry> {
         let silent = event.at_ns() - trace.events[before.events.end - 1].at;
         let text = format!("{} took over from {}", event.process().name, before.name);
         let took_ns = (silent > 0).then_some(silent);
-        all.push(TimelineEntry { index: event.index(), took_ns, text });
+        all.push(TimelineEntry { took_ns, ..TimelineEntry::incident(event.index(), text) });
     }
     all
 }

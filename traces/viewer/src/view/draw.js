@@ -35,16 +35,20 @@ class Diagram {
 
   /** The most frequent calls get a colour each; heartbeats stay in the background. */
   groupCalls() {
-    const { calls, callTotals, kinds, kindTotals } = this.trace;
+    const { calls, call, background, size, kinds, kindTotals } = this.trace;
+    // For each call, how many of its events are not background traffic.
+    const totals = (this.foreground = new Int32Array(calls.length));
+    for (let i = 0; i < size; i++) if (!background[i]) totals[call[i]]++;
     this.callColour = new Array(calls.length).fill("other");
-    this.byCount = calls.map((_, c) => c).sort((a, b) => callTotals[b] - callTotals[a]);
+    this.byCount = calls.map((_, c) => c).sort((a, b) => totals[b] - totals[a]);
     let next = 0;
     for (const c of this.byCount) {
-      if (/beat|ping/i.test(calls[c])) this.callColour[c] = "beat";
+      if (!totals[c] || /beat|\bping/i.test(calls[c])) this.callColour[c] = "beat";
       else if (next < 5 && !kinds.includes(calls[c])) this.callColour[c] = `call-${next++}`;
     }
     this.landmarks = [];
     for (let i = 0; i < this.trace.size; i++) {
+      if (background[i]) continue;
       if (kindTotals[this.trace.kind[i]] <= LANDMARKS_MAX || this.trace.level[i] <= 1) this.landmarks.push(i);
     }
     this.landmarkTimes = Float64Array.from(this.landmarks, (i) => this.trace.at[i]);
@@ -206,7 +210,10 @@ class Diagram {
     g.font = `11.5px ${this.font}`;
     g.textBaseline = "middle";
     g.textAlign = "left";
-    for (const t of ticks) g.fillText(formatTime(t, step, this.trace), this.x(t) + 5, AXIS / 2);
+    for (const t of ticks) {
+      const [text, x] = [formatTime(t, step, this.trace), this.x(t) + 5];
+      if (x + g.measureText(text).width <= this.width) g.fillText(text, x, AXIS / 2);
+    }
     for (const t of ticks) g.fillRect(Math.round(this.x(t)), AXIS / 2 - 6, 1, AXIS / 2 + 6);
   }
 
@@ -468,7 +475,7 @@ class Diagram {
         if (size > 2.5 && this.isUnreceived(i)) this.drawUnreceived(i, this.x(matched.times[k]), y, colour);
         this.dot(this.x(matched.times[k]), y, this.shape(i), colour, size);
       }
-      if (spacing > 12 && this.laneHeight >= 40) labels.push(plan);
+      if (spacing > 5 && this.laneHeight >= 40) labels.push(plan);
     }
     for (const plan of labels) this.drawLabels(plan, cone);
   }
@@ -516,8 +523,7 @@ class Diagram {
     const { trace } = this;
     const kind = trace.kinds[trace.kind[i]];
     const call = trace.calls[trace.call[i]];
-    if (call === kind) return kind;
-    return call.slice(call.lastIndexOf(".") + 1);
+    return call.slice(call === kind ? 0 : call.lastIndexOf(".") + 1).replaceAll("_", " ");
   }
 
   drawLabels({ p, from, to }, cone) {
@@ -527,6 +533,8 @@ class Diagram {
     g.font = `11px ${this.font}`;
     g.textAlign = "center";
     g.textBaseline = "alphabetic";
+    // An outline in the colour of the canvas keeps arrows out of the letters.
+    Object.assign(g, { strokeStyle: this.colours.canvas, lineWidth: 3, lineJoin: "round" });
     let free = -Infinity;
     for (let k = from; k < to; k++) {
       const i = matched.events[k];
@@ -537,6 +545,7 @@ class Diagram {
       if (x - half < free + 6) continue;
       const quiet = cone && side(trace, cone, i) === 2;
       g.fillStyle = this.colours[quiet ? "faint" : trace.level[i] <= 1 ? "alarm" : "muted"];
+      g.strokeText(text, x, y);
       g.fillText(text, x, y);
       free = x + half;
     }

@@ -176,6 +176,7 @@ class Input {
       End: () => this.page.glide(last - span, last),
       0: () => this.page.fit(),
       z: () => this.page.zoomToSelected(),
+      b: () => this.page.toggleBackground(),
       i: () => this.page.fold(),
       n: () => this.page.step(1),
       p: () => this.page.step(-1),

@@ -8,6 +8,7 @@
 //! * `draw.js`, `shapes.js`: draw a window of time on a canvas. The cost depends on the pixels, not on the events:
 //!   where events would touch, a bar shows their density.
 //! * `overview.js`, `panel.js`, `menus.js`: the overview below the diagram, the details beside it, the filters above.
+//! * `request.js`: finds what each node did for a request.
 //! * `input.js`: pointer, wheel and keys.
 //! * `page.js`: connects the parts, and has `window.quorate`, through which tests drive the page.
 //!
@@ -16,15 +17,18 @@
 //! ```json
 //! {"title": "…", "start_unix_ns": "1700000000000000000",
 //!  "processes": [{"name": "node-1.2", "host": "node-1", "run": 2, "role": "node", "node": "n1",
-//!                 "lostHead": false, "lostTail": true, "note": "", "first": 1}],
+//!                 "lostHead": false, "lostTail": true, "killed": true, "note": "", "first": 1,
+//!                 "begin": 0.0, "end": 12.5}],
 //!  "kinds": ["append"], "strings": ["to=node-2.1 rpc=replica.append", "k"],
 //!  "events": {"process": [0], "at": [12.5], "kind": [0], "level": [2], "from": [-1],
-//!             "text": [0], "key": [1], "request": [-1]},
+//!             "text": [0], "key": [1], "request": [-1], "background": [0]},
 //!  "spans": {"process": [0], "name": [0], "start": [10.0], "end": [14.0], "request": [-1], "text": [0]},
-//!  "timeline": [[0, 3900.0, "write lamp"]], "findings": ["…"]}
+//!  "timeline": [[0, 3900.0, "write lamp", 0]], "findings": ["…"]}
 //! ```
 //!
-//! `timeline` is the list that the page begins with: an event, how long it took or `null`, and a text. Times are
+//! `timeline` is the list that the page begins with: an event, how long it took or `null`, a text, and for a
+//! request the event of its answer. A server that shares its process with a node is a process of its own here.
+//! `background` is 1 for events that are hidden at first, and may be left out. Times are
 //! microseconds since the start. `level` is 0 (error) to 4 (trace). `from` is the send event of a receipt. `first` is
 //! the count of a process's first event in its clock, 1 if left out. All other numbers are indexes, and -1 means none.
 
@@ -35,6 +39,7 @@ const CSS: &str = include_str!("page.css");
 /// The scripts share one scope, and each uses those before it.
 const SCRIPTS: &str = concat!(
     include_str!("model.js"),
+    include_str!("request.js"),
     include_str!("shapes.js"),
     include_str!("draw.js"),
     include_str!("overview.js"),

@@ -234,7 +234,7 @@ class Trace {
     this.kinds = doc.kinds || [];
     this.strings = doc.strings || [];
     this.findings = doc.findings ? [...doc.findings] : [];
-    /** The timeline: `[event, microseconds or null, text]`. */
+    /** The timeline: `[event, microseconds or null, text]`, and for a request its answer. */
     this.timeline = doc.timeline || [];
     this.startMicros = BigInt(doc.start_unix_ns || 0) / 1000n;
     this.process = Uint16Array.from(columns.process || []);
@@ -245,6 +245,9 @@ class Trace {
     this.text = Int32Array.from(columns.text || []);
     this.key = Int32Array.from(columns.key || []);
     this.request = Int32Array.from(columns.request || []);
+    this.background = new Uint8Array(size);
+    this.background.set((columns.background || []).slice(0, size));
+    this.backgroundTotal = this.background.reduce((sum, flag) => sum + flag, 0);
     this.takeSpans(doc.spans || {});
     this.order();
     this.pair();
@@ -285,6 +288,9 @@ class Trace {
     const { start, end, size } = this.spans;
     let [from, to] = [Infinity, -Infinity];
     for (let p = 0; p < count; p++) {
+      // A server and a node that share a process begin and end together.
+      this.begin[p] = Math.min(this.begin[p], this.processes[p].begin ?? Infinity);
+      this.end[p] = Math.max(this.end[p], this.processes[p].end ?? -Infinity);
       from = Math.min(from, this.begin[p]);
       to = Math.max(to, this.end[p]);
     }
@@ -448,12 +454,13 @@ function pattern({ field: name, value }) {
 
 /**
  * Finds the events to show, and those that match the search. `hidden` has the hosts, kinds, calls and levels to
- * leave out. A long search pauses every few milliseconds for the page, and gives up if it is `stale()`.
+ * leave out, and `quiet` leaves out background traffic. A long search pauses every few milliseconds for the page,
+ * and gives up if it is `stale()`.
  */
-async function filtered(trace, query, hidden, stale) {
+async function filtered(trace, query, hidden, quiet, stale) {
   const terms = parseQuery(query);
   const hosts = trace.processes.map((process) => !hidden.hosts.has(process.host));
-  const plain = !terms.length && !hidden.kinds.size && !hidden.calls.size && !hidden.levels.size;
+  const plain = !quiet && !terms.length && !hidden.kinds.size && !hidden.calls.size && !hidden.levels.size;
   if (plain && hosts.every(Boolean)) {
     return { shown: trace.all, matched: trace.all, messages: trace.messages, terms };
   }
@@ -470,7 +477,7 @@ async function filtered(trace, query, hidden, stale) {
   const levels = LEVELS.map((name) => !hidden.levels.has(name));
   for (let i = 0; i < trace.size; i++) {
     const passes = hosts[trace.process[i]] && kinds[trace.kind[i]] && calls[trace.call[i]] && levels[trace.level[i]] !== false;
-    if (!passes) continue;
+    if (!passes || (quiet && trace.background[i])) continue;
     shown[i] = 1;
     if (terms.length) matched[i] = tests.every((test) => test(i)) ? 1 : 0;
   }
@@ -525,7 +532,7 @@ async function termTest(trace, term, stale) {
 
 /** The lines of the diagram: one for each run, or if `folded`, as few for each host as do not overlap. */
 function makeLanes(trace, hiddenHosts, folded) {
-  const rank = { server: 0, node: 1, coordinator: 1, client: 3 };
+  const rank = { server: 0, node: 1, machine: 1, coordinator: 1, client: 3 };
   const natural = new Intl.Collator("en", { numeric: true });
   const groups = new Map();
   trace.processes.forEach((process, p) => {

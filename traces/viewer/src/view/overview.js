@@ -30,7 +30,7 @@ class Overview {
         for (let k = start[p]; k < start[p + 1]; ) {
           const column = Math.floor((times[k] - trace.first) / pixel);
           const next = Math.max(k + 1, gallop(times, trace.first + (column + 1) * pixel, k, start[p + 1]));
-          picture.globalAlpha = Math.min(1, 0.25 + Math.log2(next - k + 1) / 12);
+          picture.globalAlpha = Math.min(1, 0.6 + Math.log2(next - k + 1) / 12);
           picture.fillRect(Math.min(column, w - 1), 4 + n * row, 1, Math.max(1, row - (row > 3 ? 1 : 0)));
           k = next;
         }
@@ -52,7 +52,7 @@ class Overview {
     g.drawImage(this.picture.canvas, 0, 0);
     const [from, to] = [Math.max(0, this.x(diagram.t0)), Math.min(this.width, this.x(diagram.t1))];
     g.fillStyle = colours.canvas;
-    g.globalAlpha = 0.6;
+    g.globalAlpha = 0.45;
     g.fillRect(0, 0, from, this.height);
     g.fillRect(to, 0, this.width - to, this.height);
     g.globalAlpha = 1;

@@ -5,6 +5,7 @@ class Page {
     this.trace = trace;
     this.hidden = { hosts: new Set(), calls: new Set(), kinds: new Set(), levels: new Set() };
     this.folded = true;
+    this.background = false; // whether background traffic is shown
     this.query = "";
     this.run = 0;
     this.diagram = new Diagram($("plot"), trace);
@@ -94,6 +95,22 @@ class Page {
     }
   }
 
+  /** Whether background traffic is hidden. */
+  get quiet() {
+    return !this.background && this.trace.backgroundTotal > 0;
+  }
+
+  /** Selects the answer to a request, and zooms to the request, with the nodes that synced after the answer. */
+  showRequest(first, answer) {
+    const { at } = this.trace;
+    this.select(answer, { reveal: false });
+    const steps = stepsOf(this.trace, answer).flatMap((row) => Object.values(row.steps));
+    const end = Math.max(at[answer], ...steps.map((i) => at[i]));
+    const margin = Math.max(20, (end - at[first]) * 0.08);
+    this.glide(at[first] - margin, end + margin);
+    $("panel").scrollTop = 0;
+  }
+
   zoomToSelected() {
     const { selected } = this.diagram;
     if (selected < 0) return;
@@ -144,7 +161,9 @@ class Page {
   }
 
   relayout() {
-    this.diagram.layout(makeLanes(this.trace, this.hidden.hosts, this.folded));
+    this.diagram.layout(makeLanes(this.trace, new Set([...this.hidden.hosts, ...this.idleHosts()]), this.folded));
+    $("background").hidden = !this.trace.backgroundTotal;
+    $("background").setAttribute("aria-pressed", String(this.background));
     this.buildLabels();
     this.overview.refresh();
     const again = this.trace.processes.some((process) => process.run > 1);
@@ -154,22 +173,35 @@ class Page {
     this.changed();
   }
 
+  /** The hosts that have nothing but hidden background traffic. */
+  idleHosts() {
+    const { processes, process, background, size } = this.trace;
+    if (!this.quiet) return [];
+    if (!this.idle) {
+      const busy = new Uint8Array(processes.length);
+      for (let i = 0; i < size; i++) if (!background[i]) busy[process[i]] = 1;
+      this.idle = new Set(processes.map(({ host }) => host));
+      processes.forEach(({ host }, p) => busy[p] && this.idle.delete(host));
+    }
+    return this.idle;
+  }
+
   buildLabels() {
     const { trace, diagram } = this;
     const items = diagram.lanes.map((lane) => {
       const members = lane.members.map((p) => trace.processes[p]);
       const folded = lane.group.length > 1 && lane.members.length > 1;
-      const torn = members.some((process) => process.lostHead || process.lostTail);
+      const fate = members.some((m) => m.killed) ? "killed" : members.some((m) => m.lostHead) && "start lost";
       const last = members.at(-1);
       const about = [lane.first && (last.node || last.role), folded && `${members.length} runs`].filter(Boolean).join(" · ");
       const title = members
-        .map((m) => [m.name, m.role, m.node, m.lostHead && "its beginning is lost", m.lostTail && "its end is lost", m.note].filter(Boolean).join(" · "))
+        .map((m) => [m.name, m.role, m.node, m.lostHead && "its beginning is lost", m.killed && "killed", m.note].filter(Boolean).join(" · "))
         .join("\n");
       return make(
         "li",
         { title, class: lane.first ? null : "again", "data-host": lane.host },
         make("b", {}, lane.first ? lane.host : `.${members[0].run}`),
-        make("small", {}, torn && make("span", { class: "torn" }, "torn"), torn && about && " · ", about),
+        make("small", {}, fate && make("span", { class: "fate" }, fate), fate && about && " · ", about),
       );
     });
     $("lanes").replaceChildren(...items);
@@ -200,7 +232,7 @@ class Page {
     } else {
       for (const c of diagram.byCount) {
         const colour = diagram.callColour[c];
-        if (colour === "other" || this.hidden.calls.has(trace.calls[c])) continue;
+        if (colour === "other" || (this.quiet && !diagram.foreground[c]) || this.hidden.calls.has(trace.calls[c])) continue;
         parts.push(make("span", {}, make("i", { class: "swatch", style: `--c: var(--${colour})` }), trace.calls[c]));
       }
     }
@@ -219,10 +251,10 @@ class Page {
     const run = ++this.run;
     this.query = query.trim();
     if ($("query").value.trim() !== this.query) $("query").value = this.query;
-    const lists = await filtered(this.trace, this.query, this.hidden, () => run !== this.run);
+    const lists = await filtered(this.trace, this.query, this.hidden, this.quiet, () => run !== this.run);
     if (!lists || run !== this.run) return;
     this.diagram.lists = lists;
-    const narrowed = lists.matched !== this.trace.all;
+    const narrowed = lists.terms.length > 0 || Object.values(this.hidden).some((set) => set.size);
     $("hits").textContent = narrowed ? `${number.format(lists.matched.total)} of ${number.format(this.trace.size)}` : "";
     $("reset").hidden = !narrowed;
     for (const menu of document.querySelectorAll(".menu")) {
@@ -353,6 +385,7 @@ class Page {
     $("previous").addEventListener("click", () => this.step(-1));
     $("reset").addEventListener("click", () => this.reset());
     $("fit").addEventListener("click", () => this.fit());
+    $("background").addEventListener("click", () => this.toggleBackground());
     $("fold").addEventListener("click", () => this.fold());
     $("theme").addEventListener("click", () => this.theme());
     $("help").addEventListener("click", () => $("keys").showModal());
@@ -365,6 +398,12 @@ class Page {
       this.relayout();
       this.paint();
     }).observe($("plot"));
+  }
+
+  toggleBackground() {
+    this.background = !this.background;
+    if (this.diagram.selected < 0) this.panel.show();
+    return this.filter(this.query);
   }
 
   fold() {
@@ -398,6 +437,7 @@ class Page {
     for (const [facet, set] of Object.entries(this.hidden)) if (set.size) parts.set(`hide-${facet}`, [...set].join(","));
     const { theme } = document.documentElement.dataset;
     if (theme) parts.set("theme", theme);
+    if (this.background) parts.set("background", "1");
     if (!this.folded) parts.set("unfold", "1");
     const [first, last] = this.whole;
     if (diagram.t1 - diagram.t0 < (last - first) * 0.999) parts.set("t", `${diagram.t0.toFixed(1)},${diagram.t1.toFixed(1)}`);
@@ -415,6 +455,7 @@ class Page {
     const parts = new URLSearchParams(location.hash.slice(1));
     if (["light", "dark"].includes(parts.get("theme"))) this.theme(parts.get("theme"));
     this.folded = !parts.has("unfold");
+    this.background = parts.has("background");
     for (const facet of Object.keys(this.hidden)) {
       this.hidden[facet] = new Set((parts.get(`hide-${facet}`) || "").split(",").filter(Boolean));
     }
@@ -423,6 +464,7 @@ class Page {
     if (t1 > t0) this.window(t0, t1);
     const event = Number(parts.get("select") ?? -1);
     if (Number.isInteger(event) && event >= 0 && event < this.trace.size) this.select(event);
+    else this.panel.show();
     this.ready = true;
   }
 }

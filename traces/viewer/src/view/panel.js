@@ -61,17 +61,17 @@ class Panel {
 
   summary() {
     const { trace } = this.page;
-    const hosts = new Set(trace.processes.map((process) => process.host));
     const facts = [
       ["begins", trace.wallTime(trace.first)],
       ["lasts", duration(trace.last - trace.first)],
       ["holds", `${count(trace.size, "event")}, ${count(trace.messageTotal, "message")}, ${count(trace.spans.size, "span")}`],
-      ["of", `${count(hosts.size, "host")}, ${count(trace.processes.length, "process", "processes")}`],
     ];
-    const timeline = trace.timeline.map(([event, took, text]) => {
+    if (this.page.quiet) facts.push(["hidden", `${count(trace.backgroundTotal, "event")} of background traffic`]);
+    const timeline = trace.timeline.map(([event, took, text, answer]) => {
       const parts = [make("span", {}, text), make("small", {}, took === null ? "" : duration(took))];
       const title = formatTime(trace.at[event], 1, trace);
-      return make("li", {}, make("button", { type: "button", title, "data-goto": event, onclick: () => this.page.follow(event) }, ...parts));
+      const onclick = () => (answer === undefined ? this.page.follow(event) : this.page.showRequest(event, answer));
+      return make("li", {}, make("button", { type: "button", title, "data-goto": event, "data-answer": answer, onclick }, ...parts));
     });
     return [
       timeline.length ? make("h2", {}, "What happened") : "",
@@ -87,10 +87,12 @@ class Panel {
     const p = trace.process[i];
     const process = trace.processes[p];
     const parts = [
+      make("button", { type: "button", class: "link back", onclick: () => this.page.select(-1) }, "‹ What happened"),
       make("h2", {}, this.describe(i)),
       make("p", { class: "where" }, [process.name, process.node, LEVELS[trace.level[i]]].filter(Boolean).join(" · ")),
       make("p", { class: "where", title: trace.wallTime(trace.at[i]) }, `${formatTime(trace.at[i], 1, trace)} · ${trace.wallTime(trace.at[i]).slice(11)}`),
       process.note ? make("p", { class: "note" }, process.note) : "",
+      this.stepTable(i),
       this.fieldList(i),
     ];
     const cones = [["past", cone.before], ["future", cone.after], ["concurrent", cone.concurrent]];
@@ -110,6 +112,19 @@ class Panel {
     parts.push(make("div", { class: "steps" }, neighbour(own - 1, "‹ before it here"), neighbour(own + 1, "after it here ›"), make("button", { type: "button", onclick: () => this.page.zoomToSelected() }, "Zoom to it")));
     parts.push(make("h3", {}, "Clock"), this.clockList(i, cone));
     return parts;
+  }
+
+  /** For an event of a request: when each node took each step, counted from the first of them. */
+  stepTable(event) {
+    const { trace } = this.page;
+    const rows = stepsOf(trace, event);
+    if (!rows.length) return "";
+    const names = STEPS.filter((name) => rows.some((row) => name in row.steps));
+    const zero = Math.min(...rows.flatMap((row) => Object.values(row.steps).map((i) => trace.at[i])));
+    const cell = (i) => make("td", {}, i === undefined ? "–" : make("button", { type: "button", class: "link", "data-goto": i, onclick: () => this.page.follow(i) }, `+${duration(trace.at[i] - zero)}`));
+    const line = ({ process, steps }) => make("tr", {}, make("th", { scope: "row" }, trace.processes[process].host), ...names.map((name) => cell(steps[name])));
+    const head = make("tr", {}, make("td"), ...names.map((name) => make("th", { scope: "col" }, name)));
+    return make("table", { id: "steps" }, make("thead", {}, head), make("tbody", {}, ...rows.map(line)));
   }
 
   fieldList(i) {
@@ -181,11 +196,13 @@ class Panel {
     const { spans } = trace;
     const longer = (a, b) => spans.end[b] - spans.start[b] - (spans.end[a] - spans.start[a]);
     const shown = trace.processes.map((_, p) => diagram.laneOf[p] >= 0);
+    const unwanted = this.page.quiet ? (this.heartbeat ??= trace.strings.indexOf("heartbeat")) : -1;
     let found = [];
     let total = 0;
     let least = -Infinity; // shorter spans are not among the longest
     for (let s = 0; s < spans.size; s++) {
       if (spans.start[s] > diagram.t1 || spans.end[s] < diagram.t0 || !shown[spans.process[s]]) continue;
+      if (spans.name[s] === unwanted) continue;
       total++;
       if (spans.end[s] - spans.start[s] <= least) continue;
       found.push(s);
@@ -202,7 +219,7 @@ class Panel {
     if (!spans.size) return;
     const request = this.currentRequest();
     const ofRequest = request >= 0;
-    const what = ofRequest ? `of ${request}` : `${diagram.t0} ${diagram.t1} ${diagram.lanes.length}`;
+    const what = ofRequest ? `of ${request}` : `${diagram.t0} ${diagram.t1} ${diagram.lanes.length} ${this.page.quiet}`;
     if (what === this.spansShown) return;
     this.spansShown = what;
     const all = this.spansOf(request);

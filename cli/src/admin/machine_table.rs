@@ -1,0 +1,249 @@
+//! The table of `quorate status`: one line for each machine.
+//!
+//! The cluster knows servers and nodes. A machine is a server and the node on the next port, or just one of them. It
+//! is shown under the address of its server, which is the one in `--cluster`.
+
+use quorate_client::{Health, NodeReport};
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::rpc::registry::SeatStatus;
+use quorate_protocol::view::node_beside;
+
+use crate::common::output::table;
+
+/// Warn about certificates that expire within this many days.
+pub(super) const WARN_DAYS: u64 = 30;
+
+/// The state of a machine that does not answer.
+const DOWN: &str = "down";
+
+/// One machine.
+pub(super) struct Row {
+    node: Option<NodeId>,
+    address: String,
+    state: &'static str,
+    role: Option<&'static str>,
+    version: Option<String>,
+    notes: Vec<String>,
+}
+
+impl Row {
+    /// Whether it belongs to the cluster and does not answer.
+    pub(super) fn is_down(&self) -> bool {
+        self.state == DOWN
+    }
+
+    /// A machine without a known node.
+    fn bare(address: &str, state: &'static str, role: Option<&'static str>) -> Self {
+        let address = address.to_owned();
+        Self { node: None, address, state, role, version: None, notes: Vec::new() }
+    }
+}
+
+/// All machines: those with a node, then those with only a seat, then the unknown addresses that we were given.
+pub(super) fn rows(health: &Health) -> Vec<Row> {
+    let is_replaced = |node| health.server().is_some_and(|server| server.nodes.is_replaced(node));
+    let current = health.found.nodes.iter().filter(|it| !it.node.is_some_and(is_replaced));
+    let (unknown, known): (Vec<_>, Vec<_>) =
+        current.partition(|report| report.node.is_none() && report.status.is_err());
+    let mut rows: Vec<_> = known.into_iter().map(|report| node_row(health, report)).collect();
+
+    let has_row = |rows: &[Row], address: &str| rows.iter().any(|row| row.address == address);
+    // If no seat has a node beside it, the servers run separately.
+    let is_combined = seats(health).iter().any(|seat| has_row(&rows, &seat.address));
+    let role = if is_combined { "witness" } else { "server" };
+    for seat in seats(health) {
+        if !has_row(&rows, &seat.address) {
+            let state = match (seat.heard, seat.votes) {
+                (false, _) => DOWN,
+                (true, false) => "joining",
+                (true, true) => "up",
+            };
+            rows.push(Row::bare(&seat.address, state, Some(role)));
+        }
+    }
+    for report in unknown {
+        if !has_row(&rows, &report.address) {
+            let notes = vec!["given in --server, but does not answer".to_owned()];
+            rows.push(Row { notes, ..Row::bare(&report.address, "unknown", None) });
+        }
+    }
+    rows
+}
+
+pub(super) fn text(rows: &[Row]) -> String {
+    let has_notes = rows.iter().any(|row| !row.notes.is_empty());
+    let notes = if has_notes { "notes" } else { "" };
+    let mut lines =
+        vec![["machine", "address", "state", "role", "version", notes].map(String::from)];
+    let or_dash = |cell: Option<&str>| cell.filter(|it| !it.is_empty()).unwrap_or("-").to_owned();
+    lines.extend(rows.iter().map(|row| {
+        [
+            or_dash(row.node.map(|node| node.to_string()).as_deref()),
+            or_dash(Some(&row.address)),
+            row.state.to_owned(),
+            or_dash(row.role),
+            or_dash(row.version.as_deref()),
+            row.notes.join("; "),
+        ]
+    }));
+    table(&lines)
+}
+
+fn seats(health: &Health) -> &[SeatStatus] {
+    health.server().map_or(&[], |server| &server.servers)
+}
+
+fn node_row(health: &Health, report: &NodeReport) -> Row {
+    let row = Row { node: report.node, ..Row::bare(&address_of(health, report), DOWN, None) };
+    let mut notes = registry_notes(health, report);
+    let Ok(status) = &report.status else { return Row { notes, ..row } };
+    if seats(health).iter().any(|seat| seat.address == row.address && !seat.votes) {
+        notes.push("its server does not vote yet".to_owned());
+    }
+    notes.extend(node_notes(health, status));
+    let (state, role) = state_and_role(health, report.node, status);
+    Row { state, role, version: Some(status.version.clone()), notes, ..row }
+}
+
+/// The address of the server on this node's machine, or that of the node if it runs separately.
+fn address_of(health: &Health, report: &NodeReport) -> String {
+    // The report may have the address for clients, which no server is beside.
+    let registered = report.node.and_then(|node| health.server()?.nodes.get(&node));
+    let own = registered.map_or(&report.address, |known| &known.address);
+    let seated = seats(health).iter().map(|seat| &seat.address);
+    let seatless =
+        health.server().into_iter().flat_map(|it| it.applicants.iter().chain(&it.listed));
+    let unknown = health.found.nodes.iter().filter(|it| it.node.is_none() && it.status.is_err());
+    let silent = unknown.map(|it| &it.address).chain(health.found.silent.keys());
+    let mut servers = seated.chain(seatless).chain(silent);
+    servers.find(|server| node_beside(server).as_ref() == Some(own)).unwrap_or(own).clone()
+}
+
+/// The state and the role of a node that answers.
+fn state_and_role(
+    health: &Health,
+    node: Option<NodeId>,
+    status: &NodeStatus,
+) -> (&'static str, Option<&'static str>) {
+    let Some(node) = node.filter(|_| status.role != Role::Joining) else {
+        return ("joining", None);
+    };
+    if status.lost_data || status.needs_copy {
+        return ("catching up", None);
+    }
+    let Some(view) = &health.view else { return ("up", None) };
+    let coordinator = health.found.nodes.iter().find(|it| it.node == Some(view.coordinator));
+    let coordinator = coordinator.and_then(|report| report.status.as_ref().ok());
+    if node == view.coordinator {
+        ("up", Some("coordinator"))
+    } else if coordinator.is_some_and(|it| it.suspects.contains(&node)) {
+        ("cut off", None)
+    } else if view.members.contains(node) {
+        ("up", Some("member"))
+    } else {
+        ("catching up", None)
+    }
+}
+
+fn registry_notes(health: &Health, report: &NodeReport) -> Vec<String> {
+    let Some((server, node)) = health.server().zip(report.node) else { return Vec::new() };
+    let Some(known) = server.nodes.get(&node) else { return Vec::new() };
+    let earlier = server.nodes.at(&known.address).without(node);
+    let mut notes: Vec<_> = earlier.iter().map(|old| format!("replaces {old}")).collect();
+    if known.removed {
+        notes.push("being removed".to_owned());
+    }
+    notes
+}
+
+fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
+    let mut notes = Vec::new();
+    if let Some(days) = status.certificate_days().filter(|days| *days < WARN_DAYS) {
+        notes.push(format!("certificate expires in {days} days: `quorate certs renew`"));
+    }
+    if status.lost_data {
+        notes.push("lost acknowledged data".to_owned());
+    }
+    if status.needs_copy && status.node.is_some() {
+        notes.push("copying the data".to_owned());
+    }
+    // Only broken links: a machine that is down has its own line.
+    let running = health.found.nodes.iter().filter(|it| it.status.is_ok()).filter_map(|it| it.node);
+    let silent = running.filter(|node| status.suspects.contains(node));
+    let silent: Vec<_> = silent.map(|node| node.to_string()).collect();
+    if !silent.is_empty() {
+        notes.push(format!("no heartbeat from {}", silent.join(", ")));
+    }
+    notes
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::ClusterStatus;
+    use quorate_protocol::rpc::registry::ServerStatus;
+    use quorate_protocol::view::{Registration, View};
+
+    use super::*;
+
+    /// A node on host `host`; without a role, it does not answer.
+    fn node(id: u32, host: &str, role: Option<Role>) -> NodeReport {
+        let version = "1.2.3".to_owned();
+        let status = role.map(|role| NodeStatus { role, version, ..NodeStatus::default() });
+        let status = status.ok_or_else(|| "no answer".to_owned());
+        NodeReport { node: Some(NodeId(id)), address: format!("{host}:4748"), status }
+    }
+
+    /// The table's lines, with single spaces. Node 1 coordinates, and node 2 is the other member.
+    fn lines(seats: &[&str], nodes: Vec<NodeReport>, silent: &[&str]) -> Vec<String> {
+        let members = [NodeId(1), NodeId(2)].into_iter().collect();
+        let seat = |host| SeatStatus { address: format!("{host}:4747"), heard: true, votes: true };
+        let register = |it: &NodeReport| {
+            (it.node.unwrap(), Registration { address: it.address.clone(), ..Default::default() })
+        };
+        let server = ServerStatus {
+            active: Some(View { coordinator: NodeId(1), members, ..View::default() }),
+            servers: seats.iter().map(seat).collect(),
+            nodes: nodes.iter().map(register).collect(),
+            ..ServerStatus::default()
+        };
+        let health = Health::of(ClusterStatus {
+            cluster: None,
+            server: Ok(("a:4747".to_owned(), server)),
+            alone_in_list: Vec::new(),
+            nodes,
+            silent: silent.iter().map(|at| ((*at).to_owned(), String::new())).collect(),
+        });
+        let squeeze = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
+        text(&rows(&health)).lines().skip(1).map(squeeze).collect()
+    }
+
+    #[test]
+    fn each_machine_has_one_line_and_one_address() {
+        let nodes = vec![
+            node(1, "a", Some(Role::Coordinator)),
+            node(2, "b", Some(Role::Member)),
+            // It has no seat, and its server's address was given.
+            node(3, "c", None),
+            // It came back with an empty disk.
+            node(4, "d", None),
+            node(5, "d", Some(Role::Learner)),
+        ];
+        let wanted = [
+            "n1 a:4747 up coordinator 1.2.3",
+            "n2 b:4747 up member 1.2.3",
+            "n3 c:4747 down - -",
+            "n5 d:4747 catching up - 1.2.3 replaces n4",
+            "- w:4747 up witness -",
+            "- old:4747 unknown - - given in --server, but does not answer",
+        ];
+        assert_eq!(lines(&["a", "b", "d", "w"], nodes, &["c:4747", "old:4747"]), wanted);
+    }
+
+    #[test]
+    fn a_dead_coordinator_is_down_and_separate_processes_have_their_own_lines() {
+        let nodes = vec![node(1, "a", None), node(2, "b", Some(Role::Member))];
+        let wanted = ["n1 a:4748 down - -", "n2 b:4748 up member 1.2.3", "- s:4747 up server -"];
+        assert_eq!(lines(&["s"], nodes, &[]), wanted);
+    }
+}

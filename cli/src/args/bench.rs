@@ -1,0 +1,99 @@
+//! Arguments of `quorate bench`, and their limits.
+
+use std::time::Duration;
+
+use clap::builder::FalseyValueParser;
+use clap::{Args, ValueEnum, value_parser};
+use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
+
+use super::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
+
+/// Also the limit of the setting `value_bytes_max`.
+const VALUE_BYTES_MAX: i64 = 15 << 20;
+
+const KEYS_MAX: i64 = 10_000_000;
+
+/// One connection has at most this many requests in flight.
+const CLIENTS_MAX: i64 = 4_096;
+
+/// Below the limit of a node, [`CLIENT_CONNECTIONS_MAX`], so that other clients can still connect.
+const CONNECTIONS_MAX: u32 = 500;
+const _: () = assert!((CONNECTIONS_MAX as usize) < CLIENT_CONNECTIONS_MAX);
+
+/// Requests per second.
+const RATE_MAX: i64 = 1_000_000;
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Bench {
+    /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys
+    #[arg(long, env = "QUORATE_WORKLOAD", default_value = "write")]
+    pub(crate) workload: Workload,
+    /// Percentage of reads in `mixed` and `zipf` [default: 50]
+    #[arg(long, env = "QUORATE_READS", value_name = "PERCENT")]
+    #[arg(value_parser = value_parser!(u8).range(0..=100))]
+    pub(crate) reads: Option<u8>,
+    /// Size of each value, in bytes
+    #[arg(long, env = "QUORATE_VALUE_BYTES", value_name = "N", default_value = "256")]
+    #[arg(value_parser = value_parser!(u32).range(1..=VALUE_BYTES_MAX))]
+    pub(crate) value_bytes: u32,
+    /// Number of keys; all begin with `bench/`, and stay until `bench --clean`
+    #[arg(long, env = "QUORATE_KEYS", value_name = "N", default_value = "20000")]
+    #[arg(value_parser = value_parser!(u32).range(1..=KEYS_MAX))]
+    pub(crate) keys: u32,
+    /// Number of clients; each has one request in flight
+    #[arg(long, env = "QUORATE_CLIENTS", value_name = "N", default_value = "64")]
+    #[arg(value_parser = value_parser!(u32).range(1..=CLIENTS_MAX))]
+    pub(crate) clients: u32,
+    /// Number of connections that they share [default: one per client, at most 500]
+    #[arg(long, env = "QUORATE_CONNECTIONS", value_name = "N")]
+    #[arg(value_parser = value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
+    pub(crate) connections: Option<u32>,
+    #[command(flatten)]
+    pub(crate) consistency: Consistency,
+    /// How long to measure, such as 500ms, 10s or 1m
+    #[arg(long, env = "QUORATE_DURATION", value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) duration: Duration,
+    /// How long to warm up before measuring; 0 skips it
+    #[arg(long, env = "QUORATE_WARMUP", value_name = "TIME", default_value = "1s")]
+    #[arg(value_parser = parse_wait)]
+    pub(crate) warmup: Duration,
+    /// Start this many requests per second, even if earlier ones are unanswered, and count latency from
+    /// the intended start [default: each client waits for its answer]
+    #[arg(long, env = "QUORATE_RATE", value_name = "N")]
+    #[arg(value_parser = value_parser!(u32).range(1..=RATE_MAX))]
+    pub(crate) rate: Option<u32>,
+    /// How long to try one request, such as 500ms, 10s or 1m
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+    /// Only delete the keys of earlier runs
+    #[arg(long, env = "QUORATE_CLEAN", value_parser = FalseyValueParser::new())]
+    pub(crate) clean: bool,
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Workload {
+    Write,
+    Read,
+    Mixed,
+    Zipf,
+}
+
+impl Bench {
+    pub(crate) fn reads_percent(&self) -> u8 {
+        match self.workload {
+            Workload::Write => 0,
+            Workload::Read => 100,
+            Workload::Mixed | Workload::Zipf => self.reads.unwrap_or(50),
+        }
+    }
+
+    pub(crate) fn connections(&self) -> u32 {
+        self.connections.unwrap_or(self.clients.min(CONNECTIONS_MAX))
+    }
+}

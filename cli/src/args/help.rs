@@ -1,0 +1,107 @@
+//! The layout of `--help`: commands in groups, and a command's own options before the shared ones.
+
+use std::fmt::Write as _;
+
+use clap::{Command, CommandFactory};
+
+use super::Cli;
+
+/// Each heading, with its commands.
+const GROUPS: [(&str, &str); 8] = [
+    ("Try it out", "demo up down shell"),
+    ("Keys", "read write delete list ls history watch txn add expire ttl keep"),
+    ("Locks, leaders and services", "lock elect register"),
+    ("Backups", "backup export restore verify"),
+    ("Run a cluster", "serve server node status doctor settings machine upgrade"),
+    ("Recover from a disaster", "rebuild abandon-data"),
+    ("Access", "context certs auth user role"),
+    ("Tools", "run sleep trace bench completions manual help"),
+];
+
+/// The heading of the commands that [`GROUPS`] lacks.
+const UNGROUPED: &str = "Other commands";
+
+/// The long names of the options that most commands have.
+const SHARED: &str = "server tls user context trace trace-name timeout output json verbose holding";
+
+/// The command line, laid out for help. That takes time, so commands are parsed without it.
+pub(super) fn command() -> Command {
+    let command = Cli::command().mut_subcommands(with_shared_heading);
+    let style = *command.get_styles().get_header();
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n".to_owned();
+    for (heading, entries) in groups(&command) {
+        let _ = write!(template, "\n{style}{heading}:{style:#}\n{entries}");
+    }
+    let _ = write!(template, "\n{style}Options:{style:#}\n{{options}}{{after-help}}");
+    command.help_template(template)
+}
+
+/// Moves the shared options of a command and its subcommands under a heading of their own.
+pub(crate) fn with_shared_heading(command: Command) -> Command {
+    // These options are what `context` is about.
+    if command.get_name() == "context" {
+        return command;
+    }
+    let is_shared = |long: &str| SHARED.split(' ').any(|shared| shared == long);
+    command.mut_subcommands(with_shared_heading).mut_args(|arg| {
+        if arg.get_long().is_some_and(is_shared) { arg.help_heading("Shared options") } else { arg }
+    })
+}
+
+/// Each heading with its lines. clap cannot group commands, so it renders one aligned list, and we sort that.
+fn groups(command: &Command) -> Vec<(&'static str, String)> {
+    let list = command.clone().help_template("{subcommands}").render_help().to_string();
+    let mut entries: Vec<(&str, String)> = Vec::new();
+    for line in list.lines() {
+        let Some(word) = line.split_whitespace().next() else { continue };
+        // A wrapped description is indented further than a name.
+        match entries.last_mut().filter(|_| line.starts_with("   ")) {
+            Some((_, entry)) => *entry += &format!("{line}\n"),
+            None => entries.push((word, format!("  {}\n", line.trim_start()))),
+        }
+    }
+    let mut groups = Vec::new();
+    for (heading, names) in GROUPS {
+        let mut lines = String::new();
+        for name in names.split(' ') {
+            if let Some(at) = entries.iter().position(|(listed, _)| *listed == name) {
+                lines += &entries.remove(at).1;
+            }
+        }
+        groups.push((heading, lines));
+    }
+    if !entries.is_empty() {
+        groups.push((UNGROUPED, entries.into_iter().map(|(_, entry)| entry).collect()));
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_a_group() {
+        let help = command().render_help().to_string();
+        assert!(!help.contains(UNGROUPED), "add the command to GROUPS:\n{help}");
+        for listed in Cli::command().get_subcommands().filter(|it| !it.is_hide_set()) {
+            assert!(help.contains(&format!("\n  {}", listed.get_name())), "{help}");
+        }
+    }
+
+    #[test]
+    fn a_command_without_a_group_is_still_listed() {
+        let groups = groups(&Cli::command().subcommand(Command::new("novel")));
+        let (heading, lines) = groups.last().unwrap();
+        assert_eq!((*heading, lines.trim()), (UNGROUPED, "novel"));
+    }
+
+    #[test]
+    fn own_options_come_before_shared_ones() {
+        let help = command().try_get_matches_from(["quorate", "write", "-h"]).unwrap_err();
+        let help = help.to_string();
+        let (own, shared) = help.split_once("Shared options:").unwrap();
+        assert!(own.contains("--ttl") && !own.contains("--server"), "{help}");
+        assert!(shared.contains("--server") && !shared.contains("--ttl"), "{help}");
+    }
+}

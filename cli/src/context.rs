@@ -1,0 +1,141 @@
+//! `quorate context`: connections that are saved under a name.
+//!
+//! They are in `$XDG_CONFIG_HOME/quorate/contexts.json`, or `~/.config/quorate/contexts.json`. The file has no
+//! secrets: only addresses, the path of the certificates, and the name of a user.
+
+use std::collections::BTreeMap;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::args::{ContextCommand, Format};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{print_data, print_message, table};
+
+/// The contents of the file.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Contexts {
+    pub(crate) current: Option<String>,
+    contexts: BTreeMap<String, Context>,
+}
+
+/// One saved connection.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Context {
+    pub(crate) server: Vec<String>,
+    /// An absolute path.
+    pub(crate) tls: Option<PathBuf>,
+    pub(crate) user: Option<String>,
+}
+
+impl Contexts {
+    /// Reads the file. A missing one is empty. A damaged one is an error: the command would reach another cluster.
+    pub(crate) fn load() -> Result<Self, Failure> {
+        let Some(file) = file() else { return Ok(Self::default()) };
+        let parsed = match std::fs::read(&file) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
+            Err(error) => Err(error),
+        };
+        parsed.map_err(|why| Failure::usage(format!("cannot read {}: {why}", file.display())))
+    }
+
+    pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
+        self.contexts.get(name).ok_or_else(|| {
+            Failure::usage(format!("there is no context '{name}'; see `quorate context list`"))
+        })
+    }
+
+    /// Replaces the file atomically.
+    fn save(&self) -> Result<(), Failure> {
+        let file = file().ok_or_else(|| Failure::usage("set HOME or XDG_CONFIG_HOME"))?;
+        let write = || -> io::Result<()> {
+            let dir = file.parent().expect("the file is in a directory");
+            std::fs::create_dir_all(dir)?;
+            let mut new = tempfile::NamedTempFile::new_in(dir)?;
+            writeln!(new, "{}", serde_json::to_string_pretty(self)?)?;
+            new.as_file().sync_all()?;
+            new.persist(&file)?;
+            Ok(())
+        };
+        write().map_err(Failure::cannot(format!("write {}", file.display())))
+    }
+
+    fn print(&self, format: Format) -> Result<(), Failure> {
+        let (mut rows, mut lines) = (Vec::new(), String::new());
+        for (name, Context { server, tls, user }) in &self.contexts {
+            let is_current = self.current.as_ref() == Some(name);
+            rows.push([
+                format!("{} {name}", if is_current { '*' } else { ' ' }),
+                server.join(","),
+                user.as_ref().map(|user| format!("user {user}")).unwrap_or_default(),
+                tls.as_ref().map(|dir| format!("TLS {}", dir.display())).unwrap_or_default(),
+            ]);
+            let line = json!({
+                "name": name, "current": is_current, "server": server, "tls": tls, "user": user,
+            });
+            lines += &format!("{line}\n");
+        }
+        match format {
+            Format::Json => print_data(lines),
+            Format::Text if rows.is_empty() => {
+                print_message("no contexts; save one: quorate context add NAME --server ADDR");
+                Ok(())
+            }
+            Format::Text => print_data(table(&rows)),
+        }
+    }
+}
+
+/// `local` is the directory of the cluster of `quorate up`, if there is one here.
+pub(crate) fn context(command: ContextCommand, local: Option<&Path>) -> Result<Code, Failure> {
+    let mut saved = Contexts::load()?;
+    let mut note = None;
+    match command {
+        ContextCommand::List(output) => return saved.print(output.format()).map(|()| Code::Done),
+        ContextCommand::Add { name, server, tls, user } => {
+            if name.is_empty() {
+                return Err(Failure::usage("the name of the context is empty"));
+            }
+            let server = server.iter().map(|text| quorate_client::parse_address(text.trim()));
+            let server = server.collect::<Result<_, _>>().map_err(Failure::usage)?;
+            let tls = tls.map(std::path::absolute).transpose().map_err(Failure::usage)?;
+            if saved.current.as_ref() != Some(&name) {
+                note = Some(format!("saved; to make it current: quorate context use {name}"));
+            }
+            saved.contexts.insert(name, Context { server, tls, user });
+        }
+        ContextCommand::Use { name } => {
+            saved.get(&name)?;
+            if std::env::var_os("QUORATE_SERVER").is_some() {
+                note = Some("warning: QUORATE_SERVER is set, and overrides the context".to_owned());
+            } else if let Some(dir) = local {
+                note = Some(format!(
+                    "warning: in this directory, commands use the cluster in {} unless you add \
+                     --context {name}",
+                    dir.display()
+                ));
+            }
+            saved.current = Some(name);
+        }
+        ContextCommand::Unset => saved.current = None,
+        ContextCommand::Remove { name } => {
+            saved.get(&name)?;
+            saved.contexts.remove(&name);
+            saved.current.take_if(|current| *current == name);
+        }
+    }
+    saved.save()?;
+    if let Some(note) = note {
+        print_message(&note);
+    }
+    Ok(Code::Done)
+}
+
+fn file() -> Option<PathBuf> {
+    let absolute = |name| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    let config = absolute("XDG_CONFIG_HOME").or_else(|| Some(absolute("HOME")?.join(".config")))?;
+    Some(config.join("quorate").join("contexts.json"))
+}

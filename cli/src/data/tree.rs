@@ -1,0 +1,111 @@
+//! Keys as a tree, with `/` as the separator: for `ls`, and for completion in the shell.
+
+use quorate_client::command::{Get, Range};
+use quorate_client::{Client, Error, Key, ReadOptions, Revision, put_bytes};
+use serde_json::json;
+
+use super::keys::read_options;
+use super::time;
+use crate::args::{self, Format};
+use crate::common::exit::Failure;
+use crate::common::output::{CommandOutput, escaped, print_data};
+
+/// How many keys one request reads. If they end inside a directory, the next request skips the rest of it.
+const PAGE_KEYS_MAX: u32 = 256;
+
+/// Lists the keys with a prefix, each cut after the next `/`, without repeats. All pages are of one revision.
+pub(crate) struct Children<'a> {
+    client: &'a Client,
+    prefix: Key,
+    at: Option<Revision>,
+    options: ReadOptions,
+    /// Where the next page begins; `None` after the last one.
+    from: Option<Key>,
+    last: Option<Key>,
+}
+
+impl<'a> Children<'a> {
+    pub(crate) fn of(
+        client: &'a Client,
+        prefix: &str,
+        at: Option<Revision>,
+        options: ReadOptions,
+    ) -> Self {
+        Self { client, prefix: prefix.into(), at, options, from: Some(prefix.into()), last: None }
+    }
+
+    /// The next page; `None` after the last one.
+    pub(crate) async fn next_page(&mut self) -> Result<Option<Vec<Key>>, Error> {
+        let Some(from) = self.from.take() else { return Ok(None) };
+        let range = Range::Span(from, end_of(&self.prefix));
+        let get =
+            Get { at: self.at, limit: Some(PAGE_KEYS_MAX), keys_only: true, ..Get::of(range) };
+        let mut listing = self.client.list(get, self.options);
+        let (mut items, mut children) = (Vec::new(), Vec::new());
+        while let Some(more) = listing.next().await? {
+            items.extend(more);
+        }
+        for item in &items {
+            let key = item.key.as_bytes();
+            let slash = key.iter().skip(self.prefix.len()).position(|byte| *byte == b'/');
+            let length = slash.map_or(key.len(), |at| self.prefix.len() + at + 1);
+            let child = Key::from(key[..length].to_vec());
+            // A page that ends with a plain key overlaps the next one by that key.
+            self.from = if slash.is_some() { end_of(&child) } else { Some(child.clone()) };
+            if self.last.as_ref() != Some(&child) {
+                self.last = Some(child.clone());
+                children.push(child);
+            }
+        }
+        self.at = self.at.or(listing.first().map(|found| found.result.revision));
+        if let Some(at) = self.at {
+            // The next page may come from a node that lags.
+            self.options = self.options.at_least(at);
+        }
+        let is_last_page = items.len() < PAGE_KEYS_MAX as usize;
+        if is_last_page || self.from == end_of(&self.prefix) {
+            self.from = None;
+        }
+        Ok(Some(children))
+    }
+}
+
+/// The first key after all keys with this prefix.
+fn end_of(prefix: &Key) -> Option<Key> {
+    match Range::prefix(prefix) {
+        Range::Span(_, end) => end,
+        Range::Key(_) => None,
+    }
+}
+
+/// Prints whole paths, so that each line can be given to `read` or `ls`.
+pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<CommandOutput>, Failure> {
+    let args::Ls { directory, at, consistency, common } = args;
+    let name = directory.unwrap_or_default();
+    let is_prefix = name.is_empty() || name.ends_with('/');
+    let prefix = if is_prefix { name.clone() } else { format!("{name}/") };
+    let options = read_options(common.request, consistency);
+    let at = time::revision(client, at, options).await?;
+    let print = |child: &Key| {
+        let is_directory = child.len() > prefix.len() && child.as_bytes().ends_with(b"/");
+        let mut json = json!({ "directory": is_directory });
+        put_bytes(&mut json, "key", child.as_bytes());
+        print_data(match common.request.format() {
+            Format::Text => format!("{}\n", escaped(child.as_bytes())),
+            Format::Json => format!("{json}\n"),
+        })
+    };
+    let mut children = Children::of(client, &prefix, at, options);
+    while let Some(page) = children.next_page().await? {
+        page.iter().try_for_each(print)?;
+    }
+    if children.last.is_some() || name.is_empty() {
+        return Ok(None);
+    }
+    // As in Unix, `ls` of a plain key prints its name.
+    let get = Get { at: children.at, keys_only: true, ..Get::of(Range::Key(name.as_str().into())) };
+    match client.list(get, children.options).all().await?.first() {
+        Some(item) => print(&item.key).map(|()| None),
+        None => Ok(Some(CommandOutput::missing(&name, json!({ "key": name, "directory": null })))),
+    }
+}

@@ -1,0 +1,87 @@
+//! The events of the demo's trace, by the names that nodes have in the cluster.
+
+use std::collections::BTreeMap;
+
+use quorate_trace_viewer::Trace;
+use quorate_trace_viewer::read::EventRef;
+use quorate_transport::trace_context;
+
+/// The kind of the event that [`mark`] records.
+const MARK: &str = "step";
+
+/// How far a step may look back before its mark, for the last heartbeat of a killed node.
+const BEFORE_MARK_NS: i64 = 2_000_000_000;
+
+/// Records in the trace that a step begins.
+pub(super) fn mark(title: &str) {
+    tracing::info!(title, "{MARK}");
+    if let Some(recorder) = trace_context::recorder() {
+        recorder.flush();
+    }
+}
+
+/// The recent events and all registrations, in causal order.
+#[derive(Debug)]
+pub(super) struct Events(pub(super) Vec<Event>);
+
+#[derive(Debug)]
+pub(super) struct Event {
+    pub(super) at_ns: i64,
+    /// The node that it happened in, such as `n1`. Empty in other processes.
+    pub(super) node: String,
+    pub(super) kind: String,
+    /// The node whose message it received.
+    pub(super) sender: Option<String>,
+    pub(super) fields: BTreeMap<String, String>,
+}
+
+impl Events {
+    pub(super) fn of(trace: &Trace) -> Self {
+        let mark = trace.events().rfind(|event| event.kind() == MARK);
+        let start_ns = mark.map_or(0, |mark| mark.at_ns()) - BEFORE_MARK_NS;
+        let needed = trace.events().filter(|event| match event.at_ns() >= start_ns {
+            // Most events are polls among the servers. No step needs them.
+            true => !event.text().contains("rpc=seat."),
+            false => event.kind() == "registered",
+        });
+        Self(needed.map(Event::of).collect())
+    }
+
+    /// The events of the current step, beginning with its mark.
+    pub(super) fn current(&self) -> &[Event] {
+        let start = self.0.iter().rposition(|event| event.kind == MARK);
+        &self.0[start.unwrap_or(self.0.len())..]
+    }
+}
+
+impl Event {
+    fn of(event: EventRef<'_>) -> Self {
+        let fields = event.fields().map(|(name, value)| (name.to_owned(), value.into_owned()));
+        Self {
+            at_ns: event.at_ns(),
+            node: event.process().node.clone().unwrap_or_default(),
+            kind: event.kind().to_owned(),
+            sender: event.from().and_then(|send| send.process().node.clone()),
+            fields: fields.collect(),
+        }
+    }
+
+    /// The value of a field; empty if there is none.
+    pub(super) fn field(&self, name: &str) -> &str {
+        self.fields.get(name).map_or("", String::as_str)
+    }
+
+    /// Whether it sends or receives this half of a call: `request` or `reply`.
+    pub(super) fn is_call(&self, rpc: &str, dir: &str) -> bool {
+        self.field("rpc") == rpc && self.field("dir") == dir
+    }
+
+    /// The time since an earlier event, in words.
+    pub(super) fn since(&self, earlier: &Self) -> String {
+        let tenths = (self.at_ns - earlier.at_ns).max(0) / 100_000;
+        match tenths {
+            ..100 => format!("{}.{} ms", tenths / 10, tenths % 10),
+            _ => format!("{} ms", tenths / 10),
+        }
+    }
+}

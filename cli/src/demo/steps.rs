@@ -1,0 +1,302 @@
+//! Finds each step of the demo in the events, and puts it into words. Every name and number is from an event.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::events::{Event, Events};
+
+/// The lines that tell a step, or what the trace does not show yet.
+pub(super) type Account = Result<Vec<String>, &'static str>;
+
+/// Nodes register, and the registry appoints one of them.
+pub(super) fn appointment(events: &Events) -> Account {
+    let (nodes, all) = (registered(events), events.current());
+    let (before, serving, _) = split(all, "a coordinator that serves", |it| it.kind == "serving")?;
+    let appointed = appointment_of(before, serving)?;
+    let beats = all.iter().filter(|it| it.field("rpc") == "heartbeat.beat");
+    let heard: BTreeSet<_> = beats.filter_map(|it| Some((&it.node, it.sender.as_ref()?))).collect();
+    if heard.len() < nodes.len() * nodes.len().saturating_sub(1) {
+        return Err("heartbeats between all nodes");
+    }
+    Ok(vec![
+        format!("{} registered, and each hears the heartbeats of all others.", list(nodes)),
+        format!(
+            "The registry appointed {}, which began to serve {} later.",
+            serving.node,
+            serving.since(appointed)
+        ),
+    ])
+}
+
+/// A write is sent to all nodes, synced, and acknowledged.
+pub(super) fn write(events: &Events) -> Account {
+    let (_, order, rest) = split(events.current(), "the write", |it| it.kind == "order")?;
+    let coordinator = order.node.as_str();
+    let covers = |it: &Event, field| index(it.field(field)) >= index(order.field("version"));
+    let holders = |events: &'_ [Event]| -> BTreeSet<String> {
+        let here = events.iter().filter(|it| it.node == coordinator);
+        here.filter_map(|it| match it.kind.as_str() {
+            "fsync" if covers(it, "version") => Some(it.node.clone()),
+            _ if covers(it, "held") => it.sender.clone(),
+            _ => None,
+        })
+        .collect()
+    };
+    let (before, _, _) =
+        split(rest, "the commit", |it| it.kind == "commit" && covers(it, "version"))?;
+    let (_, reply, _) = split(rest, "the answer", |it| it.is_call("store.write", "reply"))?;
+    let (early, all) = (holders(before), holders(rest));
+    if all.len() < registered(events).len() {
+        return Err("that every node has the write on disk");
+    }
+    let others = all.iter().filter(|node| *node != coordinator);
+    let mut lines = vec![
+        format!("{coordinator} put the write into its log, and sent it to {}.", list(others)),
+        format!(
+            "With the write on the disks of {}, it acknowledged after {}.",
+            list(&early),
+            reply.since(order)
+        ),
+    ];
+    if early != all {
+        lines.push(format!("It did not wait for {} to confirm.", list(all.difference(&early))));
+    }
+    Ok(lines)
+}
+
+/// The coordinator compares fingerprints before it answers a read.
+pub(super) fn read(events: &Events) -> Account {
+    let is_answer = |it: &Event| it.is_call("store.read", "reply") && it.field("found") == "true";
+    let (before, reply, _) = split(events.current(), "the answer to the read", is_answer)?;
+    let coordinator = &reply.node;
+    let is_here = |it: &Event, rpc| it.node == *coordinator && it.is_call(rpc, "request");
+    let (_, request, during) = split(before, "the read", |it| is_here(it, "store.read"))?;
+    let (_, asked, _) = split(during, "a read round", |it| is_here(it, "replica.confirm"))?;
+    let answers = fingerprints(during, coordinator, asked.field("round"));
+    let (fingerprint, agreeing) = most_common(&answers).ok_or("a node that confirms the read")?;
+    Ok(vec![
+        format!("{coordinator} asked the other nodes for the fingerprint of their data."),
+        format!("{} answered {fingerprint}.", list(&agreeing)),
+        format!(
+            "With {coordinator}, {} of {} nodes agreed, so it replied after {}.",
+            agreeing.len() + 1,
+            registered(events).len(),
+            reply.since(request)
+        ),
+    ])
+}
+
+/// The node `liar` has another fingerprint than the rest, and gets a copy of their state.
+pub(super) fn repair(events: &Events, liar: &str) -> Account {
+    let all = events.current();
+    let is_verdict =
+        |it: &Event| it.kind.starts_with("its_state_differs") && it.field("node") == liar;
+    let (before, verdict, rest) = split(all, "that the false data was found", is_verdict)?;
+    let is_vote = |it: &&Event| it.sender.as_deref() == Some(liar) && !it.field("state").is_empty();
+    let lie = before.iter().rfind(is_vote).ok_or("the false fingerprint")?;
+    let answers = fingerprints(all, &lie.node, lie.field("round"));
+    let honest = answers.into_iter().filter(|(_, state)| *state != lie.field("state")).collect();
+    let (truth, agreeing) = most_common(&honest).ok_or("a node with the true fingerprint")?;
+    let of_liar = |it: &Event, kind| it.node == liar && it.kind == kind;
+    let (_, copy, rest) = split(rest, "a copy of the data", |it| of_liar(it, "copying_a_state"))?;
+    let (_, copied, rest) =
+        split(rest, "the end of the copy", |it| of_liar(it, "the_state_is_copied"))?;
+    let agrees = |vote: &&Event| {
+        let answers = fingerprints(rest, &vote.node, vote.field("round"));
+        answers.len() > 1 && answers.values().all(|state| *state == vote.field("state"))
+    };
+    let healed = rest.iter().filter(is_vote).find(agrees).ok_or("that the node agrees again")?;
+    Ok(vec![
+        format!(
+            "{liar} answered with the fingerprint {}, but {} with {truth}.",
+            lie.field("state"),
+            list(agreeing)
+        ),
+        format!(
+            "{} sided with the majority, and {liar} copied the data from {} in {}.",
+            verdict.node,
+            copy.field("from_"),
+            copied.since(copy)
+        ),
+        format!("Now {liar} answers {}, like the others.", healed.field("state")),
+    ])
+}
+
+/// The coordinator `killed` falls silent, the nodes vote, and the registry appoints the winner.
+pub(super) fn election(events: &Events, killed: &str) -> Account {
+    let all = events.current();
+    let (before, serving, _) =
+        split(all, "a new coordinator", |it| it.kind == "serving" && it.node != killed)?;
+    let appointed = appointment_of(before, serving)?;
+    let is_vote =
+        |it: &&Event| it.kind == "the_coordinator_is_silent" && it.at_ns <= appointed.at_ns;
+    let first_vote = before.iter().find(is_vote).ok_or("a vote")?;
+    let is_beat = |it: &&Event| it.node == killed && it.kind == "beat" && it.field("of") == killed;
+    let last_beat = events.0.iter().rfind(is_beat).ok_or("a heartbeat of the old coordinator")?;
+    let mut voters: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
+    for vote in before.iter().filter(is_vote) {
+        voters.entry(vote.field("vote")).or_default().insert(&vote.node);
+    }
+    let votes = voters.iter().map(|(choice, nodes)| format!("{} voted for {choice}", list(nodes)));
+    let lowest = registered(events).into_iter().find(|node| *node != killed);
+    let rank = if lowest == Some(&serving.node) { ", the lowest id that is left" } else { "" };
+    Ok(vec![
+        format!(
+            "{} after the last heartbeat of {killed}, {} reported it to the registry.",
+            first_vote.since(last_beat),
+            first_vote.node
+        ),
+        format!("{}.", votes.collect::<Vec<_>>().join("; ")),
+        format!(
+            "The registry appointed {}{rank}. It served {} after the kill.",
+            serving.node,
+            serving.since(&all[0])
+        ),
+    ])
+}
+
+/// The node `killed` is reported, and the registry agrees to a view without it.
+pub(super) fn removal(events: &Events, killed: &str) -> Account {
+    let all = events.current();
+    let is_without = |it: &Event| it.kind == "view_active" && !members(it).contains(&killed);
+    let (before, view, rest) = split(all, "a view without the node", is_without)?;
+    let reports = before.iter().filter(|it| it.kind == "a_node_is_silent");
+    let reporters: BTreeSet<_> =
+        reports.filter(|it| it.field("node") == killed).map(|it| &it.node).collect();
+    if reporters.is_empty() {
+        return Err("a report of the node");
+    }
+    let proposal = before.iter().rfind(|it| it.kind == "proposing_other_members");
+    let proposal = proposal.ok_or("a proposal to remove the node")?;
+    let (_, serving, _) = split(rest, "service without the node", |it| it.kind == "serving")?;
+    Ok(vec![
+        format!("{} reported that {killed} is silent.", list(reporters)),
+        format!(
+            "{} asked the registry to remove it. {} after the kill, the members were {}.",
+            proposal.node,
+            serving.since(&all[0]),
+            list(members(view))
+        ),
+    ])
+}
+
+/// The first event that is `wanted`, with those before and after it.
+fn split<'a>(
+    events: &'a [Event],
+    what: &'static str,
+    wanted: impl Fn(&Event) -> bool,
+) -> Result<(&'a [Event], &'a Event, &'a [Event]), &'static str> {
+    let at = events.iter().position(wanted).ok_or(what)?;
+    Ok((&events[..at], &events[at], &events[at + 1..]))
+}
+
+fn registered(events: &Events) -> BTreeSet<&str> {
+    events.0.iter().filter(|it| it.kind == "registered").map(|it| it.field("node")).collect()
+}
+
+/// The registry's decision that led to `serving`.
+fn appointment_of<'a>(before: &'a [Event], serving: &Event) -> Result<&'a Event, &'static str> {
+    let found =
+        before.iter().rfind(|it| it.kind == "appointing" && it.field("node") == serving.node);
+    found.ok_or("an appointment by the registry")
+}
+
+/// What each node answered in one read round of a coordinator.
+fn fingerprints<'a>(
+    events: &'a [Event],
+    coordinator: &str,
+    round: &str,
+) -> BTreeMap<&'a str, &'a str> {
+    let of_round = events.iter().filter(|it| it.node == coordinator && it.field("round") == round);
+    let answers = of_round.filter(|it| !it.field("state").is_empty());
+    answers.filter_map(|it| Some((it.sender.as_deref()?, it.field("state")))).collect()
+}
+
+/// The fingerprint that most nodes have, and those nodes.
+fn most_common<'a>(answers: &BTreeMap<&'a str, &'a str>) -> Option<(&'a str, Vec<&'a str>)> {
+    let holders = |state| answers.iter().filter(move |it| *it.1 == state).map(|it| *it.0).collect();
+    let groups = answers.values().map(|state| (*state, holders(*state)));
+    groups.max_by_key(|(_, nodes): &(_, Vec<_>)| nodes.len())
+}
+
+/// The members in a field such as `view="e4/n2 {n1 n2 n4}"`.
+fn members(event: &Event) -> Vec<&str> {
+    let inside = event.field("view").split(['{', '}']).nth(1);
+    inside.unwrap_or_default().split_whitespace().collect()
+}
+
+/// The index of an entry such as `1.2`.
+fn index(entry: &str) -> Option<u64> {
+    entry.split_once('.')?.1.parse().ok()
+}
+
+/// `n1, n2 and n3`.
+fn list(nodes: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    let mut names: Vec<_> = nodes.into_iter().map(|node| node.as_ref().to_owned()).collect();
+    let last = names.pop().unwrap_or_default();
+    if names.is_empty() { last } else { format!("{} and {last}", names.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Events from lines of the form `NODE KIND FIELD=VALUE...`, a millisecond apart.
+    fn events(lines: &[&str]) -> Events {
+        let event = |(line, ms): (&&str, i64)| {
+            let words: Vec<_> = line.split(' ').collect();
+            let fields = words.iter().filter_map(|word| word.split_once('='));
+            Event {
+                at_ns: ms * 1_000_000,
+                node: words[0].to_owned(),
+                kind: words[1].to_owned(),
+                sender: None,
+                fields: fields.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
+            }
+        };
+        Events(lines.iter().zip(0..).map(event).collect())
+    }
+
+    const ELECTION: [&str; 8] = [
+        "n2 registered node=n2",
+        "n3 registered node=n3",
+        "n1 beat of=n1",
+        "client step",
+        "n3 the_coordinator_is_silent vote=n2",
+        "n2 the_coordinator_is_silent vote=n2",
+        "n3 appointing node=n2",
+        "n2 serving",
+    ];
+
+    #[test]
+    fn an_election_is_told_as_it_happened() {
+        let expected = [
+            "2.0 ms after the last heartbeat of n1, n3 reported it to the registry.",
+            "n2 and n3 voted for n2.",
+            "The registry appointed n2, the lowest id that is left. It served 4.0 ms after the kill.",
+        ];
+        assert_eq!(election(&events(&ELECTION), "n1").unwrap(), expected);
+
+        let other = [&ELECTION[..6], &["n3 appointing node=n3", "n3 serving"]].concat();
+        let lines = election(&events(&other), "n1").unwrap();
+        assert!(lines[2].starts_with("The registry appointed n3. "), "{lines:?}");
+    }
+
+    #[test]
+    fn what_the_trace_lacks_is_named_and_not_told() {
+        for (left_out, missing) in [
+            ("silent", "a vote"),
+            ("appointing", "an appointment by the registry"),
+            ("serving", "a new coordinator"),
+            ("beat", "a heartbeat of the old coordinator"),
+        ] {
+            let lines: Vec<_> = ELECTION.into_iter().filter(|it| !it.contains(left_out)).collect();
+            assert_eq!(election(&events(&lines), "n1"), Err(missing));
+        }
+    }
+
+    #[test]
+    fn an_earlier_step_does_not_count() {
+        let later = events(&[&ELECTION[..], &["client step"]].concat());
+        assert_eq!(election(&later, "n1"), Err("a new coordinator"));
+    }
+}

@@ -1,0 +1,130 @@
+//! What the Tab key completes at the prompt: command names, and keys up to the next `/`.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Key, ReadOptions};
+use rustyline::completion::Completer;
+use rustyline::highlight::Highlighter;
+use rustyline::hint::Hinter;
+use rustyline::validate::Validator;
+use rustyline::{Context, Helper};
+use tokio::runtime::Handle;
+
+use super::grammar::Grammar;
+use crate::data::tree::Children;
+use crate::data::words::split_words;
+
+/// The prompt is frozen meanwhile. After this time, nothing is offered.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// With more candidates, nothing is offered: a part of them might share a prefix that the others lack.
+const CANDIDATES_MAX: usize = 1_000;
+
+pub(crate) struct Completion {
+    grammar: Grammar,
+    client: Client,
+    /// The prompt has a thread of its own, outside the runtime.
+    runtime: Handle,
+}
+
+impl Completion {
+    pub(crate) fn new(grammar: Grammar, client: Client) -> Self {
+        Self { grammar, client, runtime: Handle::current() }
+    }
+
+    /// The keys and directories that begin with `prefix`. Errors yield none.
+    fn keys(&self, prefix: String) -> Vec<Key> {
+        let client = self.client.clone();
+        let lookup = async move {
+            let mut children = Children::of(&client, &prefix, None, ReadOptions::default());
+            let mut found = Vec::new();
+            while found.len() <= CANDIDATES_MAX {
+                let Some(page) = children.next_page().await.ok()? else { return Some(found) };
+                found.extend(page);
+            }
+            None
+        };
+        let (sender, answer) = std::sync::mpsc::channel();
+        self.runtime.spawn(async move {
+            // The prompt may be gone by now.
+            let _ = sender.send(tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await);
+        });
+        answer.recv().ok().and_then(Result::ok).flatten().unwrap_or_default()
+    }
+}
+
+impl Completer for Completion {
+    type Candidate = String;
+
+    fn complete(
+        &self,
+        line: &str,
+        at: usize,
+        _: &Context<'_>,
+    ) -> rustyline::Result<(usize, Vec<String>)> {
+        let typed = line.get(..at).unwrap_or_default();
+        let start = last_word_start(typed);
+        let (Ok(before), Ok(word)) = (split_words(&typed[..start]), split_words(&typed[start..]))
+        else {
+            return Ok((at, Vec::new()));
+        };
+        let word = word.concat();
+        let candidates = if before.is_empty() || before == ["help"] {
+            let names = self.grammar.names().into_iter();
+            let matching = names.filter(|name| name.starts_with(&word.to_ascii_lowercase()));
+            matching.map(|name| format!("{name} ")).collect()
+        } else if self.grammar.expects_key(&before) {
+            self.keys(word).iter().filter_map(|key| candidate(key.as_bytes())).collect()
+        } else {
+            Vec::new()
+        };
+        Ok((start, candidates))
+    }
+}
+
+/// Where the last word begins. An escaped space does not end a word.
+fn last_word_start(line: &str) -> usize {
+    let mut spaces = line.rmatch_indices(' ').map(|(at, _)| at);
+    spaces.find(|at| !line[..*at].ends_with('\\')).map_or(0, |at| at + 1)
+}
+
+/// A key as it is typed; `None` if it cannot be. No space follows a directory, so that the next Tab goes on.
+fn candidate(key: &[u8]) -> Option<String> {
+    let key = std::str::from_utf8(key).ok().filter(|key| !key.contains(char::is_control))?;
+    let mut typed = String::new();
+    for letter in key.chars() {
+        if letter.is_whitespace() || matches!(letter, '\\' | '\'' | '"' | '#') {
+            typed.push('\\');
+        }
+        typed.push(letter);
+    }
+    if !key.ends_with('/') {
+        typed.push(' ');
+    }
+    Some(typed)
+}
+
+impl Hinter for Completion {
+    type Hint = String;
+}
+
+impl Highlighter for Completion {}
+
+impl Validator for Completion {}
+
+impl Helper for Completion {}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_completed_key_is_one_word() {
+        for key in ["a", "a b/", "#it's \"x\"", r"a\b/"] {
+            let line = format!("read {}", candidate(key.as_bytes()).unwrap());
+            assert_eq!(split_words(&line).unwrap(), ["read", key]);
+            assert_eq!(last_word_start(line.trim_end()), "read ".len());
+        }
+        assert_eq!(candidate(b"a\x1b[2J"), None);
+    }
+}

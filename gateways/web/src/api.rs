@@ -1,0 +1,64 @@
+//! What the sections of the dashboard ask for, as JSON. Every call has the rights of the page's user.
+//!
+//! * `keys`: the tree, one key, its history, and edits.
+//! * `leases`: leases, and the locks and elections that rest on them.
+//! * `admin`: users, roles and settings.
+//!
+//! Keys and values that are not UTF-8 travel as `key_base64` and `value_base64`, in both directions.
+
+mod keys;
+mod leases;
+mod admin;
+
+use std::time::Duration;
+
+use hyper::Uri;
+use quorate_client::{Client, Error, Key, ReadOptions, take_bytes};
+use serde_json::Value as Json;
+
+pub(super) use self::keys::{EDIT_BYTES_MAX, Edit, Outcome};
+use super::CLUSTER_TIMEOUT;
+
+/// How long all calls for one request may take together.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers a request that changes nothing. `None` if there is no such path.
+pub(super) async fn read(client: &Client, uri: &Uri) -> Result<Option<Json>, Error> {
+    let reading = async {
+        Ok(Some(match uri.path() {
+            "/api/keys" => keys::level(client, &parameter(uri, "prefix")).await?,
+            "/api/key" => keys::one(client, parameter(uri, "key")).await?,
+            "/api/history" => keys::history(client, parameter(uri, "key")).await?,
+            "/api/leases" => leases::all(client).await?,
+            "/api/users" => admin::users(client).await?,
+            "/api/settings" => admin::settings(client).await?,
+            _ => return Ok(None),
+        }))
+    };
+    let late = |_| Err(Error::Unavailable { why: "the cluster took too long".to_owned() });
+    tokio::time::timeout(REQUEST_TIMEOUT, reading).await.unwrap_or_else(late)
+}
+
+fn options() -> ReadOptions {
+    ReadOptions::default().timeout(CLUSTER_TIMEOUT)
+}
+
+/// Returns a decoded query parameter.
+fn parameter(uri: &Uri, name: &str) -> Key {
+    let query = uri.query().unwrap_or_default();
+    let fields: Json = form_urlencoded::parse(query.as_bytes()).collect();
+    take_bytes(&fields, name).unwrap_or_default().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parameters_are_decoded() {
+        let uri: Uri = "/api/keys?x=1&prefix=a%2Fb+c%zz&key_base64=%2Fw%3D%3D".parse().unwrap();
+        assert_eq!(parameter(&uri, "prefix").as_bytes(), b"a/b c%zz");
+        assert_eq!(parameter(&uri, "key").as_bytes(), b"\xff");
+        assert!(parameter(&uri, "none").is_empty());
+    }
+}

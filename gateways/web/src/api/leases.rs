@@ -1,0 +1,60 @@
+//! Leases, and the locks and elections that rest on them.
+
+use std::collections::BTreeSet;
+
+use quorate_client::{Client, Error, Key, LeaseId};
+use serde_json::{Value as Json, json};
+
+use crate::CLUSTER_TIMEOUT;
+
+/// How many leases are shown. Each takes a call.
+const LEASES_MAX: usize = 100;
+
+/// How many keys of a lease are shown.
+const SHOWN_MAX: usize = 10;
+
+/// Longer values are cut.
+const VALUE_CHARS_MAX: usize = 200;
+
+/// The first leases of this user, and the queues in which they have a key. Locks and elections look the same.
+pub(super) async fn all(client: &Client) -> Result<Json, Error> {
+    let all = client.leases(None, CLUSTER_TIMEOUT).await?;
+    let (mut leases, mut names) = (Vec::new(), BTreeSet::new());
+    for listed in all.iter().take(LEASES_MAX) {
+        // It may have ended meanwhile.
+        let Some(it) = client.leases(Some(listed.lease), CLUSTER_TIMEOUT).await?.pop() else {
+            continue;
+        };
+        names.extend(it.keys.iter().filter_map(|key| queue_of(key, it.lease)).take(SHOWN_MAX));
+        let keys = it.keys.iter().take(SHOWN_MAX).map(|it| String::from_utf8_lossy(it.as_bytes()));
+        leases.push(json!({
+            "id": format!("{:016x}", it.lease.0),
+            "ttl_ms": it.ttl.0,
+            "keys": keys.collect::<Json>(),
+            "key_count": it.keys.len(),
+        }));
+    }
+    let mut locks = Vec::new();
+    for name in names.into_iter().take(LEASES_MAX) {
+        let queue = match client.lock_queue(name.as_bytes()).await {
+            // The user may read its own key, but not the others.
+            Err(Error::Refused(_)) => continue,
+            found => found?.0,
+        };
+        let Some(holder) = queue.first() else { continue };
+        let value = String::from_utf8_lossy(holder.value.as_bytes());
+        locks.push(json!({
+            "name": name,
+            "holder": value.chars().take(VALUE_CHARS_MAX).collect::<String>(),
+            "token": holder.created.0,
+            "waiting": queue.len() - 1,
+        }));
+    }
+    Ok(json!({ "leases": leases, "count": all.len(), "locks": locks }))
+}
+
+/// The name of the lock or election, if the key ends with the id of its own lease.
+fn queue_of(key: &Key, lease: LeaseId) -> Option<String> {
+    let (name, end) = std::str::from_utf8(key.as_bytes()).ok()?.rsplit_once('/')?;
+    (u64::from_str_radix(end, 16) == Ok(lease.0)).then(|| name.to_owned())
+}

@@ -1,0 +1,138 @@
+// One key: its value, its history, and the editor. An edit applies only if the key is still as the user saw it.
+
+import { ask, bytes, count, empty, fill, h, pill, send, sentence, time } from '../ui.js'
+import { differences, isJson, value } from '../value.js'
+
+// `select({ key })` is called when a key was created.
+export function keyPane(select) {
+  const head = h('div'), body = h('div'), past = h('div', { id: 'history' })
+  // `item` is `undefined` until the key was read, and `null` if it does not exist.
+  let key = null, title, item, editing = false, failed = false, reads = 0
+  fill(body, empty('Choose a key to see its value and its history.'))
+
+  function show(...chosen) {
+    [key, title] = chosen
+    item = undefined
+    editing = false
+    head.replaceChildren(h('h2.path', title))
+    fill(body)
+    fill(past)
+    refresh()
+  }
+
+  async function refresh() {
+    if (!key) return
+    const turn = ++reads
+    try {
+      const now = await ask('key', key)
+      if (!failed && item !== undefined && now?.revision === item?.revision) return
+      const history = await ask('history', key)
+      if (turn !== reads) return
+      item = now
+      failed = false
+      fill(past, drawHistory(history))
+      if (!editing) view()
+    } catch (error) {
+      if (turn !== reads) return
+      failed = error.status !== 403
+      fill(past, h('p.problem', sentence(error.message)))
+    }
+  }
+
+  function view() {
+    editing = false
+    // A text area would change the line breaks of a value that has carriage returns.
+    const isEditable = item?.value != null && !item.cut && !item.value.includes('\r')
+    head.replaceChildren(h('div.head', h('h2.path', title), item && h('div.tools',
+      isEditable && h('button', { onclick: () => edit(item) }, 'Edit'),
+      h('button.danger', { onclick: () => remove(item) }, 'Delete'))))
+    if (!item) return body.replaceChildren(empty('This key does not exist.'))
+    body.replaceChildren(h('p.facts',
+      pill('info', item.value == null ? 'binary' : isJson(item.value) ? 'JSON' : 'text'),
+      item.expires && pill('warn', 'has a lease'),
+      h('span', `revision ${item.revision}`), time(item.at_ms), h('span', count(item.changes, 'write')),
+      h('span', bytes(item.bytes) + (item.cut ? ', shown in part' : ''))), value(item))
+  }
+
+  // A form that sends `change()`, on the condition that the key has this revision.
+  function form({ fields, action, note, revision, change, done, cancel = view }) {
+    editing = true
+    const problem = h('p.problem', { hidden: true, role: 'alert' })
+    const submit = h(action === 'Delete' ? 'button.primary.danger' : 'button.primary', action)
+    const element = h('form', fields, problem,
+      h('div.tools', submit, h('button', { type: 'button', onclick: cancel }, 'Cancel'), h('span.note', note)))
+    element.onsubmit = async event => {
+      event.preventDefault()
+      submit.disabled = true
+      try {
+        await send('key', { ...change(), revision })
+        if (element.isConnected) done()
+      } catch (error) {
+        problem.textContent = explain(error, revision)
+        problem.hidden = false
+      }
+      submit.disabled = false
+    }
+    body.replaceChildren(element)
+    element.querySelector('input, textarea, button[type]').focus()
+  }
+
+  const textArea = text => h('textarea', { rows: 10, spellcheck: 'false', 'aria-label': 'Value', placeholder: 'Value' }, text)
+  const reload = () => show(key, title)
+
+  function edit({ revision, value }) {
+    const text = textArea(value)
+    head.replaceChildren(h('h2.path', title))
+    form({
+      fields: text, action: 'Save', note: `Only if the key is still at revision ${revision}.`,
+      revision, change: () => ({ ...key, value: text.value }), done: reload,
+    })
+  }
+
+  function remove(seen) {
+    head.replaceChildren(h('h2.path', title))
+    form({
+      fields: value(seen), action: 'Delete', note: `Only if the key is still at revision ${seen.revision}.`,
+      revision: seen.revision, change: () => ({ ...key, delete: true }), done: reload,
+    })
+  }
+
+  function create(prefix) {
+    const name = h('input', { value: prefix, required: true, 'aria-label': 'Key', placeholder: 'Key, such as app/config' })
+    const text = textArea('')
+    key = null
+    reads += 1
+    head.replaceChildren(h('h2', 'New key'))
+    fill(past)
+    form({
+      fields: [name, text], action: 'Create', note: 'Only if the key does not exist.', revision: 0,
+      change: () => ({ key: name.value, value: text.value }),
+      done: () => select({ key: name.value }),
+      cancel() {
+        fill(head)
+        fill(body, empty('Choose a key to see its value and its history.'))
+      },
+    })
+  }
+
+  return { element: h('section.card.pane', head, body, past), show, refresh, create, hasFailed: () => failed }
+}
+
+function explain(error, revision) {
+  if (!error.status) return 'There was no answer, so the change may or may not have been applied. Check the history.'
+  if (error.status !== 409) return sentence(error.message)
+  if (!revision) return 'Not applied: this key exists already.'
+  return 'Not applied: the key has changed in the meantime. The history below shows how. Cancel to start from the new value.'
+}
+
+function drawHistory({ changes, more }) {
+  const drawChange = ({ revision, at_ms, user, item }, at) => {
+    const before = changes[at + 1]?.item, isNew = item?.changes === 1
+    return h('li', h('p.facts', h('b', !item ? 'Deleted' : isNew ? 'Created' : 'Changed'),
+      user && h('span', 'by ', h('b', user)), h('span', `revision ${revision}`), time(at_ms),
+      (item?.cut || before?.cut) && h('span', 'compared in part')),
+    before || isNew ? differences(before, item) : item && value(item))
+  }
+  return changes.length > 0 && [h('h3', 'History'), h('ol.history', changes.map(drawChange)),
+    more && h('p.note', 'Older changes may be missing.')]
+}

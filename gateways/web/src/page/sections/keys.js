@@ -1,0 +1,92 @@
+// The keys as a tree, with `/` between its levels. Only open folders are read, and again whenever the revision changes.
+
+import { ask, empty, h, revisionOf, sentence } from '../ui.js'
+import { keyPane } from './key.js'
+
+const TYPING_MS = 200
+
+// How the API names an entry, under the parameter `name`.
+const named = (name, entry) => entry.key != null ? { [name]: entry.key } : { [name + '_base64']: entry.key_base64 }
+const idOf = entry => String(new URLSearchParams(named('key', entry)))
+
+function open(root, parameters) {
+  const opened = new Set(), tree = h('div.tree'), pane = keyPane(select)
+  let selected = null, shownRevision = null, shownTree = null, loads = 0, typing
+  const prefix = h('input', {
+    type: 'search', placeholder: 'Keys that begin with…', 'aria-label': 'Keys that begin with',
+    oninput() {
+      clearTimeout(typing)
+      typing = setTimeout(load, TYPING_MS)
+    },
+  })
+  const create = h('button', { onclick: () => pane.create(prefix.value) }, 'New key')
+  root.append(h('section.card', h('div.tools', prefix, create), tree), pane.element)
+
+  // Shows a key, opens the folders above it, and puts it into the address.
+  function select(entry) {
+    selected = idOf(entry)
+    history.replaceState(null, '', '#keys?' + selected)
+    for (const slash of (entry.key ?? '').matchAll(/\//g)) opened.add(idOf({ key: entry.key.slice(0, slash.index + 1) }))
+    pane.show(named('key', entry), entry.key ?? entry.name)
+    load()
+  }
+
+  function toggle(entry) {
+    if (!opened.delete(idOf(entry))) opened.add(idOf(entry))
+    load()
+  }
+
+  async function readLevel(folder) {
+    try {
+      const level = await ask('keys', named('prefix', folder))
+      for (const entry of level.entries) {
+        if (entry.folder && opened.has(idOf(entry))) entry.level = await readLevel(entry)
+      }
+      return level
+    } catch (error) {
+      const hint = error.status === 403 ? ' Type a prefix that you may read.' : ''
+      // Try again at the next poll, unless that would only fill the audit log.
+      if (!hint) shownRevision = null
+      return { problem: sentence(error.message) + hint }
+    }
+  }
+
+  function drawLevel({ entries, more, problem }, above = '') {
+    if (problem) return h('p.problem', problem)
+    if (!entries.length) return empty(prefix.value ? 'No key begins with this.' : 'There are no keys yet.')
+    return h('ul', entries.map(entry => h('li',
+      h(entry.folder ? 'button.folder' : 'button.leaf', {
+        'data-id': idOf(entry),
+        'aria-expanded': entry.folder && String(Boolean(entry.level)),
+        'aria-current': !entry.folder && idOf(entry) === selected,
+        onclick() {
+          if (entry.folder) return toggle(entry)
+          select(entry)
+          pane.element.scrollIntoView({ block: 'nearest' })
+        },
+      }, above + entry.name || '(no name)'),
+      entry.level && drawLevel(entry.level))),
+    more && h('li.note', 'There are more. Type a longer prefix above.'))
+  }
+
+  async function load() {
+    const turn = ++loads, typed = prefix.value, level = await readLevel({ key: typed })
+    const state = JSON.stringify([level, selected, typed])
+    if (turn !== loads || state === shownTree) return
+    shownTree = state
+    const focused = document.activeElement.dataset.id
+    tree.replaceChildren(drawLevel(level, typed))
+    if (focused) [...tree.querySelectorAll('button')].find(it => it.dataset.id === focused)?.focus({ preventScroll: true })
+  }
+
+  if (parameters.has('key')) select({ key: parameters.get('key') })
+  return async cluster => {
+    // During an outage, keep what was last read.
+    if (!cluster.serves && shownTree) return
+    if (shownRevision === revisionOf(cluster) && !pane.hasFailed()) return
+    shownRevision = revisionOf(cluster)
+    await Promise.all([load(), pane.refresh()])
+  }
+}
+
+export default { id: 'keys', title: 'Keys', open }

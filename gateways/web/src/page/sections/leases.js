@@ -1,0 +1,35 @@
+// Who holds each lock or leads each election, and the leases behind them.
+
+import { ask, card, duration, empty, fill, h, number, revisionOf, table } from '../ui.js'
+
+// A lease without keys changes no revision, so look again after this time anyway.
+const REFRESH_MS = 5000
+// Each lease takes a call, so do not look at every poll of a busy cluster.
+const PAUSE_MS = 2000
+
+const keyLink = key => h('a.mono', { href: '#keys?' + new URLSearchParams({ key }) }, key)
+
+function open(root) {
+  const locks = h('div'), leases = h('div')
+  let shownRevision = null, shownAt = -Infinity
+  root.append(card('Locks and leaders', locks), card('Leases', leases))
+  return async cluster => {
+    if (performance.now() - shownAt < (shownRevision === revisionOf(cluster) ? REFRESH_MS : PAUSE_MS)) return
+    const found = await ask('leases')
+    shownRevision = revisionOf(cluster)
+    shownAt = performance.now()
+    fill(locks, found.locks.length
+      ? table(['Name', 'Holder or leader', 'Fencing token', 'Waiting'],
+        found.locks.map(it => [h('b', it.name), h('code', it.holder || '–'), String(it.token), number(it.waiting)]))
+      : empty('No lock is held, and no election has a leader. See ', h('code', 'quorate lock'), ' and ', h('code', 'quorate elect'), '.'))
+    const keys = it => [it.keys.map(key => h('div', keyLink(key))),
+      it.key_count > it.keys.length && h('span.dim', `and ${number(it.key_count - it.keys.length)} more`)]
+    fill(leases, found.leases.length
+      ? table(['Lease', 'Time to live', 'Keys'], found.leases.map(it => [h('code', it.id), duration(it.ttl_ms * 1000), keys(it)]))
+      : empty('There are no leases. ', h('code', 'quorate write KEY VALUE --ttl 1m'), ' makes one.'),
+    found.count > found.leases.length &&
+      h('p.note', `These are ${found.leases.length} of ${number(found.count)} leases. Locks of the others are not listed.`))
+  }
+}
+
+export default { id: 'leases', title: 'Locks', open }

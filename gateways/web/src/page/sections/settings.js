@@ -1,0 +1,18 @@
+// The settings in force.
+
+import { ask, card, fill, h, pill, table } from '../ui.js'
+
+function open(root) {
+  const list = h('div')
+  root.append(card('Settings', h('p.note', 'Change one with ', h('code', 'quorate settings set NAME VALUE'), '.'), list))
+  return async () => {
+    const rows = (await ask('settings')).map(it => [
+      h('code', it.name),
+      [h('b', it.value || '–'), it.value !== it.default && pill('lead', 'changed')],
+      h('span.dim', it.default || '–'),
+    ])
+    fill(list, table(['Setting', 'Value', 'Default'], rows))
+  }
+}
+
+export default { id: 'settings', title: 'Settings', open }

@@ -1,0 +1,73 @@
+// What all sections share: elements, formats, and calls. Data only ever becomes text nodes, never markup.
+
+const TIMEOUT_MS = 8000
+
+function build(create, selector, parts) {
+  const [tag, ...classes] = selector.split('.'), element = create(tag)
+  element.classList.add(...classes)
+  for (const part of parts.flat(2)) {
+    if (part == null || part === false) continue
+    if (part.constructor !== Object) {
+      element.append(part)
+      continue
+    }
+    for (const [name, value] of Object.entries(part)) {
+      if (name.startsWith('on')) element[name] = value
+      // The content policy forbids the attribute, but not the object.
+      else if (name === 'style') Object.assign(element.style, value)
+      else if (value !== false) element.setAttribute(name, value)
+    }
+  }
+  return element
+}
+
+// `h('a.big', { href }, 'text')`: a tag with classes, then attributes and children. `null` and `false` are left out.
+export const h = (selector, ...parts) => build(tag => document.createElement(tag), selector, parts)
+export const svg = (selector, ...parts) =>
+  build(tag => document.createElementNS('http://www.w3.org/2000/svg', tag), selector, parts)
+
+// Replaces the children only if they differ, so that selections and animations survive a poll. Not for elements whose
+// handlers change while their markup stays the same.
+export function fill(element, ...children) {
+  const fresh = h('div', ...children)
+  if (fresh.innerHTML !== element.innerHTML) element.replaceChildren(...fresh.childNodes)
+}
+
+export const card = (title, ...parts) => h('section.card', h('h2', title), ...parts)
+export const empty = (...parts) => h('p.empty', ...parts)
+export const pill = (tone, text) => h('span.pill.' + tone, text)
+
+export const table = (heads, rows) => h('div.scroll', h('table',
+  h('thead', h('tr', heads.map(head => h('th', head)))),
+  h('tbody', rows.map(cells => h('tr', cells.map(cell => h('td', cell)))))))
+
+export function time(ms) {
+  const date = new Date(ms), isToday = date.toDateString() === new Date().toDateString()
+  return h('time', { datetime: date.toISOString() }, isToday ? date.toLocaleTimeString() : date.toLocaleString())
+}
+
+export const number = n => n == null ? '–' : n.toLocaleString()
+export const count = (n, noun) => `${number(n)} ${noun}${n === 1 ? '' : 's'}`
+export const sentence = text => text.replace(/^[a-z](?!\d)/, it => it.toUpperCase()).replace(/\.?$/, '.')
+
+function scaled(value, units) {
+  if (value == null) return '–'
+  const [size, unit] = units.findLast(([size]) => value >= size) ?? units[0]
+  return `${+(value / size).toFixed(value < size ? 2 : 1)} ${unit}`
+}
+export const bytes = n => scaled(n, [[1, 'B'], [2 ** 10, 'KiB'], [2 ** 20, 'MiB'], [2 ** 30, 'GiB']])
+export const duration = us => scaled(us, [[1e3, 'ms'], [1e6, 's'], [6e7, 'min'], [36e8, 'h']])
+
+// The newest revision that any node has applied.
+export const revisionOf = cluster => Math.max(0, ...cluster.nodes.map(node => node.revision ?? 0))
+
+async function call(path, options) {
+  const answer = await fetch('api/' + path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
+  if (answer.ok) return answer.json()
+  throw Object.assign(new Error((await answer.text()).trim()), { status: answer.status })
+}
+
+// Both throw an error with the HTTP `status`, or without one if there was no answer.
+export const ask = (path, parameters = {}) => call(`${path}?${new URLSearchParams(parameters)}`)
+export const send = (path, body) =>
+  call(path, { method: 'POST', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) })

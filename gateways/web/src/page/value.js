@@ -1,0 +1,92 @@
+// Shows values, and the differences between two.
+
+import { h } from './ui.js'
+
+const TOKEN = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/g
+const CONTEXT_LINES = 2
+// The comparison takes this many steps at most. Beyond it, all lines between the first and last change count as changed.
+const CELLS_MAX = 250_000
+// Deeper levels are not indented further, or a hostile value would take gigabytes.
+const INDENT_MAX = 20
+
+export function isJson(text) {
+  try {
+    return JSON.parse(text) instanceof Object
+  } catch {
+    return false
+  }
+}
+
+// Indents JSON token by token. Parsing and printing it would round large numbers and reorder keys.
+function indent(text) {
+  const tokens = text.match(TOKEN), opens = it => it === '{' || it === '[', closes = it => it === '}' || it === ']'
+  let depth = 0
+  const newline = () => '\n' + '  '.repeat(Math.min(depth, INDENT_MAX))
+  return tokens.map((token, at) => {
+    if (opens(token)) depth += 1
+    if (closes(token)) depth -= 1
+    if (opens(token)) return closes(tokens[at + 1]) ? token : token + newline()
+    if (closes(token)) return opens(tokens[at - 1]) ? token : newline() + token
+    return token === ',' ? ',' + newline() : token === ':' ? ': ' : token
+  }).join('')
+}
+
+// An item's value as text. Bytes that are not UTF-8 are shown in hexadecimal.
+function textOf(item) {
+  if (item.value != null) return isJson(item.value) ? indent(item.value) : item.value
+  const hex = [...atob(item.value_base64)].map(byte => byte.charCodeAt(0).toString(16).padStart(2, '0'))
+  return hex.map((byte, at) => byte + (at % 16 === 15 ? '\n' : ' ')).join('').trimEnd()
+}
+
+export function value(item) {
+  const text = textOf(item)
+  if (!isJson(item.value)) return h('pre.value', text || h('span.dim', '(empty)'))
+  const element = h('pre.value')
+  for (const [part, string, colon] of text.matchAll(/("(?:[^"\\]|\\.)*")(:)?|[\w.+-]+|[^"\w.+-]+/g)) {
+    const kind = colon ? 'field' : string ? 'string' : /\w/.test(part) && 'literal'
+    element.append(kind ? h('span.' + kind, part) : part)
+  }
+  return element
+}
+
+// The lines that differ between two items, either of which may be missing, with a few lines around them.
+export function differences(before, after) {
+  const lines = compare(...[before, after].map(item => item ? textOf(item).split('\n') : []))
+  if (lines.every(([kind]) => kind === 'same')) return h('p.dim', 'No visible difference.')
+  const isNear = at => lines.slice(Math.max(0, at - CONTEXT_LINES), at + CONTEXT_LINES + 1).some(([kind]) => kind !== 'same')
+  return h('pre.diff', lines.map(([kind, line], at) =>
+    isNear(at) ? h('div.' + kind, line) : (at === 0 || isNear(at - 1)) && h('div.gap', '⋯')))
+}
+
+// Pairs of a kind and a line, by the longest common subsequence.
+function compare(before, after) {
+  const head = [], tail = [], middle = []
+  while (before.length && before[0] === after[0]) {
+    head.push(['same', before.shift()])
+    after.shift()
+  }
+  while (before.length && before.at(-1) === after.at(-1)) {
+    tail.unshift(['same', before.pop()])
+    after.pop()
+  }
+  if (before.length * after.length > CELLS_MAX) {
+    return [...head, ...before.map(line => ['removed', line]), ...after.map(line => ['added', line]), ...tail]
+  }
+  const common = Array.from({ length: before.length + 1 }, () => new Uint16Array(after.length + 1))
+  for (let b = before.length - 1; b >= 0; b--) {
+    for (let a = after.length - 1; a >= 0; a--) {
+      common[b][a] = before[b] === after[a] ? common[b + 1][a + 1] + 1 : Math.max(common[b + 1][a], common[b][a + 1])
+    }
+  }
+  for (let b = 0, a = 0; b < before.length || a < after.length;) {
+    if (before[b] === after[a]) {
+      middle.push(['same', before[b++]])
+      a += 1
+    } else if (a === after.length || (b < before.length && common[b + 1][a] >= common[b][a + 1])) {
+      middle.push(['removed', before[b++]])
+    } else {
+      middle.push(['added', after[a++]])
+    }
+  }
+  return [...head, ...middle, ...tail]
+}

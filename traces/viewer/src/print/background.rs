@@ -1,0 +1,69 @@
+//! Finds background traffic: the messages that a cluster exchanges whether or not anything happens.
+
+use quorate_traces::level::Level;
+
+use crate::read::{EventRef, NO_EVENT, Trace};
+
+/// Calls that only poll, besides those of the level `trace`, such as heartbeats.
+const POLLS: &[&str] = &["check_in", "metrics", "progress", "register", "status"];
+
+/// A server refuses at once. So the request is among this many events before its refusal.
+const REQUEST_SEARCH_MAX: u32 = 64;
+
+/// For each event, by its index: whether it is background traffic.
+pub(super) fn background(trace: &Trace) -> Vec<bool> {
+    let indexes = || (0..).take(trace.events.len());
+    let mut all: Vec<_> = indexes().map(|index| is_poll(trace.event(index))).collect();
+    for refusal in trace.events().filter(|event| is_redirect(*event)) {
+        all[refusal.index() as usize] = true;
+        if let Some(request) = refused_request(trace, refusal) {
+            all[request as usize] = true;
+        }
+    }
+    // If one end of a message is background, so is the other.
+    for (index, event) in trace.events.iter().enumerate() {
+        if event.from != NO_EVENT && (all[index] || all[event.from as usize]) {
+            all[index] = true;
+            all[event.from as usize] = true;
+        }
+    }
+    // `quorate up --detach` only waits for the cluster.
+    for process in trace.processes.iter().filter(|process| process.role == "up") {
+        let is_idle = |index: usize| all[index] || trace.event(index as u32).field("rpc").is_none();
+        if process.events.clone().all(is_idle) {
+            all[process.events.clone()].fill(true);
+        }
+    }
+    all
+}
+
+fn is_poll(event: EventRef<'_>) -> bool {
+    if !event.text().contains("rpc=") {
+        return false;
+    }
+    let is_between_servers = event.text().contains("rpc=seat.");
+    let is_lookup = matches!(event.kind(), "coordinator" | "committed");
+    let is_wait_of_up = is_lookup && event.process().role == "up";
+    event.level() == Level::Trace
+        || is_between_servers
+        || is_wait_of_up
+        || POLLS.contains(&event.kind())
+}
+
+/// Whether it is the answer of a server that does not lead. Callers ask all servers, so most answers are.
+fn is_redirect(event: EventRef<'_>) -> bool {
+    event.text().contains("refused=\"this server does not lead")
+}
+
+/// The index of the event that received the request, given the receipt of its refusal.
+fn refused_request(trace: &Trace, refusal: EventRef<'_>) -> Option<u32> {
+    let reply = refusal.from()?;
+    let first = reply.process().events.start as u32;
+    let first = first.max(reply.index().saturating_sub(REQUEST_SEARCH_MAX));
+    (first..reply.index()).rfind(|&index| {
+        let event = trace.event(index);
+        let is_of_caller =
+            event.from().is_some_and(|send| send.process().host == refusal.process().host);
+        event.kind() == reply.kind() && is_of_caller && !event.receives_reply()
+    })
+}

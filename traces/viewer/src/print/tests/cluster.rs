@@ -1,0 +1,115 @@
+//! What the printers make of the events of a cluster: servers, votes, background traffic, first attempts.
+
+use quorate_traces::Level;
+use serde_json::Value;
+
+use super::{check, explained, merged, paged};
+use crate::print::{Question, explain_with_background, slowest_requests};
+use crate::read::fixture::Scene;
+
+/// Sends a message that takes 100 µs. `dir` is `request` or `reply`.
+fn message(scene: &mut Scene, [from, to]: [&str; 2], rpc: &str, dir: &str, more: &[(&str, &str)]) {
+    let kind = rpc.split_once('.').unwrap().1;
+    let write = |out: &mut quorate_traces::Fields<'_>| {
+        out.field("rpc", rpc).field("dir", dir);
+        for (name, value) in more {
+            out.field(name, value);
+        }
+    };
+    let stamp = scene.recorder(from).prepare_send(Level::Debug, kind, write).unwrap();
+    scene.after(100).recorder(to).unpack_receive(&stamp, Level::Debug, kind, write);
+}
+
+/// Node 1 is killed. Node 3 asks the wrong server first. The server beside node 2 appoints that node.
+fn failover() -> Scene {
+    let mut scene = Scene::new();
+    for (name, node) in [("node-1", "n1"), ("node-2", "n2"), ("node-3", "n3")] {
+        scene.add(name, "machine", 0).recorder(name).record_identity(Some(node), "c0ffee");
+    }
+    let report = "registry.report_coordinator";
+    let vote = |voter| [("epoch", "e1"), ("reporter", voter), ("vote", "n2")];
+    message(scene.after(10), ["node-3", "node-3"], report, "request", &vote("n3"));
+    let refusal = [("refused", "this server does not lead")];
+    message(&mut scene, ["node-3", "node-3"], report, "reply", &refusal);
+    message(&mut scene, ["node-3", "node-2"], report, "request", &vote("n3"));
+    message(&mut scene, ["node-2", "node-2"], report, "request", &vote("n2"));
+    message(&mut scene, ["node-2", "node-3"], "seat.accept", "request", &[]);
+    for kind in ["appointing", "view_active"] {
+        scene.after(10).step("node-2", kind, |out| {
+            out.field("node", "n2").field("view", "e2/n2 {n2 n3}");
+        });
+    }
+    message(&mut scene, ["node-2", "node-2"], "appointee.appoint", "request", &[]);
+    scene.end(&[]);
+    for name in ["node-1", "node-3"] {
+        scene.edit(name, |lines| lines[..lines.len() - 2].to_vec());
+    }
+    scene
+}
+
+#[test]
+fn the_summary_of_an_election_has_each_vote_once() {
+    let text = explained(&failover().load(), &Question::Elections);
+    for line in [
+        "node-1 was killed",
+        "node-3 voted for node-2",
+        "node-2 voted for node-2",
+        "server-2 appointed node-2",
+        "node-3 still runs, or was killed",
+    ] {
+        assert_eq!(text.matches(line).count(), 1, "{line} in\n{text}");
+    }
+}
+
+#[test]
+fn a_server_is_told_from_the_node_in_its_process() {
+    let trace = failover().load();
+    check(&trace);
+    let text = explained(&trace, &Question::Elections);
+    for line in [
+        "server-2.1 sent the message appoint to node-2.1",
+        "node-2.1 sent the message report_coordinator to server-2.1",
+    ] {
+        assert!(text.contains(line), "no {line} in\n{text}");
+    }
+    assert_eq!(merged(&trace).0.matches(r#"{"name":"server"}"#).count(), 2);
+    let page: Value = serde_json::from_str(&paged(&trace)).unwrap();
+    let hosts: Vec<_> =
+        page["processes"].as_array().unwrap().iter().map(|it| &it["host"]).collect();
+    assert_eq!(hosts, ["node-1", "node-2", "node-3", "server-2", "server-3"]);
+}
+
+#[test]
+fn background_traffic_is_listed_only_on_request() {
+    let trace = failover().load();
+    let text = explained(&trace, &Question::Elections);
+    assert!(text.contains("Not listed: 4 events") && !text.contains("server-3"), "{text}");
+    let mut all = Vec::new();
+    explain_with_background(&trace, &Question::Elections, &mut all).unwrap();
+    assert!(String::from_utf8(all).unwrap().contains("does not lead"));
+    let page: Value = serde_json::from_str(&paged(&trace)).unwrap();
+    let flags = page["events"]["background"].as_array().unwrap();
+    assert_eq!(flags.iter().filter(|flag| **flag == 1).count(), 6, "with `seat.accept`");
+}
+
+#[test]
+fn a_request_counts_from_the_first_attempt_but_not_while_the_client_is_idle() {
+    for (pause_us, begins) in [
+        (1_000, "read k, 21.6 ms: 21.4 ms to reach the coordinator"),
+        (200_000, "read k, 200 µs: "),
+    ] {
+        let mut scene = Scene::new();
+        scene.add("client-1", "client", 0).add("node-1", "node", 0);
+        for pause_us in [20_000, pause_us] {
+            message(&mut scene, ["client-1", "node-1"], "store.coordinator", "request", &[]);
+            message(&mut scene, ["node-1", "client-1"], "store.coordinator", "reply", &[]);
+            scene.after(pause_us);
+        }
+        message(&mut scene, ["client-1", "node-1"], "store.read", "request", &[("key", "k")]);
+        message(&mut scene, ["node-1", "client-1"], "store.read", "reply", &[("key", "k")]);
+        let mut text = Vec::new();
+        slowest_requests(&scene.end(&[]).load(), None, 1, &mut text).unwrap();
+        let text = String::from_utf8(text).unwrap();
+        assert!(text.starts_with(begins), "{text}");
+    }
+}
