@@ -2,6 +2,8 @@
 //!
 //! Calls are the same as on a connection, with the same bound on unread answers, and the caller counts as a machine. The
 //! node also publishes its [`Standing`] here, so that a gateway need not ask for it.
+//!
+//! Unlike a connection, it does not limit the unanswered calls. The gateway and the node do that for each user.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};

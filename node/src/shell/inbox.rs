@@ -1,7 +1,7 @@
 //! The one queue into the core thread.
 //!
-//! The channel is unbounded, but its senders are not: connections have a bound on unanswered requests, calls have a
-//! timeout, and threads send one answer at a time.
+//! The channel is unbounded, but its senders are not: connections have a bound on unanswered requests, a gateway has
+//! one on its clients' calls, our own calls have a timeout, and threads send one answer at a time.
 
 use std::time::Instant;
 
