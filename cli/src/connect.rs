@@ -18,7 +18,7 @@ use crate::supervisor::{self, runtime::RuntimeFile};
 pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cluster to connect to.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Target {
     pub(crate) addresses: Vec<String>,
     /// What to do if no process answers.
@@ -36,10 +36,7 @@ impl Target {
         let credentials =
             Credentials { tls: tls.map_err(Failure::usage)?, ..Credentials::default() };
         let (addresses, hint) = if !cluster.server.is_empty() {
-            let texts = cluster.server.iter().map(|text| text.trim());
-            let addresses =
-                texts.filter(|text| !text.is_empty()).map(quorate_client::parse_address);
-            let addresses: Vec<_> = addresses.collect::<Result<_, _>>().map_err(Failure::usage)?;
+            let addresses = parse_addresses(&cluster.server)?;
             if addresses.is_empty() {
                 return Err(Failure::usage(
                     "--server, or QUORATE_SERVER, is empty; name an address, or leave it out",
@@ -78,7 +75,15 @@ impl Target {
         if let Some(name) = &context {
             let saved = Contexts::load()?;
             let saved = saved.get(name)?;
-            connect.cluster.server.clone_from(&saved.server);
+            let given = parse_addresses(&connect.cluster.server)?;
+            if let Some(other) = given.iter().find(|address| !saved.server.contains(address)) {
+                return Err(Failure::usage(format!(
+                    "--server, or QUORATE_SERVER, has {other}, but --context {name} has only {}; \
+                     leave one out",
+                    saved.server.join(",")
+                )));
+            }
+            connect.cluster.server = if given.is_empty() { saved.server.clone() } else { given };
             connect.cluster.secure.tls = connect.cluster.secure.tls.or_else(|| saved.tls.clone());
             connect.user = connect.user.or_else(|| saved.user.clone());
         }
@@ -117,16 +122,19 @@ impl Target {
     }
 }
 
-/// The context to use, if any. Given addresses replace it entirely, so that its login never reaches another cluster.
+/// Skips empty ones.
+fn parse_addresses(texts: &[String]) -> Result<Vec<String>, Failure> {
+    let texts = texts.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
+    texts.map(quorate_client::parse_address).collect::<Result<_, _>>().map_err(Failure::usage)
+}
+
+/// The context to use, if any. Given addresses replace all but `--context` entirely, so that a saved login never reaches
+/// another cluster.
 fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
     let has_addresses = !connect.cluster.server.is_empty();
     match &connect.context {
-        Some(name) if !has_addresses => Ok(Some(name.clone())),
-        Some(name) if std::env::var("QUORATE_CONTEXT").as_ref() != Ok(name) => {
-            Err(Failure::usage(format!(
-                "--context {name} names one cluster, and --server or QUORATE_SERVER another; leave \
-                 one out"
-            )))
+        Some(name) if !has_addresses || std::env::var("QUORATE_CONTEXT").as_ref() != Ok(name) => {
+            Ok(Some(name.clone()))
         }
         // After `quorate up`, the next write must not go to production.
         _ if has_addresses || local_cluster().is_some() => Ok(None),

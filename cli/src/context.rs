@@ -63,18 +63,42 @@ impl Contexts {
         write().map_err(Failure::cannot(format!("write {}", file.display())))
     }
 
-    fn print(&self, format: Format) -> Result<(), Failure> {
+    /// The context that commands use here without `--context`, and a warning if that is not the current one.
+    fn in_use(&self, local: Option<&Path>) -> (Option<String>, Option<String>) {
+        let (used, why) = if std::env::var_os("QUORATE_SERVER").is_some() {
+            (None, "QUORATE_SERVER is set".to_owned())
+        } else if let Ok(name) = std::env::var("QUORATE_CONTEXT") {
+            (Some(name), "QUORATE_CONTEXT is set".to_owned())
+        } else if let (Some(dir), Some(name)) = (local, &self.current) {
+            let dir = dir.display();
+            (
+                None,
+                format!("commands here use the cluster in {dir}, unless you add --context {name}"),
+            )
+        } else {
+            return (self.current.clone(), None);
+        };
+        let overridden = self.current.as_ref().filter(|name| Some(*name) != used.as_ref());
+        let warning = overridden
+            .map(|name| format!("warning: the current context, {name}, is not used: {why}"));
+        (used, warning)
+    }
+
+    fn print(&self, format: Format, local: Option<&Path>) -> Result<(), Failure> {
+        let (used, warning) = self.in_use(local);
         let (mut rows, mut lines) = (Vec::new(), String::new());
         for (name, Context { server, tls, user }) in &self.contexts {
             let is_current = self.current.as_ref() == Some(name);
+            let is_used = used.as_ref() == Some(name);
             rows.push([
-                format!("{} {name}", if is_current { '*' } else { ' ' }),
+                format!("{} {name}", if is_used { '*' } else { ' ' }),
                 server.join(","),
                 user.as_ref().map(|user| format!("user {user}")).unwrap_or_default(),
                 tls.as_ref().map(|dir| format!("TLS {}", dir.display())).unwrap_or_default(),
             ]);
             let line = json!({
-                "name": name, "current": is_current, "server": server, "tls": tls, "user": user,
+                "name": name, "current": is_current, "in_use": is_used, "server": server,
+                "tls": tls, "user": user,
             });
             lines += &format!("{line}\n");
         }
@@ -84,7 +108,13 @@ impl Contexts {
                 print_message("no contexts; save one: quorate context add NAME --server ADDR");
                 Ok(())
             }
-            Format::Text => print_data(table(&rows)),
+            Format::Text => {
+                print_data(table(&rows))?;
+                if let Some(warning) = warning {
+                    print_message(&warning);
+                }
+                Ok(())
+            }
         }
     }
 }
@@ -94,7 +124,9 @@ pub(crate) fn context(command: ContextCommand, local: Option<&Path>) -> Result<C
     let mut saved = Contexts::load()?;
     let mut note = None;
     match command {
-        ContextCommand::List(output) => return saved.print(output.format()).map(|()| Code::Done),
+        ContextCommand::List(output) => {
+            return saved.print(output.format(), local).map(|()| Code::Done);
+        }
         ContextCommand::Add { name, server, tls, user } => {
             if name.is_empty() {
                 return Err(Failure::usage("the name of the context is empty"));
@@ -109,16 +141,8 @@ pub(crate) fn context(command: ContextCommand, local: Option<&Path>) -> Result<C
         }
         ContextCommand::Use { name } => {
             saved.get(&name)?;
-            if std::env::var_os("QUORATE_SERVER").is_some() {
-                note = Some("warning: QUORATE_SERVER is set, and overrides the context".to_owned());
-            } else if let Some(dir) = local {
-                note = Some(format!(
-                    "warning: in this directory, commands use the cluster in {} unless you add \
-                     --context {name}",
-                    dir.display()
-                ));
-            }
             saved.current = Some(name);
+            note = saved.in_use(local).1;
         }
         ContextCommand::Unset => saved.current = None,
         ContextCommand::Remove { name } => {

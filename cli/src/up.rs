@@ -3,7 +3,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use quorate_client::{Client, ClusterStatus};
+use quorate_client::{Client, ClusterStatus, Credentials};
 use rustix::process::Signal;
 
 use crate::args::{Control, Start, Tracing, Up};
@@ -13,7 +13,7 @@ use crate::common::logging;
 use crate::common::output::{ask, print_message};
 use crate::common::process::block_on;
 use crate::common::signals::{self, Signals};
-use crate::connect::data_dir;
+use crate::connect::{Target, data_dir};
 use crate::daemon;
 use crate::shell;
 use crate::shell::session::Session;
@@ -79,7 +79,9 @@ fn run(args: &Start) -> Result<Code, Failure> {
             return Ok(Code::Done);
         }
         let (request, consistency, up) = (args.request, args.consistency, Some(dir.clone()));
-        let session = Session { client, request, consistency, up };
+        let (addresses, hint) = (cluster.runtime.addresses(), "see the logs of the cluster");
+        let target = Target { addresses, hint, credentials: Credentials::default() };
+        let session = Session { client, target, request, consistency, up };
         let code = serve(&mut cluster, &session, &mut signals).await;
         control::stop(&dir).await?;
         // If the directory was deleted, `stop` has found no processes: stop those that we started.

@@ -93,7 +93,7 @@ pub use quorate_protocol::entry::Token;
 pub use quorate_protocol::entry_id::EntryId;
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Key, Value};
-pub use quorate_protocol::rpc::kv::{Level, Refused};
+pub use quorate_protocol::rpc::kv::{Agreement, Level, Refused};
 pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};
 pub use read::Listing;
 pub use results::{Changed, Committed, QueryResult, Reading};

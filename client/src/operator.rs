@@ -31,8 +31,8 @@ use crate::finder::{Finder, explain_all};
 pub struct ClusterStatus {
     /// The cluster, if any process that answered belongs to one.
     pub cluster: Option<ClusterId>,
-    /// The address and status of a server, preferably the leader; or why there is none. Its `listed` has the lists of
-    /// all servers that answered.
+    /// The address and status of a server, preferably the leader; or why there is none. Its `listed` and `zones` have
+    /// those of all servers that answered.
     pub server: Result<(String, ServerStatus), ConnectError>,
     /// The servers that answered and whose list names no other.
     pub alone_in_list: Vec<String>,
@@ -284,6 +284,7 @@ fn merge(
             seat.votes = false;
         }
     }
+    best.zones.extend(servers.iter().flat_map(|(_, it)| it.zones.clone()));
     best.listed.extend(servers.into_iter().flat_map(|(_, it)| it.listed));
     best.listed.sort();
     best.listed.dedup();

@@ -49,10 +49,12 @@ impl Client {
             .read(until(deadline), Read { txn, level, at_least }, self.acts_for())
             .await?
         {
-            ReadReply::Served { answer, applied, by, heard_ms_ago } => {
+            ReadReply::Served { answer, applied, by, heard_ms_ago, agreement } => {
                 self.note_answer(applied, &answer);
                 match answer {
-                    Answer::Txn(result) => Ok(QueryResult { result, applied, by, heard_ms_ago }),
+                    Answer::Txn(result) => {
+                        Ok(QueryResult { result, applied, by, heard_ms_ago, agreement })
+                    }
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
                     Answer::Done => Err(Error::Unavailable { why: MISFIT.to_owned() }),
                 }

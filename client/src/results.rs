@@ -4,6 +4,7 @@ use quorate_protocol::command::TxnResult;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::record::Value;
+use quorate_protocol::rpc::kv::Agreement;
 
 /// The result of a transaction that only reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +18,8 @@ pub struct QueryResult {
     /// For a weak read: the milliseconds since the answering node heard from its coordinator, or, if it
     /// is the coordinator, from a majority. `None`: never.
     pub heard_ms_ago: Option<u64>,
+    /// The members that confirmed the read. Empty for a weak read.
+    pub agreement: Agreement,
 }
 
 /// The result of reading one key.
@@ -39,7 +42,7 @@ pub struct Reading {
 
 impl Reading {
     pub(crate) fn of(found: QueryResult) -> Self {
-        let QueryResult { result, applied, by, heard_ms_ago } = found;
+        let QueryResult { result, applied, by, heard_ms_ago, .. } = found;
         let item = result.item();
         Self {
             value: item.map(|item| item.value.clone()),

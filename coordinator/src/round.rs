@@ -17,7 +17,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::kv::{KeepAliveReply, KvResponse, ReadReply, Refused};
+use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, View};
@@ -218,20 +218,39 @@ impl Round {
         Verdict::Open
     }
 
+    /// Who has agreed with us so far, and who has not.
+    fn agreement(&self, me: NodeId, members: &Members) -> Agreement {
+        let holds = |node| self.answers.get(&node).copied();
+        Agreement {
+            agreed: members.filter(|it| it == me || holds(it) == Some(Holds::State(self.ours))),
+            outvoted: members.filter(|it| holds(it).is_some_and(|it| it.differs(self.ours))),
+            members: members.len() as u32,
+        }
+    }
+
     /// Answers all requests from our own state.
     fn answer_all(
         &mut self,
         step: &mut Step<'_>,
         by: NodeId,
+        members: &Members,
         leases: &mut Leases,
         shares: &mut Shares,
     ) -> Result<(), OwnStateDamaged> {
         let (applied, now) = (step.replica.applied, step.now);
         let Some(store) = step.replica.store else { return Err(OwnStateDamaged) };
+        let agreement = self.agreement(by, members);
         for waiting in std::mem::take(&mut self.waiting) {
             let reply = match &waiting.query {
                 Query::Read(who, txn) => shares.read(store, who, txn, now).map(|answer| {
-                    KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago: None })
+                    let (heard_ms_ago, agreement) = (None, agreement.clone());
+                    KvResponse::Read(ReadReply::Served {
+                        answer,
+                        applied,
+                        by,
+                        heard_ms_ago,
+                        agreement,
+                    })
                 }),
                 Query::KeepAlive { who, lease, renew } => {
                     let action = if *renew { Action::UseLease(*lease) } else { Action::Inquire };
@@ -243,7 +262,9 @@ impl Round {
                     })
                 }
                 Query::Confirm(_) => {
-                    let confirmed = Confirmed { applied: self.at, fingerprint: self.ours };
+                    let agreement = agreement.clone();
+                    let confirmed =
+                        Confirmed { applied: self.at, fingerprint: self.ours, agreement };
                     step.effects.push(Effect::Confirm { call: waiting.call, reply: Ok(confirmed) });
                     continue;
                 }
@@ -345,9 +366,13 @@ impl Core {
                         round.at.epoch >= view.epoch,
                         "a round confirms the barrier or more"
                     );
-                    if let Err(damaged) =
-                        round.answer_all(step, *me, &mut self.leases, &mut self.shares)
-                    {
+                    if let Err(damaged) = round.answer_all(
+                        step,
+                        *me,
+                        &view.members,
+                        &mut self.leases,
+                        &mut self.shares,
+                    ) {
                         soundness = Err(damaged);
                     }
                     rounds.confirmed.push_back((round.number, round.ours));
@@ -415,7 +440,11 @@ impl Core {
             && step.replica.applied.epoch == self.view.epoch
             && let Some(fingerprint) = step.replica.fingerprint()
         {
-            let confirmed = Confirmed { applied: step.replica.applied, fingerprint };
+            // The follower answers only if it has this fingerprint.
+            let agreed = [self.me, follower.0].into_iter().collect();
+            let members = self.view.members.len() as u32;
+            let agreement = Agreement { agreed, outvoted: Members::default(), members };
+            let confirmed = Confirmed { applied: step.replica.applied, fingerprint, agreement };
             step.effects.push(Effect::Confirm { call, reply: Ok(confirmed) });
         } else if mutant::is_on(Mutant::ReadWithoutRound)
             && self.is_serving()
@@ -424,7 +453,8 @@ impl Core {
             && store.authorize(who, Action::Txn(txn)).is_ok()
         {
             let (answer, applied, by) = (store.read(txn), step.replica.applied, self.me);
-            let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None };
+            let agreement = Agreement::default();
+            let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None, agreement };
             step.effects.push(Effect::Reply { call, reply: KvResponse::Read(found) });
         } else if mutant::is_on(Mutant::KeepLeasesDeposed)
             && let Query::KeepAlive { lease, renew, .. } = waiting.query

@@ -1,35 +1,68 @@
 #cloud-config
-# Sets up one machine of a Quorate cluster, on any cloud. Replace the words in capitals.
+# Prepares one machine of a Quorate cluster, on any cloud. Terraform fills in this file. By hand, replace each variable:
 #
-# Create the certificates first:
+#   cluster          the addresses of all machines, such as 10.0.0.1,10.0.0.2,10.0.0.3
+#   package_url      where to download the package
+#   package_sha256   its checksum, from sha256sum
+#   http             the address for metrics and the dashboard, such as 127.0.0.1:4780
 #
-#   quorate certs init
-#   quorate certs issue machine-1 machine-2 machine-3
+# These may be empty:
+#
+#   etcd             the address for etcd's clients, such as 0.0.0.0:2379
+#   public_address   the address of this machine for clients outside the machines' network
+#   zone             the zone of this machine
+#   data_disk        a disk for the data, by a stable name in /dev/disk/. It is formatted if it is blank
+#
+# There is no private key here, because every process on a machine can read its user data. So Quorate starts only when
+# deploy/install-certificate brings the certificate.
 #
 # Open the ports 4747 and 4748 to the machines and the clients, and to nobody else.
 write_files:
   - path: /etc/quorate/quorate.env
     permissions: "0640"
     content: |
-      QUORATE_CLUSTER=ADDRESS-1,ADDRESS-2,ADDRESS-3
+      QUORATE_CLUSTER=${cluster}
       QUORATE_TLS=/etc/quorate/tls
       QUORATE_DATA=/var/lib/quorate
-      QUORATE_HTTP=127.0.0.1:4780
-      # Remove this line unless clients connect from outside the machines' network.
-      QUORATE_ADVERTISE_CLIENTS=PUBLIC ADDRESS OF THIS MACHINE
-  - path: /etc/quorate/tls/ca.pem
+      QUORATE_HTTP=${http}
+      QUORATE_ETCD=${etcd}
+      QUORATE_ADVERTISE_CLIENTS=${public_address}
+      QUORATE_ZONE=${zone}
+  - path: /usr/local/sbin/quorate-first-boot
+    permissions: "0755"
     content: |
-      CA.PEM OF THE AUTHORITY
-  - path: /etc/quorate/tls/cert.pem
-    content: |
-      CERT.PEM OF THIS MACHINE
-  - path: /etc/quorate/tls/key.pem
-    permissions: "0600"
-    content: |
-      KEY.PEM OF THIS MACHINE
+      #!/bin/sh
+      # Stops at the first error, which a list in runcmd would not. It may be run again.
+      set -eu
+      sed -i '/=$/d' /etc/quorate/quorate.env
+
+      # Tries for ten minutes: the network, the disk and dpkg's lock may all come late.
+      retry() {
+          for _ in $(seq 300); do
+              "$@" && return
+              sleep 2
+          done
+          echo "giving up: $*" >&2
+          return 1
+      }
+
+      disk='${data_disk}'
+      if [ -n "$disk" ]; then
+          retry test -b "$disk"
+          # 2 means that the disk is blank. Otherwise it may have the data of the machine that this one replaces.
+          blkid --probe "$disk" || { [ "$?" = 2 ] && mkfs.ext4 -q "$disk"; }
+          # The service depends on this unit, so it never starts with an empty directory in place of the disk.
+          printf '[Mount]\nWhat=%s\nWhere=/var/lib/quorate\nType=ext4\n' "$disk" \
+              >/etc/systemd/system/var-lib-quorate.mount
+          systemctl daemon-reload
+          systemctl start var-lib-quorate.mount
+      fi
+
+      package=/var/cache/quorate.deb
+      retry curl --fail --silent --show-error --location --max-time 300 --output "$package" '${package_url}'
+      echo "${package_sha256}  $package" | sha256sum --check
+      # Keep the quorate.env from above.
+      retry dpkg --install --force-confold "$package"
+      rm "$package"
 runcmd:
-  - [curl, --fail, --location, --output, /tmp/quorate.deb, "URL OF THE PACKAGE"]
-  # Keep the quorate.env from above.
-  - [dpkg, --install, --force-confold, /tmp/quorate.deb]
-  - [chown, --recursive, "quorate:quorate", /etc/quorate/tls]
-  - [systemctl, enable, --now, quorate.service]
+  - [/usr/local/sbin/quorate-first-boot]

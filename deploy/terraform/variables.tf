@@ -1,4 +1,4 @@
-# Variables for all clouds. The directory of each cloud links to this file.
+# Variables and outputs for all clouds. The directory of each cloud links to this file.
 
 variable "machines" {
   description = "How many machines: 1, 3 or 5."
@@ -15,21 +15,66 @@ variable "clients" {
   type        = string
 }
 
-variable "certificates" {
-  description = <<-TEXT
-    The directory from `quorate certs`: machine-1, machine-2 and so on for the machines, root for you. The
-    private keys of the machines end up in Terraform's state and in their user data, so protect both.
-  TEXT
-  type        = string
-  default     = "quorate-certs"
-}
-
 variable "package_url" {
   description = "The URL of Quorate's Debian package for amd64, which the machines download."
   type        = string
 }
 
+variable "package_sha256" {
+  description = "The checksum of that package, from sha256sum."
+  type        = string
+  validation {
+    condition     = can(regex("^[0-9a-f]{64}$", var.package_sha256))
+    error_message = "Give the 64 hexadecimal digits that sha256sum prints."
+  }
+}
+
+variable "data_gb" {
+  description = "The size of each machine's data disk."
+  type        = number
+  default     = 20
+}
+
+variable "etcd_port" {
+  description = "A port for etcd's clients, such as 2379, open to `clients`. By default there is none."
+  type        = number
+  default     = null
+}
+
+variable "http_port" {
+  description = "A port for metrics and the dashboard, open to `clients`. By default they are at 127.0.0.1:4780."
+  type        = number
+  default     = null
+}
+
 variable "ssh_key" {
   description = "The public key for logging in by SSH."
   type        = string
+}
+
+locals {
+  client_ports = compact([22, 4747, 4748, var.etcd_port, var.http_port])
+  cloud_init   = "${path.module}/../../cloud-init/quorate.yaml"
+  # The variables of that file that are the same on all machines.
+  shared = {
+    cluster        = join(",", local.addresses)
+    package_url    = var.package_url
+    package_sha256 = var.package_sha256
+    http           = var.http_port == null ? "127.0.0.1:4780" : "0.0.0.0:${var.http_port}"
+    etcd           = var.etcd_port == null ? "" : "0.0.0.0:${var.etcd_port}"
+  }
+}
+
+output "addresses" {
+  value = local.public_addresses
+}
+
+output "next" {
+  description = "The commands that start the cluster. The private keys never pass through Terraform."
+  value = join("\n", concat(
+    ["quorate certs init", "quorate certs issue --client root"],
+    ["quorate certs issue ${join(" ", local.public_addresses)}"],
+    [for at in local.public_addresses : "../../install-certificate quorate-certs/${at} ${local.ssh_user}@${at}"],
+    ["quorate status --server ${join(",", local.public_addresses)} --tls quorate-certs/root"],
+  ))
 }

@@ -11,12 +11,20 @@ pub const TIMES: &Units =
 pub const SIZES: &Units =
     &[("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40)];
 
-/// Parses an integer and its unit, which a space may separate.
+/// Parses an integer and its unit, which a space may separate. Several are added up, as in `1h30m`.
 #[must_use]
 pub fn parse(text: &str, units: &Units) -> Option<u64> {
-    let (digits, unit) = text.split_at(text.find(|letter: char| !letter.is_ascii_digit())?);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit.trim_start())?;
-    digits.parse::<u64>().ok()?.checked_mul(*factor)
+    let (mut sum, mut rest) = (0_u64, text);
+    loop {
+        let (digits, tail) = rest.split_at(rest.find(|letter: char| !letter.is_ascii_digit())?);
+        let end = tail.find(|letter: char| letter.is_ascii_digit()).unwrap_or(tail.len());
+        let (_, factor) = units.iter().find(|(name, _)| *name == tail[..end].trim_start())?;
+        sum = sum.checked_add(digits.parse::<u64>().ok()?.checked_mul(*factor)?)?;
+        rest = &tail[end..];
+        if rest.is_empty() {
+            return Some(sum);
+        }
+    }
 }
 
 /// Formats a number with the largest unit that divides it.

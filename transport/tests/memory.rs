@@ -117,7 +117,8 @@ fn transactions() {
     let found = |results| {
         let answer = Answer::Txn(TxnResult { results, ..TxnResult::default() });
         let (applied, by, heard_ms_ago) = (EntryId::ZERO, NodeId(1), None);
-        let reply = ReadReply::Served { answer, applied, by, heard_ms_ago };
+        let reply =
+            ReadReply::Served { answer, applied, by, heard_ms_ago, agreement: Default::default() };
         self::answer(KvResponse::Read(reply))
     };
     check("results", |n| found(vec![OperationResult::Put { previous: None }; n]));
@@ -164,6 +165,7 @@ fn registries() {
         status(ServerStatus { servers: vec![SeatStatus::default(); n], ..default() })
     });
     check("listed", |n| status(ServerStatus { listed: vec![String::new(); n], ..default() }));
+    check("zones", |n| status(ServerStatus { zones: vec![Default::default(); n], ..default() }));
     check("applicants", |n| {
         status(ServerStatus { applicants: vec![String::new(); n], ..default() })
     });

@@ -55,7 +55,7 @@ pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
     write(directory, AUTHORITY, &certificate.pem())?;
     print_message(&format!(
         "{} is the authority of a cluster. Anyone with its {AUTHORITY_KEY} can act as any machine: keep \
-         it off the machines. Next: quorate certs issue machine-1 machine-2 machine-3",
+         it off the machines. Next: `quorate certs issue`, with the address or host name of each machine",
         directory.display()
     ));
     Ok(Code::Done)
@@ -213,6 +213,8 @@ fn sign(
     };
     let mut params = CertificateParams::new(names).map_err(Failure::usage)?;
     params.distinguished_name.push(DnType::CommonName, name);
+    // All authorities have the same name. OpenSSL needs this to pick the right one, and requires it in strict mode.
+    params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     if user.is_none() {

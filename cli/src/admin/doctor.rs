@@ -12,7 +12,7 @@ use quorate_protocol::settings::Settings;
 
 use super::machine_table::WARN_DAYS;
 use super::recovery::REBUILD_STEPS;
-use super::upgrade;
+use super::{upgrade, zones};
 use crate::args::OperatorArgs;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
@@ -34,8 +34,13 @@ struct Finding {
 }
 
 pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
-    let timeout = args.timeout;
-    let target = Target::with_login(&args.connect)?;
+    let (code, summary) = examine(&Target::with_login(&args.connect)?, args.timeout).await?;
+    print_message(&summary);
+    Ok(code)
+}
+
+/// Prints the findings. Returns the exit code and a summary.
+pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code, String), Failure> {
     let client = target.client_of(&target.addresses)?;
     let health = Health::take(&client, timeout).await;
     if let Err(why @ ConnectError::LoginRejected(_)) = &health.found.server {
@@ -57,6 +62,7 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
         findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
     }
     findings.extend(cluster_findings(&health));
+    findings.extend(zone_findings(target, &health, timeout).await?);
     let settings = client.settings(timeout).await.unwrap_or_else(|why| {
         findings.push(bad(
             format!("the settings cannot be read: {why}"),
@@ -95,7 +101,7 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
             "upgrade the others: a release works only with the one before it and the one after it",
         ),
     });
-    findings.extend(security(&target, &health));
+    findings.extend(security(target, &health));
     let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
     for Finding { what, remedy } in &findings {
         let mark = if remedy.is_some() { "!" } else { "ok" };
@@ -104,15 +110,16 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
             print_data(format!("    -> {remedy}\n"))?;
         }
     }
-    print_message(&match troubles {
+    let summary = match troubles {
         0 => "all is well".to_owned(),
         _ => format!("{troubles} of {} findings need attention", findings.len()),
-    });
-    Ok(match outage {
+    };
+    let code = match outage {
         Some(_) => Code::Unavailable,
         None if troubles == 0 => Code::Done,
         None => Code::Degraded,
-    })
+    };
+    Ok((code, summary))
 }
 
 /// Whether others can listen in, or do what they should not.
@@ -223,6 +230,35 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
     findings.extend(health.full().map(|what| bad(what, MAKE_ROOM)));
     findings.extend(upgrade::unfinished(health).map(|what| bad(what, upgrade::FINISH)));
     findings
+}
+
+/// Whether the cluster survives the outage of a zone. Finds nothing unless a machine has `--zone`.
+async fn zone_findings(
+    target: &Target,
+    health: &Health,
+    timeout: Duration,
+) -> Result<Vec<Finding>, Failure> {
+    let Some(mut server) = health.server().filter(|it| !it.zones.is_empty()).cloned() else {
+        return Ok(Vec::new());
+    };
+    // Each server knows only its own zone, and --server may not name them all.
+    let unasked = zones::unknown(&server);
+    if !unasked.is_empty()
+        && let Ok((_, others)) = target.client_of(&unasked)?.status(timeout).await.server
+    {
+        server.zones.extend(others.zones);
+    }
+    let warnings = zones::warnings(&server).into_iter();
+    let mut findings: Vec<_> = warnings.map(|it| bad(it.what, &it.remedy)).collect();
+    let unknown = zones::unknown(&server);
+    if !unknown.is_empty() {
+        let what = format!("the zone of {} is unknown", unknown.join(" and "));
+        findings.push(bad(what, "run every machine with --zone, and name them all in --server"));
+    }
+    if findings.is_empty() && server.servers.len() >= 3 {
+        findings.push(good("a majority of the seats is left if one zone fails".to_owned()));
+    }
+    Ok(findings)
 }
 
 fn node_findings(

@@ -3,6 +3,7 @@
 pub(crate) mod status;
 mod machine_table;
 pub(crate) mod doctor;
+mod zones;
 pub(crate) mod settings;
 pub(crate) mod machine;
 pub(crate) mod upgrade;

@@ -24,6 +24,10 @@ use crate::connect::Target;
 /// How often `status --watch` refreshes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The remedy for an outage while machines are down.
+const RESTART: &str =
+    "start the machines that are down; if they are lost for good, run `quorate doctor`";
+
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     let target = Target::with_login(&args.connect)?;
     let client = target.client_of(&target.addresses)?;
@@ -129,6 +133,9 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         (None, _) => format!("serving, but {down} machines are down"),
     };
     let mut lines = vec![format!("status  {verdict}"), format!("size    {}", health.tolerance())];
+    if health.outage().is_some() && down > 0 {
+        lines.push(format!("to do   {RESTART}"));
+    }
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
     lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
     match &health.found.server {
@@ -271,6 +278,7 @@ mod tests {
         assert!(cluster_details(&health).contains("epoch 4 under n1, not active yet"));
         let summary = summary(&health, &machine_table::rows(&health));
         assert!(summary.starts_with("status  NOT SERVING: the coordinator, n1, does not answer\n"));
+        assert!(summary.contains(RESTART), "{summary}");
         assert!(!summary.contains("epoch"), "{summary}");
         assert!(check_serves(&health).unwrap_err().is(Code::Unavailable));
     }

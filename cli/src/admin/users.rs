@@ -4,13 +4,14 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_client::command::{CommandError, Range};
-use quorate_client::{ChangeOptions, Client, Error, Health, ReadOptions};
+use quorate_client::{ChangeOptions, Client, Error, Health, ReadOptions, put_bytes};
 use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
+use serde_json::{Value as Json, json};
 
-use crate::args::{AuthCommand, OperatorArgs, RoleCommand, UserCommand, UserRole};
+use crate::args::{AuthCommand, Format, OperatorArgs, RoleCommand, UserCommand, UserRole};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
 use crate::common::password::ask_password;
@@ -52,10 +53,13 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
         }
         UserCommand::Grant(args) => users.change(vec![role(args, true)]).await?,
         UserCommand::Revoke(args) => users.change(vec![role(args, false)]).await?,
-        UserCommand::List => {
+        UserCommand::List(output) => {
             let (client, options) = (&users.client, users.read_options());
             let all = client.users(options).await?;
-            print_data(list(&all, &client.roles(options).await?))?;
+            print_data(match output.format() {
+                Format::Text => list(&all, &client.roles(options).await?),
+                Format::Json => all.iter().map(user_line).collect(),
+            })?;
             if !all.is_empty() && !client.access_is_on(options).await? {
                 print_message(IS_OFF);
             }
@@ -67,8 +71,12 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
 pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let users = Users::connect(args).await?;
     let changed = match command {
-        RoleCommand::List => {
-            print_data(list(&[], &users.client.roles(users.read_options()).await?))?;
+        RoleCommand::List(output) => {
+            let all = users.client.roles(users.read_options()).await?;
+            print_data(match output.format() {
+                Format::Text => list(&[], &all),
+                Format::Json => all.iter().map(role_line).collect(),
+            })?;
             Ok(())
         }
         RoleCommand::Remove { role } => users.change(vec![AccessChange::RemoveRole { role }]).await,
@@ -177,10 +185,41 @@ impl Users {
     }
 }
 
+fn login(user: &User) -> &'static str {
+    if user.password.is_some() { "password" } else { "certificate" }
+}
+
+fn user_line((name, user): &(Name, User)) -> String {
+    let roles: Vec<_> = user.roles.iter().map(Name::as_str).collect();
+    format!("{}\n", json!({ "user": name.as_str(), "login": login(user), "roles": roles }))
+}
+
+fn role_line((name, role): &(Name, Role)) -> String {
+    let grants: Vec<_> = role.grants.iter().map(grant_json).collect();
+    format!("{}\n", json!({ "role": name.as_str(), "grants": grants }))
+}
+
+fn grant_json(grant: &Grant) -> Json {
+    let mut json = json!({ "read": grant.read, "write": grant.write });
+    let first = grant.keys.first();
+    let field = match &grant.keys {
+        keys if *keys == Range::prefix(first) => "prefix",
+        Range::Key(_) => "key",
+        Range::Span(_, end) => {
+            if let Some(end) = end {
+                put_bytes(&mut json, "to", end.as_bytes());
+            }
+            "from"
+        }
+    };
+    put_bytes(&mut json, field, first.as_bytes());
+    json
+}
+
 fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {
     let mut text = String::new();
     for (name, user) in users {
-        let how = if user.password.is_some() { "password" } else { "certificate" };
+        let how = login(user);
         let roles: Vec<_> = user.roles.iter().map(Name::as_str).collect();
         let roles = if name.is_root() { "everything".to_owned() } else { roles.join(", ") };
         let _ = writeln!(text, "user {name}: {how}; {roles}");

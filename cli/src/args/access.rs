@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, value_parser};
 use quorate_protocol::access::Name;
 
-use super::OperatorArgs;
+use super::{OperatorArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {
@@ -93,8 +93,8 @@ pub(crate) enum UserCommand {
     Grant(UserRole),
     /// Take a role away from a user
     Revoke(UserRole),
-    /// Show all users and roles
-    List,
+    /// Show all users and roles; as JSON, only the users
+    List(OutputArgs),
 }
 
 #[derive(Debug, Args)]
@@ -133,7 +133,7 @@ pub(crate) enum RoleCommand {
         role: Name,
     },
     /// Show all roles, and what they allow
-    List,
+    List(OutputArgs),
 }
 
 #[derive(Clone, Copy, Debug, Subcommand)]

@@ -181,6 +181,10 @@ pub(crate) struct Serve {
     /// writes are on one disk only
     #[arg(long, env = "QUORATE_WITNESS", value_parser = FalseyValueParser::new())]
     pub(crate) witness: bool,
+    /// The zone of this machine, as ZONE or PROVIDER/ZONE. `quorate doctor` warns if the cluster would not survive the
+    /// outage of one zone or provider
+    #[arg(long, env = "QUORATE_ZONE", value_name = "NAME", value_parser = parse_zone)]
+    pub(crate) zone: Option<String>,
     /// Where to listen, if not at the address in the list; the node listens at the port after that
     #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR")]
     pub(crate) listen: Option<String>,
@@ -196,6 +200,14 @@ pub(crate) struct Serve {
     pub(crate) secure: TlsArgs,
     #[command(flatten)]
     pub(crate) process: ProcessArgs,
+}
+
+fn parse_zone(text: &str) -> Result<String, &'static str> {
+    let is_printable = text.bytes().all(|byte| byte.is_ascii_graphic());
+    match is_printable && (1..=64).contains(&text.len()) {
+        true => Ok(text.to_owned()),
+        false => Err("use 1 to 64 ASCII characters without spaces, such as eu-central-1a"),
+    }
 }
 
 #[derive(Debug, Args)]

@@ -53,11 +53,12 @@ pub(crate) enum Data {
     /// Write a snapshot of all keys, users and settings to a file. Keys that expire (`--ttl`) are left out.
     /// Without a majority, use `--level weak`
     Backup(Backup),
-    /// Write the same keys as plain lines of JSON, which you can edit and `import`
+    /// Write only the keys, as plain lines of JSON that you can edit and `import`. Keys that expire are left out
     Export(Backup),
-    /// Load the keys, settings and users of a backup into this cluster, or copy a running etcd with `--from-etcd`
-    #[command(visible_alias = "import")]
+    /// Load a `backup` into an empty cluster: its keys, users and settings
     Restore(Restore),
+    /// Load keys from an `export`, or from a running etcd with `--from-etcd`
+    Import(Restore),
 }
 
 /// Arguments of every command on keys.
@@ -89,7 +90,8 @@ impl Data {
             | Self::Register(Register { common, .. })
             | Self::Backup(Backup { common, .. })
             | Self::Export(Backup { common, .. })
-            | Self::Restore(Restore { common, .. }) => common,
+            | Self::Restore(Restore { common, .. })
+            | Self::Import(Restore { common, .. }) => common,
         }
     }
 
@@ -348,7 +350,8 @@ pub(crate) struct Watch {
     pub(crate) initial: bool,
     /// Run this with `sh -c` once for each revision, one after the other. QUORATE_REVISION is the revision, and
     /// QUORATE_CHANGES names a file with all its changes, as `watch` prints them. QUORATE_KEY and QUORATE_CHANGE (write
-    /// or delete) describe the last of them, and standard input is its value
+    /// or delete) describe the last of them, and standard input is its value. If a run fails, the watch goes on; at
+    /// --limit it exits with the status of the first that failed
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<String>,
     #[command(flatten)]
@@ -437,6 +440,9 @@ pub(crate) struct Register {
 pub(crate) struct Backup {
     /// Where to write; `-` is standard output
     pub(crate) file: PathBuf,
+    /// Overwrite the file if it exists
+    #[arg(long)]
+    pub(crate) force: bool,
     /// Only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
@@ -451,18 +457,18 @@ pub(crate) struct Backup {
 
 #[derive(Debug, Args)]
 pub(crate) struct Restore {
-    /// The backup, or lines as `export` and `list --json` print them. They need only `key` and `value`.
-    /// `-` is standard input
+    /// The file; `-` is standard input. `restore` and `import` both take a backup, or lines as `export` and
+    /// `list --json` print them. These need only `key` and `value`
     #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
     pub(crate) file: Option<PathBuf>,
-    /// Restore into a cluster that has keys already, and overwrite those of the same name. Its users and
+    /// Write into a cluster that has keys already, and overwrite those of the same name. Its users and
     /// settings stay as they are
     #[arg(long)]
     pub(crate) merge: bool,
     /// With --merge: also restore the users and settings
     #[arg(long)]
     pub(crate) all: bool,
-    /// Skip this many keys, to resume an interrupted restore
+    /// Skip this many keys, to resume after an interruption
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
     pub(crate) skip: u64,
     #[command(flatten)]

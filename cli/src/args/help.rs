@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Try it out", "demo up down shell"),
     ("Keys", "read write delete list ls history watch txn add expire ttl keep"),
     ("Locks, leaders and services", "lock elect register"),
-    ("Backups", "backup export restore verify"),
+    ("Backups", "backup verify restore export import"),
     ("Run a cluster", "serve server node status doctor settings machine upgrade"),
     ("Recover from a disaster", "rebuild abandon-data"),
     ("Access", "context certs auth user role"),

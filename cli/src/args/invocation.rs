@@ -43,11 +43,21 @@ fn format_of(matches: &ArgMatches) -> Format {
     }
 }
 
-fn with_tip(mut error: clap::Error) -> clap::Error {
+/// Adds a tip to the errors of common mistakes.
+pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let is_of = |names: &[&str]| usage.split(' ').take(3).any(|word| names.contains(&word));
+    let wrong = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let tip = match error.kind() {
         // In `write k -v`, clap takes -v for a flag.
         ErrorKind::MissingRequiredArgument if error.to_string().contains("<KEY> <VALUE>\n") => {
             "for a value that begins with a dash: @=-v"
+        }
+        ErrorKind::MissingRequiredArgument if is_of(&["watch", "history", "delete"]) => {
+            "for all keys with a prefix: --prefix app/"
+        }
+        ErrorKind::UnknownArgument if is_of(&["write"]) && !wrong.starts_with('-') => {
+            "put a value with spaces in quotes: write greeting 'hello world'"
         }
         _ => return error,
     };

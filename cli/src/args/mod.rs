@@ -238,7 +238,7 @@ pub(crate) struct RequestArgs {
     /// The same as `-o json`
     #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new())]
     pub(crate) json: bool,
-    /// Show which node answered, and at which revision
+    /// Show which node answered, at which revision, and which nodes agreed to a read
     #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
     pub(crate) verbose: bool,
 }
@@ -481,9 +481,10 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `timeout` in a Unix shell.
 fn parse_wait(text: &str) -> Result<Duration, String> {
-    let ms = units::parse(text, TIMES).or_else(|| units::parse(&format!("{text}s"), TIMES));
+    let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { "s" } else { "" };
+    let ms = units::parse(&format!("{text}{unit}"), TIMES);
     match ms.map(Duration::from_millis) {
-        None => Err("write a time such as 500ms, 10s, 5m or 2h".to_owned()),
+        None => Err("write a time such as 500ms, 10s, 5m or 1h30m".to_owned()),
         Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
         Some(time) => Ok(time),
     }
@@ -505,7 +506,7 @@ mod tests {
         fn check(command: &clap::Command) {
             for flag in command.get_arguments() {
                 let Some(long) = flag.get_long() else { continue };
-                let never = matches!(long, "help" | "version" | "yes" | "rebuild");
+                let never = matches!(long, "help" | "version" | "yes" | "force" | "rebuild");
                 // They say what a command acts on: see `data`.
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
@@ -534,11 +535,12 @@ mod tests {
 
     #[test]
     fn durations_are_parsed_with_their_units() {
-        let table = [("500ms", 500), ("2s", 2_000), ("2", 2_000), ("1m", 60_000)];
+        let table = [("500ms", 500), ("2s", 2_000), ("2", 2_000), ("1m30s", 90_000)];
         for (text, ms) in table {
             assert_eq!(parse_timeout(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "s", "0", "2h", "-1", "1.5s", "99999999999999999999", "61m", "µs"] {
+        for text in ["", "s", "0", "2h", "-1", "1.5s", "1m30", "99999999999999999999", "61m", "µs"]
+        {
             assert!(parse_timeout(text).is_err(), "{text}");
         }
     }

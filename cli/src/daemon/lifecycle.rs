@@ -9,6 +9,7 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
+use super::notify::notify;
 use crate::args::Child;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
@@ -28,8 +29,11 @@ pub(crate) fn prepare_child(child: Child) -> Result<(), Failure> {
 }
 
 /// Prints the listening address, for people and for a parent process that waits for it.
+///
+/// The process is ready for systemd now. That cannot wait for a majority: the first machine would never get ready.
 pub(crate) fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<(), Failure> {
     print_message(&format!("quorate {role} listens at {bound}"));
+    notify("READY=1");
     if child.announce {
         print_data(format!("{bound}\n"))?;
     }
@@ -59,6 +63,7 @@ pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'st
             _ = parent_gone => "the parent is gone",
         };
         print_message(&format!("stopping: {why}"));
+        notify("STOPPING=1");
         tokio::spawn(async move {
             let why = tokio::select! {
                 signal = signals.next() => format!("{} again", signals::name(signal)),

@@ -6,6 +6,7 @@ mod roles;
 mod gateways;
 mod listen;
 mod lifecycle;
+mod notify;
 
 pub(crate) use roles::warn_existing_cluster;
 pub(crate) use serve::serve;

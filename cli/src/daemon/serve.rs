@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use super::gateways::open_endpoints;
 use super::lifecycle::{announce, prepare_child, stop};
 use super::listen::{listen, open_tls, public_address, seats};
+use super::notify::notify;
 use super::roles::{run_node, run_server, server_alone, server_failure};
 use crate::args::Serve;
 use crate::common::address::{server_address, with_port};
@@ -53,7 +54,10 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
         servers: seats.clone(),
         node_cluster: cluster_of_node(&args.data.join("node")),
         has_node: !args.witness,
+        zone: args.zone.clone(),
     };
+    // `deploy/systemd/quorate-restart` reads the address from this text.
+    notify(&format!("STATUS=at {address}"));
     if args.witness {
         if args.options.http.is_some() || args.options.etcd.is_some() {
             print_message("warning: a witness has no node, so --http and --etcd have no effect");

@@ -44,6 +44,7 @@ pub(crate) fn server(args: Server) -> Result<Code, Failure> {
         // Any id here prevents the server from creating a new cluster.
         node_cluster: args.rebuild.then(ClusterId::default),
         has_node: false,
+        zone: None,
     };
     server_alone(&config, listener, bound, args.process.child)
 }

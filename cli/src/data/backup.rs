@@ -8,10 +8,10 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Operation, Put, Range, Txn};
+use quorate_client::command::{Command, Operation, Put, Range, Txn};
 use quorate_client::{
-    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Key, Level, Value,
-    put_bytes, take_bytes,
+    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Key, Level, Refused,
+    Revision, Value, put_bytes, take_bytes,
 };
 use serde_json::{Value as Json, json};
 
@@ -30,17 +30,23 @@ pub(super) const BATCH_BYTES: usize = 512 << 10;
 pub(super) const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How far the revisions here begin above those of the source, which may have gone on since it was read.
+const REVISION_GAP: u64 = 1_000_000_000;
+
 /// `is_plain` is for `export`.
 pub(crate) async fn backup(
     client: &Client,
     args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
-    let args::Backup { file, prefix, at, consistency, common } = args;
+    let args::Backup { file, force, prefix, at, consistency, common } = args;
+    let is_piped = file.as_os_str() == "-";
+    if !is_piped {
+        check_replaceable(&file, force)?;
+    }
     let options = read_options(common.request, consistency);
     let at = time::revision(client, at, options).await?;
     let cannot = |error| Failure::unavailable(format!("cannot write {}: {error}", file.display()));
-    let is_piped = file.as_os_str() == "-";
     // Rename the file when it is complete, so that there is never half a backup under its name.
     let mut partial = file.clone().into_os_string();
     partial.push(format!(".{}.partial", std::process::id()));
@@ -67,7 +73,10 @@ pub(crate) async fn backup(
         }
         if !is_piped {
             let synced = File::open(&partial).and_then(|file| file.sync_all());
-            synced.and_then(|()| std::fs::rename(&partial, &file)).map_err(cannot)?;
+            synced.map_err(cannot)?;
+            // The file may have appeared meanwhile.
+            check_replaceable(&file, force)?;
+            std::fs::rename(&partial, &file).map_err(cannot)?;
             // Otherwise, a power loss could undo the rename. Ignore errors: we may not have the right to open the
             // directory.
             let _ = quorate_disk::sync(quorate_disk::parent(&file));
@@ -80,10 +89,7 @@ pub(crate) async fn backup(
         let _ = std::fs::remove_file(&partial);
     }
     written?;
-    let left_out = match backup.expiring() {
-        0 => String::new(),
-        expiring => format!("; {expiring} that expire were left out"),
-    };
+    let left_out = left_out(backup.expiring());
     print_message(&format!(
         "{} keys as of revision {}{left_out}",
         backup.keys(),
@@ -91,13 +97,31 @@ pub(crate) async fn backup(
     ));
     if !is_plain && prefix.is_empty() && !backup.has_settings() {
         print_message(match backup.has_users() {
-            true => {
-                "warning: it has users and roles, but no settings: no server that leads gave them"
-            }
+            true => "warning: it has users and roles, but no settings: no leader answered",
             false => "warning: it has no users, roles or settings; for those, log in as root",
         });
     }
     Ok(())
+}
+
+/// The end of a summary.
+fn left_out(expiring: u64) -> String {
+    match expiring {
+        0 => String::new(),
+        _ => format!("; {expiring} that expire were left out"),
+    }
+}
+
+/// Refuses to replace data without `--force`. An empty file, as from `mktemp`, has none.
+fn check_replaceable(file: &Path, force: bool) -> Result<(), Failure> {
+    let why = match file.metadata() {
+        Ok(found) if !found.is_file() => {
+            "is not a regular file; name one, or - for standard output"
+        }
+        Ok(found) if found.len() > 0 && !force => "exists; add --force to overwrite it",
+        _ => return Ok(()),
+    };
+    Err(Failure::usage(format!("{} {why}", file.display())))
 }
 
 /// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.
@@ -121,8 +145,8 @@ fn open(path: &Path) -> Result<(File, &Path), Failure> {
 /// A file that can be restored.
 enum Source {
     Backup(BackupReader<BufReader<File>>),
-    /// Lines as `list --json` prints them, without a checksum.
-    Plain(Enumerate<io::Split<BufReader<File>>>),
+    /// Lines as `list --json` prints them, without a checksum, and how many keys that expire were left out so far.
+    Plain(Enumerate<io::Split<BufReader<File>>>, u64),
 }
 
 impl Source {
@@ -135,21 +159,22 @@ impl Source {
         // An empty file may be what is left of a backup, so it is refused as a damaged one.
         Ok(match start.is_empty() || start.starts_with(br#"{"quorate_backup""#) {
             true => Self::Backup(BackupReader::new(from)),
-            false => Self::Plain(from.split(b'\n').enumerate()),
+            false => Self::Plain(from.split(b'\n').enumerate(), 0),
         })
     }
 
     /// The next key with its value; `None` at the end.
     fn next_key(&mut self, file: &Path) -> Result<Option<(Key, Value)>, Failure> {
-        let lines = match self {
+        let (lines, expiring) = match self {
             Self::Backup(reader) => return reader.next_key().map_err(|why| bad(file, &why)),
-            Self::Plain(lines) => lines,
+            Self::Plain(lines, expiring) => (lines, expiring),
         };
         for (at, text) in lines {
             let text = text.map_err(|error| bad(file, &error.into()))?;
             let fields: Json = serde_json::from_slice(&text).unwrap_or_default();
             // Without its lease, the key of a lock would stay for ever. A backup leaves these keys out too.
             if !fields["lease"].is_null() {
+                *expiring += 1;
                 continue;
             }
             let pair = take_bytes(&fields, "key").zip(take_bytes(&fields, "value"));
@@ -201,16 +226,27 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
     while checked.next_key(file)?.is_some() {
         all += 1;
     }
-    check_empty(client, args).await?;
+    let newest = check_empty(client, args).await?;
+    // Skipping drops the history, so do not if the cluster is past the backup already.
+    if let Source::Backup(reader) = &checked
+        && !args.merge
+        && newest < reader.revision()
+    {
+        match skip_past(client, args, reader.revision()).await {
+            Err(Error::Refused(Refused::Denied(_))) => print_message(
+                "warning: revisions will be lower than in the backup; only root may raise them",
+            ),
+            outcome => outcome?,
+        }
+    }
     let (done, found) = match checked {
         Source::Backup(reader) => (
             format!("{all} keys as of revision {} are restored", reader.revision()),
             reader.into_setup(),
         ),
-        Source::Plain(_) => (
-            format!("{all} keys are imported; those with a lease never are"),
-            BackupSetup::default(),
-        ),
+        Source::Plain(_, expiring) => {
+            (format!("{all} keys are imported{}", left_out(expiring)), BackupSetup::default())
+        }
     };
     let has_setup = !found.settings.is_empty() || !found.access.is_empty();
     let wants_setup = has_setup && (args.all || !args.merge);
@@ -241,16 +277,31 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
     Ok(())
 }
 
-/// Refuses a cluster that has keys, unless `--merge` is given.
-pub(super) async fn check_empty(client: &Client, args: &args::Restore) -> Result<(), Failure> {
+/// Refuses a cluster that has keys, unless `--merge` is given. Returns its revision.
+pub(super) async fn check_empty(
+    client: &Client,
+    args: &args::Restore,
+) -> Result<Revision, Failure> {
     let found = first(client, args.common.request, Range::all()).await?;
     if found.result.item().is_some() && !args.merge {
         return Err(Failure::refused(
-            "the cluster that `quorate status` shows has keys. Start a new one, and name it with --server \
-             if it is elsewhere; or add --merge to write over keys of the same name",
+            "this cluster has keys already, so nothing was written\nadd --merge to overwrite those of \
+             the same name and keep the others, or name an empty cluster with --server",
         ));
     }
-    Ok(())
+    Ok(found.result.revision)
+}
+
+/// Continues far above a revision of another cluster. A client that remembers one from there is told that it is
+/// compacted, and reads again.
+pub(super) async fn skip_past(
+    client: &Client,
+    args: &args::Restore,
+    old: Revision,
+) -> Result<(), Error> {
+    let revision = Revision(old.0.saturating_add(REVISION_GAP));
+    let options = ChangeOptions::default().timeout(args.common.request.timeout);
+    client.command(Command::SkipTo { revision }, options).await.map(drop)
 }
 
 /// The keys to restore.
@@ -282,11 +333,11 @@ async fn write_keys(client: &Client, args: &args::Restore, keys: Keys<'_>) -> Re
             batch.insert(key, value);
         }
         if count == 0 {
-            let why = format!("{} became shorter; {done} keys are restored", file.display());
+            let why = format!("{} became shorter; {done} keys are written", file.display());
             return Err(Failure::refused(why));
         }
         let puts = batch.into_iter().map(|(key, value)| Put::of(key, value)).collect();
-        let hint = format!("{done} keys are restored; go on with {resume} --skip {done}");
+        let hint = format!("{done} keys are written; go on with {resume} --skip {done}");
         write_batch(client, args, puts, limits_hold, &hint).await?;
         done += count;
         progress_bar(done, all, "keys");

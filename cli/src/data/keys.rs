@@ -11,7 +11,8 @@ use quorate_client::{
 };
 use serde_json::{Value as Json, json};
 
-use super::time;
+use super::origin::origin;
+use super::{hints, time};
 use crate::args::{self, Consistency, Format, Holding, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message};
@@ -43,26 +44,21 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
     let get = Get { at, ..Get::of(Range::Key(key.as_str().into())) };
     let txn = Txn::of([Operation::Get(get)]);
     let found = client.query(txn, options).await?;
+    let newest = format!("its data is at revision {}", found.result.revision);
     let Some(item) = found.result.item() else {
         let json = json!({ "key": key, "value": null, "revision": null });
-        return Ok(CommandOutput::missing(&key, json).with_origin(origin(&found, "nothing there")));
+        return Ok(CommandOutput::missing(&key, json)
+            .with_origin(origin(&found, &format!("nothing there; {newest}"))));
     };
-    let origin =
-        origin(&found, &format!("revision {} of {}", item.modified, time::local(item.time)));
+    let written = format!("revision {}, written {}", item.modified, time::local(item.time));
+    let origin = origin(&found, &format!("{written}; {newest}"));
     let mut json = item_json(item, Some(&item.value));
     if common.request.verbose {
         json["time"] = json!(time::utc(item.time));
+        json["agreed"] = json!(found.agreement.agreed);
+        json["outvoted"] = json!(found.agreement.outvoted);
     }
     Ok(CommandOutput::text(item.value.as_bytes(), json).with_origin(origin))
-}
-
-/// Which node answered a read, for `--verbose`.
-fn origin(found: &QueryResult, what: &str) -> String {
-    let heard = match found.heard_ms_ago {
-        Some(ms) => format!(", in touch with the cluster {ms} ms before"),
-        None => String::new(),
-    };
-    format!("{} answered: {what}, applied {}{heard}", found.by, found.applied)
 }
 
 /// Wraps a transaction in one that first checks that the locks are held. `--holding` has one `KEY@TOKEN` per line.
@@ -212,6 +208,9 @@ pub(crate) async fn delete(
     };
     match range {
         Range::Span(..) => {
+            if count == 0 {
+                hints::print_wildcard("delete --prefix", &name);
+            }
             let reply = reply_to(&committed, "", json!({ "prefix": name, "deleted": count }));
             Ok(CommandOutput { data: Some(count.to_string().into()), ..reply })
         }
@@ -221,12 +220,7 @@ pub(crate) async fn delete(
             if count > 0 {
                 return Ok(reply);
             }
-            let mut missing = CommandOutput::missing(&name, reply.json).with_origin(reply.origin);
-            if name.ends_with('/') {
-                let hint = format!("for all keys below it, use --prefix {name}");
-                missing.note = format!("{}; {hint}", missing.note);
-            }
-            Ok(missing)
+            Ok(CommandOutput::missing(&name, reply.json).with_origin(reply.origin))
         }
     }
 }
@@ -237,8 +231,9 @@ pub(crate) async fn list(
     args: args::List,
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::List { keys, count, limit, reverse, consistency, common, .. } = args;
-    let range = match args.prefix.or(args.prefix_flag) {
-        Some(prefix) => prefix_range(&prefix),
+    let prefix = args.prefix.or(args.prefix_flag);
+    let range = match &prefix {
+        Some(prefix) => prefix_range(prefix),
         None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
     let options = read_options(common.request, consistency);
@@ -270,6 +265,9 @@ pub(crate) async fn list(
         let revision = at.unwrap_or(found.result.revision);
         print_message(&origin(found, &format!("revision {revision}")));
     }
+    if let Some(prefix) = prefix.filter(|_| counted == 0) {
+        hints::print_wildcard("list", &prefix);
+    }
     Ok(count.then(|| CommandOutput::text(counted.to_string(), json!({ "count": counted }))))
 }
 
@@ -288,7 +286,7 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
         let left = ends.saturating_duration_since(tokio::time::Instant::now());
         let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
         let json = json!({ "key": key, "ttl_ms": ms, "stays": false });
-        CommandOutput::text(format!("{:.1}s", left.as_secs_f64()), json)
+        CommandOutput::text(time::span(ms), json)
     }))
 }
 

@@ -2,6 +2,8 @@
 //!
 //! * `keys`, [`tree`], `txn`, `watch`, `lock`, `backup`: the commands.
 //! * `from_etcd`: the import of a running etcd.
+//! * [`hints`]: what to type instead, if a command finds nothing.
+//! * `origin`: which node answered a read, and which agreed.
 //! * `setup`: what a restore writes besides keys.
 //! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
@@ -10,8 +12,10 @@ pub(crate) mod tree;
 mod txn;
 mod watch;
 pub(crate) mod lock;
+mod origin;
 pub(crate) mod backup;
 mod from_etcd;
+pub(crate) mod hints;
 mod setup;
 mod time;
 pub(crate) mod value;
@@ -21,6 +25,7 @@ use std::path::Path;
 
 use quorate_client::Client;
 
+use self::hints::DirectoryHint;
 use self::value::take_value;
 use crate::args::{ConnectArgs, Data};
 use crate::common::exit::{Code, Failure};
@@ -56,12 +61,14 @@ impl Input {
             }
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
-            Data::Restore(args)
+            Data::Restore(args) | Data::Import(args)
                 if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
             {
                 return Err(Failure::usage("standard input has the commands here; name a file"));
             }
-            Data::Restore(args) => input.etcd = from_etcd::Origin::take(&args.etcd, stdin_is_free)?,
+            Data::Restore(args) | Data::Import(args) => {
+                input.etcd = from_etcd::Origin::take(&args.etcd, stdin_is_free)?;
+            }
             _ => {}
         }
         Ok(input)
@@ -74,13 +81,19 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
     let client = Target::with_login(connect)?.connect(request.timeout).await?;
-    let Some(reply) = answer(&client, command, input).await? else { return Ok(Code::Done) };
-    let data = if raw { reply.data } else { reply.for_command(request.format()) };
-    data.map(print_data).transpose()?;
-    if reply.code != Code::Done {
-        print_error(request.format(), reply.code, &reply.note);
+    let hint = DirectoryHint::of(&mut command);
+    let mut reply = answer(&client, command, input).await?;
+    if let Some(reply) = &mut reply {
+        let data = if raw { reply.data.take() } else { reply.for_command(request.format()) };
+        data.map(print_data).transpose()?;
+        if reply.code != Code::Done {
+            print_error(request.format(), reply.code, &reply.note);
+        }
     }
-    Ok(reply.code)
+    if let Some(hint) = hint {
+        hint.print(&client, reply.as_ref()).await;
+    }
+    Ok(reply.map_or(Code::Done, |reply| reply.code))
 }
 
 /// Runs a command. Returns `None` if it has printed its output already.
@@ -144,7 +157,7 @@ async fn run(
         }
         Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
         Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),
-        Data::Restore(args) => {
+        Data::Restore(args) | Data::Import(args) => {
             match &input.etcd {
                 Some(origin) => from_etcd::import(client, &args, origin).await?,
                 None => backup::restore(client, &args).await?,

@@ -1,11 +1,11 @@
 //! Keys as a tree, with `/` as the separator: for `ls`, and for completion in the shell.
 
 use quorate_client::command::{Get, Range};
-use quorate_client::{Client, Error, Key, ReadOptions, Revision, put_bytes};
+use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision, put_bytes};
 use serde_json::json;
 
 use super::keys::read_options;
-use super::time;
+use super::{hints, time};
 use crate::args::{self, Format};
 use crate::common::exit::Failure;
 use crate::common::output::{CommandOutput, escaped, print_data};
@@ -96,16 +96,26 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
         })
     };
     let mut children = Children::of(client, &prefix, at, options);
+    let first_page = children.next_page().await?.unwrap_or_default();
+    // As in Unix, `ls` of a plain key prints its name. Unlike there, it may be a directory too.
+    let mut own = Vec::new();
+    if !is_prefix {
+        let range = Range::Key(name.as_str().into());
+        let get = Get { at: children.at, keys_only: true, ..Get::of(range) };
+        match client.list(get, children.options).all().await {
+            // The user may have the right to the directory alone.
+            Err(Error::Refused(Refused::Denied(_))) if !first_page.is_empty() => {}
+            found => own = found?,
+        }
+    }
+    own.iter().map(|item| &item.key).chain(&first_page).try_for_each(print)?;
     while let Some(page) = children.next_page().await? {
         page.iter().try_for_each(print)?;
     }
-    if children.last.is_some() || name.is_empty() {
+    if children.last.is_some() || !own.is_empty() || name.is_empty() {
         return Ok(None);
     }
-    // As in Unix, `ls` of a plain key prints its name.
-    let get = Get { at: children.at, keys_only: true, ..Get::of(Range::Key(name.as_str().into())) };
-    match client.list(get, children.options).all().await?.first() {
-        Some(item) => print(&item.key).map(|()| None),
-        None => Ok(Some(CommandOutput::missing(&name, json!({ "key": name, "directory": null })))),
-    }
+    hints::print_wildcard("list", &name);
+    let missing = CommandOutput::missing(&name, json!({ "key": name, "directory": null }));
+    Ok(Some(CommandOutput { note: format!("no such key or directory: {name}"), ..missing }))
 }

@@ -69,15 +69,17 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
         // The nodes would wait for this revision, and skip all changes before it.
         Some(after) if after > newest.0 => {
             let failure = Failure::from(Error::Failed(command::CommandError::Future { newest }));
-            return Err(failure.hint("revisions begin again in a restored cluster"));
+            return Err(failure.hint("that revision may be from another cluster"));
         }
         // Revision 1 is the empty state, so there are no changes before it.
         Some(after) => Revision(after.max(1)),
         None => newest,
     };
     let request = common.request;
+    // The first run of `--exec` that failed.
+    let mut failed = None;
     if initial {
-        present_state(client, range.clone(), newest, exec.as_deref(), request).await?;
+        failed = present_state(client, range.clone(), newest, exec.as_deref(), request).await?;
     }
     let mut changes = client.changes(range, after);
     let (mut left, mut last) = (limit.unwrap_or(u64::MAX), Revision(0));
@@ -97,8 +99,8 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
         };
         let Some(mut happened) = happened else {
             match pending.take() {
-                Some(run) => run.finish().await?,
-                None => return Ok(()),
+                Some(run) => failed = failed.or(run.finish().await?),
+                None => return failed.map_or(Ok(()), Err),
             }
             continue;
         };
@@ -116,7 +118,7 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
         };
         for change in happened {
             if let Some(run) = pending.take_if(|run| run.revision != change.revision) {
-                run.finish().await?;
+                failed = failed.or(run.finish().await?);
                 if (&mut interrupted).now_or_never().is_some() {
                     return Ok(());
                 }
@@ -137,7 +139,7 @@ async fn present_state(
     revision: Revision,
     exec: Option<&str>,
     request: RequestArgs,
-) -> Result<(), Failure> {
+) -> Result<Option<Failure>, Failure> {
     let options = ReadOptions::default().timeout(request.timeout);
     let mut listing = client.list(Get { at: Some(revision), ..Get::of(range) }, options);
     let mut run = exec.map(|command| Run::new(command, revision)).transpose()?;
@@ -155,7 +157,7 @@ async fn present_state(
     }
     match run {
         Some(run) => run.finish().await,
-        None => Ok(()),
+        None => Ok(None),
     }
 }
 
@@ -217,8 +219,8 @@ impl<'a> Run<'a> {
         self.changes.write_all(line.as_bytes()).map_err(Failure::cannot(SPOOL))
     }
 
-    /// Runs the command. If it fails, prints a message, and the watch continues.
-    async fn finish(mut self) -> Result<(), Failure> {
+    /// Runs the command. If it fails, prints a message and returns `Some`, and the watch continues.
+    async fn finish(mut self) -> Result<Option<Failure>, Failure> {
         self.changes.flush().map_err(Failure::cannot(SPOOL))?;
         let last = self.last.as_ref();
         let item = last.and_then(|change| change.item.as_ref());
@@ -237,16 +239,15 @@ impl<'a> Run<'a> {
             }
             child.wait()
         });
-        match ended {
-            Ok(status) if status.success() => {}
-            Ok(status) => {
-                let revision = self.revision;
-                print_message(&format!("revision {revision}: the command ended with {status}"));
-            }
-            Err(error) => print_message(&format!("cannot run the command: {error}")),
+        let failure = match ended {
+            Ok(status) => (!status.success()).then(|| Failure::command_failed(status)),
+            Err(error) => Some(Failure::cannot_run("sh", &error)),
+        };
+        if let Some(failure) = &failure {
+            print_message(&format!("revision {}: {failure}", self.revision));
         }
         // The runtime only notices a Ctrl-C when this task yields.
         tokio::task::yield_now().await;
-        Ok(())
+        Ok(failure)
     }
 }

@@ -6,6 +6,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_protocol::ids::NodeId;
 
+use crate::args::invocation::with_tip;
 use crate::args::{
     Cli, Consistency, Data, RequestArgs, SettingsCommand, Victim, parse_node, parse_sleep,
     with_shared_heading,
@@ -36,6 +37,8 @@ pub(crate) enum Step {
     },
     /// Show the state of every machine
     Status,
+    /// Check for common problems, and suggest remedies
+    Doctor,
     /// Kill machine N or the coordinator, as with kill -9 (under `quorate up`)
     Kill {
         /// The node's number, or `coordinator`
@@ -114,6 +117,13 @@ impl Grammar {
     }
 
     fn parse_words(&mut self, mut words: Vec<String>) -> Result<Step, ParseError> {
+        // Lines are often pasted from a terminal or a document.
+        if words.first().is_some_and(|first| first == "quorate") {
+            words.remove(0);
+            if words.is_empty() {
+                words.push("help".to_owned());
+            }
+        }
         let first = words.first_mut().ok_or(ParseError::Empty)?;
         first.make_ascii_lowercase();
         let is_unknown = self.command.find_subcommand(&*first).is_none();
@@ -122,8 +132,10 @@ impl Grammar {
                 "'{first}' does not work in this shell; run `quorate {first}` outside it"
             )));
         }
-        let matches =
-            self.command.try_get_matches_from_mut(words).map_err(|error| from_clap(&error))?;
+        let matches = self
+            .command
+            .try_get_matches_from_mut(words)
+            .map_err(|error| from_clap(&with_tip(error)))?;
         let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
         if let (Step::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
             self.inherit_options(data, given)?;
@@ -239,7 +251,9 @@ mod tests {
             ("sleep soon", "invalid value"),
             ("kill all", "number"),
             ("status now", "unexpected"),
-            ("doctor", "run `quorate doctor`"),
+            ("quorate bench", "run `quorate bench`"),
+            ("write k hello world", "quotes"),
+            ("watch", "--prefix"),
             ("wriet k v", "'write'"),
         ];
         for (line, hint) in table {

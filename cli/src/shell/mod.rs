@@ -18,9 +18,9 @@ use self::completion::Completion;
 use self::grammar::{Grammar, ParseError, Step, is_short_step};
 use self::session::Session;
 use self::terminal::{LineReader, TerminalGuard};
-use crate::args::{self, Data, Run, Shell};
+use crate::args::{self, Data, Format, Run, Shell};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_error, print_message};
+use crate::common::output::{print_error, print_message, print_named_error};
 use crate::common::signals::Signals;
 use crate::data::value::read_file;
 
@@ -165,10 +165,15 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
             Ok(()) => {}
             // Standard output is closed: stop, and exit with the current code.
             Err(Failure::StdoutClosed) => break,
-            Err(Failure::Error { code, why, .. }) if interactive => print_error(format, code, &why),
-            Err(Failure::Error { code, why, .. }) => {
-                print_error(format, code, &format!("line {number}: {why}"));
-                first_failure.get_or_insert(code);
+            Err(Failure::Error { code, mut why, status }) => {
+                if !interactive {
+                    why = format!("line {number}: {why}");
+                    first_failure.get_or_insert(code);
+                }
+                match (format, status) {
+                    (Format::Json, Some(status)) => print_named_error("command", status, &why),
+                    _ => print_error(format, code, &why),
+                }
             }
         }
         if is_broken {

@@ -1,16 +1,18 @@
 //! Runs the steps of the shell and of scripts.
 
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{Client, Health};
 
 use super::grammar::{Grammar, Step};
-use crate::admin::{settings, status};
+use crate::admin::{doctor, settings, status};
 use crate::args::{ConnectArgs, Consistency, Format, RequestArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::print_data;
+use crate::common::output::{print_data, print_message};
 use crate::connect::{STATUS_TIMEOUT, Target};
+use crate::data::hints::DirectoryHint;
 use crate::data::{Input, answer};
 use crate::supervisor::control;
 
@@ -18,6 +20,7 @@ use crate::supervisor::control;
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
     pub(crate) client: Client,
+    pub(crate) target: Target,
     pub(crate) request: RequestArgs,
     pub(crate) consistency: Consistency,
     /// In the shell of `quorate up`: the directory of its cluster.
@@ -30,8 +33,9 @@ impl Session {
         request: RequestArgs,
         consistency: Consistency,
     ) -> Result<Self, Failure> {
-        let client = Target::with_login(connect)?.connect(request.timeout).await?;
-        Ok(Self { client, request, consistency, up: None })
+        let target = Target::with_login(connect)?;
+        let client = target.connect(request.timeout).await?;
+        Ok(Self { client, target, request, consistency, up: None })
     }
 
     pub(crate) fn grammar(&self) -> Grammar {
@@ -46,13 +50,18 @@ impl Session {
                 let format = command.common().request.format();
                 let stdin_is_free = false;
                 let input = Input::take(&command, stdin_is_free)?;
-                let Some(reply) = answer(&self.client, *command, input).await? else {
-                    return Ok(());
-                };
-                if reply.code != Code::Unmet || format == Format::Json {
+                // A hint costs a request, which a script should not pay for each missing key.
+                let hint = DirectoryHint::of(&mut command).filter(|_| io::stdin().is_terminal());
+                let reply = answer(&self.client, *command, input).await?;
+                if let Some(reply) = &reply
+                    && (reply.code != Code::Unmet || format == Format::Json)
+                {
                     print_data(reply.for_script(format))?;
                 }
-                if reply.code == Code::Unmet {
+                if let Some(hint) = hint {
+                    hint.print(&self.client, reply.as_ref()).await;
+                }
+                if let Some(reply) = reply.filter(|reply| reply.code == Code::Unmet) {
                     return Err(Failure::new(Code::Unmet, reply.note));
                 }
             }
@@ -67,6 +76,10 @@ impl Session {
                 status::print(&health, &costliest, self.request.format())?;
                 status::judge(&health)?;
             }
+            Step::Doctor => match doctor::examine(&self.target, self.request.timeout).await? {
+                (Code::Done, summary) => print_message(&summary),
+                (code, summary) => return Err(Failure::new(code, summary)),
+            },
             Step::Kill { node } => control::kill(self.own_cluster()?, node).await?,
             Step::Restart { node } => control::restart(self.own_cluster()?, node).await?,
             // Never reached: `shell::run_lines` ends first.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Credentials};
+use quorate_client::{Client, Credentials, Error, Health, Refused};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
 
@@ -125,10 +125,17 @@ impl Cluster {
             if !ended.is_empty() {
                 self.report_failed(ended)?;
             }
-            let serves = client.committed(ASK_TIMEOUT).await;
+            let committed = client.committed(ASK_TIMEOUT).await;
             let status = client.status(ASK_TIMEOUT).await;
+            let serves = match committed {
+                // Access control is on, and we have no login. The status needs none.
+                Err(Error::Refused(Refused::Denied(_))) => {
+                    Health::of(status.clone()).outage().is_none()
+                }
+                other => other.is_ok(),
+            };
             let server = status.server.map(|(_, server)| server);
-            if serves.is_ok() {
+            if serves {
                 let active = server.as_ref().ok().and_then(|server| server.active.as_ref());
                 let running = self.runtime.nodes.iter().filter(|node| node.process.is_alive());
                 let missing = running.filter_map(|node| node.id);

@@ -22,7 +22,7 @@ impl Health {
         self.serving_view().map_or(0, |view| self.spare_seats().min(self.spare_nodes(view)))
     }
 
-    /// [`may_lose`](Self::may_lose) in words, with the number of machines.
+    /// [`may_lose`](Self::may_lose) in words, with the number of machines. During an outage, only that number.
     pub fn tolerance(&self) -> String {
         let Some(server) = self.server() else {
             return "unknown: no server answers".to_owned();
@@ -35,6 +35,7 @@ impl Health {
             (size, _) => format!("{size} with data and {witnesses} with only a seat"),
         };
         match self.may_lose() {
+            _ if self.outage().is_some() => machines,
             0 => format!("{machines}, of which none may be lost now"),
             count => format!("{machines}, of which any {count} may be lost now"),
         }

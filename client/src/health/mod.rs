@@ -93,17 +93,41 @@ impl Health {
 
     /// Why the cluster does not serve; `None` if it does.
     pub fn outage(&self) -> Option<String> {
-        let Some(view) = &self.view else { return Some("it has no coordinator".to_owned()) };
+        let Some(view) = &self.view else {
+            return Some(
+                self.lost_majority().unwrap_or_else(|| "it has no coordinator".to_owned()),
+            );
+        };
         let View { coordinator, members, .. } = view;
         if self.role_of(*coordinator) != Role::Coordinator {
             let answers = self.status_of(*coordinator).is_some();
             let what = if answers { "is not ready" } else { "does not answer" };
-            return Some(format!("the coordinator, {coordinator}, {what}"));
+            let blame = || format!("the coordinator, {coordinator}, {what}");
+            return Some(self.lost_majority().unwrap_or_else(blame));
         }
         let present = members.iter().filter(|node| self.counts(view, *node)).count();
         let needed = members.write_quorum();
         (present < needed)
             .then(|| format!("it needs {needed} nodes for a majority, and has {present}"))
+    }
+
+    /// Says so if too few nodes or servers answer to replace a coordinator.
+    fn lost_majority(&self) -> Option<String> {
+        let gone = |present: usize, all: usize, what: &str| {
+            let verb = if present == 1 { "answers" } else { "answer" };
+            format!("the majority is gone: {present} of {all} {what} {verb}")
+        };
+        let nodes = self.found.nodes.iter().filter(|report| report.node.is_some());
+        let all = nodes.clone().count();
+        let present = nodes.filter(|report| report.status.is_ok()).count();
+        // Half of the nodes can be enough, as with two machines and a witness.
+        if all > 1 && present * 2 < all {
+            return Some(gone(present, all, "nodes"));
+        }
+        let server = self.server().filter(|server| server.is_leaderless())?;
+        let seats = &server.servers;
+        let heard = seats.iter().filter(|it| it.heard || it.address == server.address).count();
+        (seats.len() > 1 && heard * 2 <= seats.len()).then(|| gone(heard, seats.len(), "servers"))
     }
 
     /// Whether this member counts for writes: it is registered and undamaged, and the coordinator hears it. If it does

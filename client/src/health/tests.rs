@@ -140,6 +140,17 @@ fn it_does_not_serve_without_a_majority() {
 }
 
 #[test]
+fn a_silent_coordinator_is_blamed_only_while_a_majority_answers() {
+    let with = |ids: &[u32]| {
+        let nodes = ids.iter().map(|id| node(*id, Role::Member, None, 9));
+        Health::of(health(Some(view(3, 1)), None, nodes.collect()).found)
+    };
+    assert_eq!(with(&[2, 3]).outage().unwrap(), "the coordinator, n1, does not answer");
+    assert_eq!(with(&[3]).outage().unwrap(), "the majority is gone: 1 of 3 nodes answers");
+    assert!(!with(&[3]).tolerance().contains("may be lost"));
+}
+
+#[test]
 fn it_is_degraded_if_it_would_not_survive_another_loss() {
     let degraded = |servers: [bool; 3], nodes: [bool; 3]| {
         let nodes = (1..).zip(nodes).map(|(id, answers)| {

@@ -169,6 +169,7 @@ pub(crate) fn page(by: u32, got: GetResult) -> Do<KvResponse> {
         applied: EntryId::new(1, 3),
         by: NodeId(by),
         heard_ms_ago: None,
+        agreement: Default::default(),
     }))
 }
 

@@ -116,6 +116,12 @@ fn reply(reply: &KvResponse) -> String {
         {
             format!("{} results", it.results.len())
         }
+        KvResponse::Read(ReadReply::Served { answer, applied, agreement, .. })
+            if !agreement.outvoted.is_empty() =>
+        {
+            let (answer, agreed) = (print::answer(answer), &agreement.agreed);
+            format!("{answer} applied {applied}, {agreed} outvoted {}", agreement.outvoted)
+        }
         KvResponse::Read(ReadReply::Served { answer, applied, .. }) => {
             format!("{} applied {applied}", print::answer(answer))
         }

@@ -1,7 +1,8 @@
 # A Quorate cluster on AWS. Only the machines and the address range `clients` can connect to it.
 #
 #   terraform init
-#   terraform apply -var clients=203.0.113.0/24 -var package_url=URL -var ssh_key="$(cat ~/.ssh/id_ed25519.pub)"
+#   terraform apply -var clients=203.0.113.0/24 -var package_url=URL -var package_sha256=SUM \
+#     -var ssh_key="$(cat ~/.ssh/id_ed25519.pub)"
 
 terraform {
   required_providers {
@@ -15,8 +16,9 @@ variable "region" {
 }
 
 variable "size" {
-  type    = string
-  default = "t3.small"
+  description = "An instance type with NVMe disks, as all Nitro types have."
+  type        = string
+  default     = "t3.small"
 }
 
 provider "aws" {
@@ -24,6 +26,8 @@ provider "aws" {
 }
 
 locals {
+  ssh_user         = "admin"
+  public_addresses = aws_eip.machine[*].public_ip
   # One subnet for each machine, not for each zone: the addresses then do not depend on the number of zones.
   subnets   = [for at in range(var.machines) : "10.47.${at}.0/24"]
   addresses = [for subnet in local.subnets : cidrhost(subnet, 10)]
@@ -90,19 +94,15 @@ resource "aws_security_group" "quorate" {
     protocol    = "tcp"
     self        = true
   }
-  ingress {
-    description = "Clients"
-    from_port   = 4747
-    to_port     = 4748
-    protocol    = "tcp"
-    cidr_blocks = [var.clients]
-  }
-  ingress {
-    description = "SSH"
-    from_port   = 22
-    to_port     = 22
-    protocol    = "tcp"
-    cidr_blocks = [var.clients]
+  dynamic "ingress" {
+    for_each = local.client_ports
+    content {
+      description = "Clients"
+      from_port   = ingress.value
+      to_port     = ingress.value
+      protocol    = "tcp"
+      cidr_blocks = [var.clients]
+    }
   }
   egress {
     from_port   = 0
@@ -132,6 +132,20 @@ resource "aws_eip" "machine" {
   depends_on        = [aws_internet_gateway.quorate]
 }
 
+# It outlives its machine.
+resource "aws_ebs_volume" "data" {
+  count             = var.machines
+  availability_zone = aws_subnet.quorate[count.index].availability_zone
+  type              = "gp3"
+  size              = var.data_gb
+  encrypted         = true
+  tags              = { Name = "quorate-data-${count.index + 1}" }
+  lifecycle {
+    # To delete the data, remove this line first.
+    prevent_destroy = true
+  }
+}
+
 resource "aws_instance" "machine" {
   count         = var.machines
   ami           = data.aws_ami.debian.id
@@ -141,32 +155,35 @@ resource "aws_instance" "machine" {
     device_index         = 0
     network_interface_id = aws_network_interface.machine[count.index].id
   }
-  user_data = templatefile("${path.module}/../cloud-init.tftpl", {
-    cluster        = join(",", local.addresses)
+  user_data = templatefile(local.cloud_init, merge(local.shared, {
     public_address = aws_eip.machine[count.index].public_ip
-    package_url    = var.package_url
-    certificates = {
-      for name in ["ca.pem", "cert.pem", "key.pem"] :
-      name => file("${var.certificates}/machine-${count.index + 1}/${name}")
-    }
-  })
+    zone           = aws_subnet.quorate[count.index].availability_zone
+    data_disk      = "/dev/disk/by-id/nvme-Amazon_Elastic_Block_Store_${replace(aws_ebs_volume.data[count.index].id, "-", "")}"
+  }))
   root_block_device {
     volume_type = "gp3"
     volume_size = 20
+    encrypted   = true
+  }
+  # IMDSv2 only.
+  metadata_options {
+    http_endpoint               = "enabled"
+    http_tokens                 = "required"
+    http_put_response_hop_limit = 1
   }
   tags = { Name = "quorate-${count.index + 1}" }
   # The package is downloaded at the first boot.
   depends_on = [aws_route_table_association.quorate]
   lifecycle {
-    # A new image would replace all machines at once, and their data with them. New user data would restart them all.
+    # A new image would replace all machines at once. New user data would restart them all.
     ignore_changes = [ami, user_data]
   }
 }
 
-output "addresses" {
-  value = aws_eip.machine[*].public_ip
-}
-
-output "try" {
-  value = "quorate status --server ${join(",", aws_eip.machine[*].public_ip)} --tls ${var.certificates}/root"
+resource "aws_volume_attachment" "data" {
+  count                          = var.machines
+  device_name                    = "/dev/sdf"
+  volume_id                      = aws_ebs_volume.data[count.index].id
+  instance_id                    = aws_instance.machine[count.index].id
+  stop_instance_before_detaching = true
 }

@@ -1,7 +1,7 @@
 # A Quorate cluster on Azure. Only the machines and the address range `clients` can connect to it.
 #
 #   terraform init
-#   terraform apply -var subscription=ID -var clients=203.0.113.0/24 -var package_url=URL \
+#   terraform apply -var subscription=ID -var clients=203.0.113.0/24 -var package_url=URL -var package_sha256=SUM \
 #     -var ssh_key="$(cat ~/.ssh/id_rsa.pub)"
 
 terraform {
@@ -36,7 +36,9 @@ provider "azurerm" {
 }
 
 locals {
-  addresses = [for at in range(var.machines) : cidrhost("10.47.0.0/24", at + 10)]
+  ssh_user         = "quorate-admin"
+  public_addresses = azurerm_public_ip.machine[*].ip_address
+  addresses        = [for at in range(var.machines) : cidrhost("10.47.0.0/24", at + 10)]
 }
 
 resource "azurerm_resource_group" "quorate" {
@@ -71,7 +73,7 @@ resource "azurerm_network_security_group" "quorate" {
     protocol                   = "Tcp"
     source_port_range          = "*"
     source_address_prefix      = var.clients
-    destination_port_ranges    = ["22", "4747-4748"]
+    destination_port_ranges    = local.client_ports
     destination_address_prefix = "*"
   }
 }
@@ -109,17 +111,34 @@ resource "azurerm_network_interface" "machine" {
   }
 }
 
+# It outlives its machine. Azure encrypts all managed disks.
+resource "azurerm_managed_disk" "data" {
+  count                = var.machines
+  name                 = "quorate-data-${count.index + 1}"
+  resource_group_name  = azurerm_resource_group.quorate.name
+  location             = azurerm_resource_group.quorate.location
+  zone                 = try(element(var.zones, count.index), null) # Starts again after the last zone.
+  storage_account_type = "Premium_LRS"
+  create_option        = "Empty"
+  disk_size_gb         = var.data_gb
+  lifecycle {
+    # To delete the data, remove this line first.
+    prevent_destroy = true
+    ignore_changes  = [zone]
+  }
+}
+
 resource "azurerm_linux_virtual_machine" "machine" {
   count                 = var.machines
   name                  = "quorate-${count.index + 1}"
   resource_group_name   = azurerm_resource_group.quorate.name
   location              = azurerm_resource_group.quorate.location
-  zone                  = try(element(var.zones, count.index), null) # Starts again after the last zone.
+  zone                  = length(var.zones) > 0 ? azurerm_managed_disk.data[count.index].zone : null
   size                  = var.size
-  admin_username        = "quorate-admin"
+  admin_username        = local.ssh_user
   network_interface_ids = [azurerm_network_interface.machine[count.index].id]
   admin_ssh_key {
-    username   = "quorate-admin"
+    username   = local.ssh_user
     public_key = var.ssh_key
   }
   os_disk {
@@ -132,25 +151,22 @@ resource "azurerm_linux_virtual_machine" "machine" {
     sku       = "12-gen2"
     version   = "latest"
   }
-  custom_data = base64encode(templatefile("${path.module}/../cloud-init.tftpl", {
-    cluster        = join(",", local.addresses)
+  custom_data = base64encode(templatefile(local.cloud_init, merge(local.shared, {
     public_address = azurerm_public_ip.machine[count.index].ip_address
-    package_url    = var.package_url
-    certificates = {
-      for name in ["ca.pem", "cert.pem", "key.pem"] :
-      name => file("${var.certificates}/machine-${count.index + 1}/${name}")
-    }
-  }))
+    zone           = length(var.zones) > 0 ? "${var.location}-${azurerm_managed_disk.data[count.index].zone}" : ""
+    data_disk      = "/dev/disk/azure/scsi1/lun0"
+  })))
   lifecycle {
-    # A change, such as a renewed certificate, would replace all machines at once, and their data with them.
+    # A change, such as a new package, would replace all machines at once.
     ignore_changes = [admin_ssh_key, custom_data, zone]
   }
 }
 
-output "addresses" {
-  value = azurerm_public_ip.machine[*].ip_address
-}
-
-output "try" {
-  value = "quorate status --server ${join(",", azurerm_public_ip.machine[*].ip_address)} --tls ${var.certificates}/root"
+resource "azurerm_virtual_machine_data_disk_attachment" "data" {
+  count              = var.machines
+  managed_disk_id    = azurerm_managed_disk.data[count.index].id
+  virtual_machine_id = azurerm_linux_virtual_machine.machine[count.index].id
+  lun                = 0
+  # A write cache would lose acknowledged writes.
+  caching = "None"
 }

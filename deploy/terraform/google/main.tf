@@ -1,7 +1,7 @@
 # A Quorate cluster on Google Cloud. Only the machines and the address range `clients` can connect to it.
 #
 #   terraform init
-#   terraform apply -var project=PROJECT -var clients=203.0.113.0/24 -var package_url=URL \
+#   terraform apply -var project=PROJECT -var clients=203.0.113.0/24 -var package_url=URL -var package_sha256=SUM \
 #     -var ssh_key="$(cat ~/.ssh/id_ed25519.pub)"
 
 terraform {
@@ -31,7 +31,9 @@ provider "google" {
 }
 
 locals {
-  addresses = [for at in range(var.machines) : cidrhost("10.47.0.0/24", at + 10)]
+  ssh_user         = "quorate-admin"
+  public_addresses = google_compute_address.machine[*].address
+  addresses        = [for at in range(var.machines) : cidrhost("10.47.0.0/24", at + 10)]
 }
 
 resource "google_compute_network" "quorate" {
@@ -63,7 +65,7 @@ resource "google_compute_firewall" "clients" {
   target_tags   = ["quorate"]
   allow {
     protocol = "tcp"
-    ports    = ["22", "4747-4748"]
+    ports    = local.client_ports
   }
 }
 
@@ -73,10 +75,24 @@ resource "google_compute_address" "machine" {
   name  = "quorate-${count.index + 1}"
 }
 
+# It outlives its machine. Google Cloud encrypts all disks.
+resource "google_compute_disk" "data" {
+  count = var.machines
+  name  = "quorate-data-${count.index + 1}"
+  zone  = element(var.zones, count.index) # Starts again after the last zone.
+  type  = "pd-ssd"
+  size  = var.data_gb
+  lifecycle {
+    # To delete the data, remove this line first.
+    prevent_destroy = true
+    ignore_changes  = [zone]
+  }
+}
+
 resource "google_compute_instance" "machine" {
   count        = var.machines
   name         = "quorate-${count.index + 1}"
-  zone         = element(var.zones, count.index) # Starts again after the last zone.
+  zone         = google_compute_disk.data[count.index].zone
   machine_type = var.size
   tags         = ["quorate"]
   boot_disk {
@@ -87,6 +103,10 @@ resource "google_compute_instance" "machine" {
       type  = "pd-ssd"
     }
   }
+  attached_disk {
+    source      = google_compute_disk.data[count.index].id
+    device_name = "quorate-data"
+  }
   network_interface {
     subnetwork = google_compute_subnetwork.quorate.id
     network_ip = local.addresses[count.index]
@@ -95,27 +115,11 @@ resource "google_compute_instance" "machine" {
     }
   }
   metadata = {
-    ssh-keys = "admin:${var.ssh_key}"
-    user-data = templatefile("${path.module}/../cloud-init.tftpl", {
-      cluster        = join(",", local.addresses)
+    ssh-keys = "${local.ssh_user}:${var.ssh_key}"
+    user-data = templatefile(local.cloud_init, merge(local.shared, {
       public_address = google_compute_address.machine[count.index].address
-      package_url    = var.package_url
-      certificates = {
-        for name in ["ca.pem", "cert.pem", "key.pem"] :
-        name => file("${var.certificates}/machine-${count.index + 1}/${name}")
-      }
-    })
+      zone           = google_compute_disk.data[count.index].zone
+      data_disk      = "/dev/disk/by-id/google-quorate-data"
+    }))
   }
-  lifecycle {
-    # Another zone would replace the machine, and its data with it.
-    ignore_changes = [zone]
-  }
-}
-
-output "addresses" {
-  value = google_compute_address.machine[*].address
-}
-
-output "try" {
-  value = "quorate status --server ${join(",", google_compute_address.machine[*].address)} --tls ${var.certificates}/root"
 }

@@ -43,11 +43,24 @@ fn options() -> ReadOptions {
     ReadOptions::default().timeout(CLUSTER_TIMEOUT)
 }
 
+pub(super) fn parameters(uri: &Uri) -> Json {
+    form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes()).collect()
+}
+
 /// Returns a decoded query parameter.
 fn parameter(uri: &Uri, name: &str) -> Key {
-    let query = uri.query().unwrap_or_default();
-    let fields: Json = form_urlencoded::parse(query.as_bytes()).collect();
-    take_bytes(&fields, name).unwrap_or_default().into()
+    take_bytes(&parameters(uri), name).unwrap_or_default().into()
+}
+
+/// Names the field that should be base64 and is not, if there is one.
+pub(super) fn invalid_base64(fields: &Json) -> Option<String> {
+    let is_invalid = |name: &&str| {
+        !fields[format!("{name}_base64")].is_null() && take_bytes(fields, name).is_none()
+    };
+    let name = ["key", "prefix", "value"].into_iter().find(is_invalid)?;
+    Some(format!(
+        "the {name} is not valid base64: {name}_base64 takes the standard alphabet, padded with ="
+    ))
 }
 
 #[cfg(test)]

@@ -214,6 +214,9 @@ impl HttpState {
                 return self.edit(&client, &who, request).await;
             }
             _ => {
+                if let Some(why) = api::invalid_base64(&api::parameters(request.uri())) {
+                    return Ok(status(StatusCode::BAD_REQUEST, why));
+                }
                 let _turn = self.readers.acquire().await;
                 api::read(&client, request.uri()).await?
             }
@@ -248,7 +251,11 @@ impl HttpState {
         let Ok(Ok(body)) = timeout(IDLE_TIMEOUT, body).await else {
             return refuse(StatusCode::BAD_REQUEST, "the edit is too long, or did not arrive");
         };
-        let Some(edit) = Edit::parse(&body.to_bytes()) else {
+        let fields = serde_json::from_slice(&body.to_bytes()).unwrap_or_default();
+        if let Some(why) = api::invalid_base64(&fields) {
+            return refuse(StatusCode::BAD_REQUEST, &why);
+        }
+        let Some(edit) = Edit::parse(&fields) else {
             return refuse(StatusCode::BAD_REQUEST, "an edit needs a key, a value and a revision");
         };
         match edit.apply(client).await? {

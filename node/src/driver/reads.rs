@@ -11,7 +11,7 @@ use std::mem;
 use quorate_coordinator::event::Query;
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_protocol::rpc::kv::{KvResponse, Level, Read, ReadReply, Refused};
+use quorate_protocol::rpc::kv::{Agreement, KvResponse, Level, Read, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Confirmed, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::time::Moment;
 use quorate_store::{Action, Shares, Store};
@@ -112,12 +112,12 @@ impl Driver {
                     Err(denial) => self.refuse_read(waiting.call, denial.into()),
                 }
             }
-            Some(_) => self.answer_read(&waiting),
+            Some(_) => self.answer_read(&waiting, Agreement::default()),
         }
     }
 
     /// Answers from our own state, as it is.
-    fn answer_read(&mut self, waiting: &WaitingRead) {
+    fn answer_read(&mut self, waiting: &WaitingRead, agreement: Agreement) {
         let WaitingRead { call, who, read, .. } = waiting;
         let Some(store) = &self.store else { return self.refuse_read(*call, Refused::Damaged) };
         let reply = match self.reads.shares.read(store, who, &read.txn, self.now) {
@@ -125,7 +125,8 @@ impl Driver {
                 let age =
                     if read.level == Level::Weak { self.node.staleness(self.now) } else { None };
                 let heard_ms_ago = age.map(|age| age.0);
-                ReadReply::Served { answer, applied: store.applied(), by: self.me(), heard_ms_ago }
+                let (applied, by) = (store.applied(), self.me());
+                ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }
             }
             Err(refused) => ReadReply::Refused(refused),
         };
@@ -195,7 +196,7 @@ impl Driver {
                 None => self.reads.nearby.extend(waiting),
                 Some(ours) if ours == confirmed.fingerprint => {
                     for read in &waiting {
-                        self.answer_read(read);
+                        self.answer_read(read, confirmed.agreement.clone());
                     }
                 }
                 // Our state differs. The next round of the coordinator notices that, and has it replaced.
@@ -209,7 +210,7 @@ impl Driver {
         let revision = self.store.as_ref().map_or(Revision(u64::MAX), Store::revision);
         let is_due = |waiting: &mut WaitingRead| waiting.read.at_least <= revision;
         for waiting in self.reads.weak.extract_if(.., is_due).collect::<Vec<_>>() {
-            self.answer_read(&waiting);
+            self.answer_read(&waiting, Agreement::default());
         }
         self.answer_confirmed();
         self.ask_coordinator();

@@ -53,7 +53,8 @@ fn driver() -> Driver {
 #[test]
 fn a_confirmation_is_dropped_with_its_last_read() {
     let mut driver = driver();
-    let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint: Fingerprint::default() };
+    let (fingerprint, agreement) = (Fingerprint::default(), Default::default());
+    let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint, agreement };
     let (who, read) = (Principal::Machine, Read::majority(Txn::get("a")));
     let waiting = reads::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
     driver.reads.confirmed.push((confirmed, vec![waiting]));

@@ -14,7 +14,7 @@ use crate::rpc::registry::CoordinatorInfo;
 use crate::settings::REVOKED_MAX;
 use crate::since::Since;
 use crate::time::{Millis, Timestamp};
-use crate::view::{Directory, NODES_MAX, View};
+use crate::view::{Directory, Members, NODES_MAX, View};
 
 /// The calls that nodes answer for clients.
 ///
@@ -92,8 +92,23 @@ pub enum ReadReply {
         by: NodeId,
         /// For a weak read, how long ago the node last knew that it had everything committed.
         heard_ms_ago: Option<u64>,
+        /// Empty for a weak read.
+        #[serde(with = "Since::<15>")]
+        agreement: Agreement,
     },
     Refused(Refused),
+}
+
+/// The members that confirmed a read. A read does not wait for more than a majority, so slower members are in neither
+/// list.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Agreement {
+    /// The members that had the same fingerprint, the coordinator included.
+    pub agreed: Members,
+    /// The members that had another.
+    pub outvoted: Members,
+    /// How many members the view has.
+    pub members: u32,
 }
 
 /// A command with a token that stays the same through all retries.

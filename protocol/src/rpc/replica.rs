@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{Epoch, Fingerprint, Incarnation, NodeId};
 use crate::rpc::ReplicaRefused;
-use crate::rpc::kv::Refused;
+use crate::rpc::kv::{Agreement, Refused};
+use crate::since::Since;
 
 /// The calls that nodes answer for one another.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -115,10 +116,12 @@ impl Holds {
 }
 
 /// The state that a majority holds.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confirmed {
     pub applied: EntryId,
     pub fingerprint: Fingerprint,
+    #[serde(with = "Since::<15>")]
+    pub agreement: Agreement,
 }
 
 /// Asks for the entries after one. Answered only for the coordinator whose epoch was promised.

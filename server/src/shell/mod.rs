@@ -78,6 +78,8 @@ pub struct Config {
     pub node_cluster: Option<ClusterId>,
     /// Whether a node runs beside it, at the next port.
     pub has_node: bool,
+    /// The zone of the machine. It is only reported.
+    pub zone: Option<String>,
 }
 
 /// Why a server did not start, or stopped.
@@ -103,6 +105,7 @@ pub struct Server {
     state_file: StateFile,
     start: Start,
     known: KnownCluster,
+    zone: Option<String>,
 }
 
 impl Server {
@@ -139,7 +142,7 @@ impl Server {
         servers.sort();
         let Config { node_cluster, has_node, .. } = *config;
         let start = Start { record, address, servers, new, node_cluster, has_node };
-        Ok(Self { state_file, start, known })
+        Ok(Self { state_file, start, known, zone: config.zone.clone() })
     }
 
     /// The cluster it serves; none before there is one.
@@ -153,8 +156,8 @@ impl Server {
     /// # Errors
     /// When the state cannot be written, or the core finds that it was lost.
     pub async fn run(self, port: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Error> {
-        let Self { state_file, start, known } = self;
-        run(start, known, move |record| state_file.save(record), port, stop).await
+        let Self { state_file, start, known, zone } = self;
+        run(start, known, zone, move |record| state_file.save(record), port, stop).await
     }
 }
 
@@ -162,6 +165,7 @@ impl Server {
 async fn run(
     start: Start,
     known: KnownCluster,
+    zone: Option<String>,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
     port: TcpListener,
     stop: impl Future<Output = ()>,
@@ -183,6 +187,7 @@ async fn run(
         nodes: NodeCalls { cluster: known.clone(), answers: answers.clone() },
         seat_links: SeatLinks { links: BTreeMap::new(), cluster: known.clone(), answers },
         known,
+        zone,
         logged: Logged::Follows,
         disk,
         stopped: None,
@@ -274,6 +279,7 @@ struct Shell {
     nodes: NodeCalls,
     seat_links: SeatLinks,
     known: KnownCluster,
+    zone: Option<String>,
     disk: Disk,
     stopped: Option<StopReason>,
     /// The span of the election that is under way.
@@ -403,12 +409,15 @@ impl Shell {
                 }
                 self.disk.write(ticket, record);
             }
-            Effect::Reply(call, answer) => {
+            Effect::Reply(call, mut answer) => {
                 let Some(waiting) = self.calls.remove(&call) else { return };
                 // A deposed leader may have written the command, and its successor may run it. So it must not say that
                 // nothing was done. Without an answer, the caller knows that the outcome is unknown.
                 if waiting.is_command_at_leader && answer.is_not_leading() {
                     return;
+                }
+                if let (RegistryResponse::Status(status), Some(zone)) = (&mut *answer, &self.zone) {
+                    status.zones = vec![(status.address.clone(), zone.clone())];
                 }
                 let state = self.seat.core().map(Core::state);
                 waiting.send(*answer, state.map(|state| &state.directory));

@@ -20,6 +20,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         tls: None,
         node_cluster: None,
         has_node: false,
+        zone: None,
     };
     (Server::open(&config).unwrap(), port, address)
 }
@@ -30,7 +31,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
     let (Server { start, known, .. }, port, _) = open(dir.path()).await;
     // It writes as soon as it takes the lead.
     let running =
-        run(start, known, |_| panic!("the disk thread dies"), port, std::future::pending());
+        run(start, known, None, |_| panic!("the disk thread dies"), port, std::future::pending());
     let error = tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap_err();
     assert!(matches!(error, Error::DiskThread), "{error}");
 }

@@ -120,6 +120,12 @@ fn an_edit_needs_the_dashboards_own_page_the_revision_and_the_right() {
     assert_eq!(edit(AS_JSON, "app/a", 7), "409");
     assert_eq!(edit(AS_JSON, "app/a", 0), "200");
     assert_eq!(edit(AS_JSON, "app/a", 0), "409");
+    for answer in [
+        request(&http, "GET /api/key?key_base64=!", "", ""),
+        request(&http, "POST /api/key", AS_JSON, r#"{"key_base64":"!","value":"","revision":0}"#),
+    ] {
+        assert!(answer.contains(" 400 ") && answer.contains("key is not valid base64"), "{answer}");
+    }
 
     let call = |args: &[&str]| {
         let mut command = quorate(cluster.dir(), args);
@@ -324,6 +330,16 @@ fn the_dashboard_browses_and_edits_keys() {
     press(browser, "button", "Create");
     see(browser, ".leaf[aria-current]", "key");
     assert_eq!(run(&["read", "new/key"]).trim(), "fresh");
+
+    // A huge value makes few elements.
+    for (digit, count) in [("1", 7_000), ("2", 7_000), ("3", 60_000)] {
+        std::fs::write(cluster.dir().join("big"), format!("[{}]", vec![digit; count].join(",")))
+            .unwrap();
+        run(&["write", "huge", "@big"]);
+    }
+    press(browser, ".leaf", "huge");
+    see(browser, "#history", "more lines");
+    assert_eq!(browser.run("document.querySelectorAll('.pane *').length < 1000"), true);
 
     // An edit keeps the lease of the key.
     press(browser, ".leaf", "live");

@@ -52,7 +52,7 @@ fn conditions_lists_history_transactions_and_the_shell() {
     assert!(code == 1 && said.contains("--prefix a/"), "{said}");
     // A list says from which revision on to watch.
     let (_, _, said) = run(&cluster, &["list", "a/", "-v"]);
-    let revision = said.split("revision ").nth(1).unwrap().split(',').next().unwrap();
+    let revision = said.split("revision ").nth(1).unwrap().lines().next().unwrap();
     assert_eq!(run_ok(dir, &["delete", "--prefix", "a/"]), "3\n");
     let watch = ["watch", "--prefix", "a/", "--after", revision, "--limit", "1"];
     let deleted: Vec<_> =
@@ -275,8 +275,9 @@ fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
 fn a_leader_that_is_killed_takes_its_command_along() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
-    let command = "echo $$ > part; mv part pid; exec sleep 60";
-    let args = ["elect", "eu/chief", "--ttl", "5s", "--value", "me", "--", "sh", "-c", command];
+    let command = "echo $$ > part; mv part pid; exec sleep 600";
+    // A short lease would run out on a busy machine, and that ends the command too.
+    let args = ["elect", "eu/chief", "--ttl", "1h", "--value", "me", "--", "sh", "-c", command];
     let mut leader = quorate(dir, &args).spawn().unwrap();
     wait_until("the command runs", || dir.join("pid").exists());
     let listed = json(&cluster, &["elect", "--list"]);
@@ -285,12 +286,9 @@ fn a_leader_that_is_killed_takes_its_command_along() {
     assert_eq!(run_ok(dir, &["elect", "--list", "eu"]), "", "another election");
     leader.kill().unwrap();
     leader.wait().unwrap();
-    // The next leader sees no process, or one that has ended.
     let pid = std::fs::read_to_string(dir.join("pid")).unwrap();
-    let state = format!("cut -d ' ' -f 3 /proc/{}/stat || true", pid.trim());
-    let next = ["elect", "eu/chief", "--wait", "60s", "--", "sh", "-c", &state];
-    let state = run_ok(dir, &next);
-    assert!(["", "Z\n"].contains(&state.as_str()), "{state}");
+    let pid = pid.trim().parse().unwrap();
+    wait_until("the command has ended", || !crate::common::is_alive(pid));
 }
 
 #[test]
@@ -325,8 +323,9 @@ fn a_registered_key_exists_while_its_command_runs() {
 fn a_backup_is_verified_and_restored() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
-    let lines: String = (0..700).map(|n| format!("write k{n:03} v{n}\n")).collect();
-    assert!(run_script(dir, &["run", "-"], lines).status.success());
+    let line = |n| format!("{{\"key\":\"k{n:03}\",\"value\":\"v{n}\"}}\n");
+    std::fs::write(dir.join("lines"), (0..700).map(line).collect::<String>()).unwrap();
+    run_ok(dir, &["import", "lines"]);
     std::fs::write(dir.join("bytes"), b"\xff\x00\n").unwrap();
     run_ok(dir, &["write", "bytes", "@bytes"]);
     run_ok(dir, &["write", "bytes", "@bytes", "--if-value", "@bytes"]);
@@ -437,7 +436,7 @@ fn changes_have_a_time_and_keys_are_read_as_of_one() {
 
     let revision = history[0]["revision"].to_string();
     for (at, value) in [(revision.as_str(), "on"), (times[1], "off")] {
-        run_ok(dir, &["backup", "old", "--at", at]);
+        run_ok(dir, &["backup", "old", "--at", at, "--force"]);
         run_ok(dir, &["delete", "--all"]);
         run_ok(dir, &["restore", "old"]);
         assert_eq!(run_ok(dir, &["list"]), format!("lamp\t{value}\n"));

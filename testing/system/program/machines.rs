@@ -242,3 +242,38 @@ fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     assert!(saved.status.success(), "{}", stderr(&saved));
     assert!(fleet.run_ok(&["verify", "weak"]).starts_with("complete: 1 keys"));
 }
+
+#[test]
+fn doctor_warns_if_one_zone_holds_a_majority_and_counts_a_witness() {
+    let mut fleet = Fleet::new(3);
+    fleet.start(0, 3, &["--zone", "east"]);
+    fleet.start(1, 3, &["--zone", "west"]);
+    fleet.start(2, 3, &["--zone", "east", "--witness"]);
+    // It asks the machines that it was not told of, too.
+    let doctor = ["doctor", "--server", &fleet.addresses[1], "--timeout", "1s"];
+    wait_until("doctor warns", || {
+        let found = stdout(&fleet.run(&doctor));
+        found.contains("!   zone east holds 2 of 3 seats") && !found.contains("the zone of")
+    });
+}
+
+#[test]
+fn a_machine_tells_systemd_its_address_and_that_it_is_ready_without_a_majority() {
+    let fleet = Fleet::new(3);
+    let path = fleet.dir().join("notify");
+    let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+    let (list, own) = (fleet.addresses.join(","), &fleet.addresses[0]);
+    let mut serve = fleet.command(&["serve", "--cluster", &list, "--listen", own]);
+    let mut child =
+        serve.env("NOTIFY_SOCKET", path).stderr(std::process::Stdio::null()).spawn().unwrap();
+    let receive = || {
+        let mut line = [0; 100];
+        let length = systemd.recv(&mut line).unwrap_or(0);
+        String::from_utf8_lossy(&line[..length]).into_owned()
+    };
+    let lines = [receive(), receive()];
+    child.kill().unwrap();
+    child.wait().unwrap();
+    assert_eq!(lines, [format!("STATUS=at {own}"), "READY=1".to_owned()]);
+}

@@ -6,6 +6,7 @@
 //! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
 //! * [`demo`]: the steps of `quorate demo`.
+//! * [`wrong_turns`]: common mistakes, and the hints for them.
 //! * [`tidy`]: rules about the source text.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
@@ -37,3 +38,4 @@ mod terminal;
 mod tidy;
 mod trace;
 mod up;
+mod wrong_turns;

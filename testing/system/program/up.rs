@@ -85,7 +85,12 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     std::fs::create_dir_all(&below).unwrap();
     assert_eq!(run_ok(&below, &["read", "k", "--raw"]), "two\nlines");
     let weak = quorate(dir, &["get", "k", "--level", "weak", "-v"]).output().unwrap();
-    assert!(stderr(&weak).contains("answered"), "{}", stderr(&weak));
+    assert!(stderr(&weak).contains("no other node was asked"), "{}", stderr(&weak));
+    for level in ["majority", "nearby"] {
+        let read = quorate(dir, &["read", "k", "--level", level, "-v"]).output().unwrap();
+        let has = |count| stderr(&read).contains(&format!(" agreed ({count} of 3 members)"));
+        assert!(has(2) || has(3), "{}", stderr(&read));
+    }
     let missing = quorate(dir, &["del", "nothing"]).output().unwrap();
     assert_eq!((missing.status.code(), stdout(&missing).as_str()), (Some(1), ""));
 
@@ -508,4 +513,14 @@ fn a_killed_node_restarts_with_its_id() {
     run_ok(dir, &["down"]);
     let left: Vec<_> = std::fs::read_dir(dir).unwrap().flatten().collect();
     assert!(left.is_empty(), "{left:?}");
+}
+
+#[test]
+fn a_cluster_with_access_control_starts_again_without_a_login() {
+    let cluster = Detached::start(&["--nodes", "1"]);
+    let mut add = quorate(cluster.dir(), &["user", "add", "root"]);
+    assert!(add.env("QUORATE_NEW_PASSWORD", "pw").output().unwrap().status.success());
+    let cluster = Detached::start_in(cluster.stop(), &[]);
+    let read = quorate(cluster.dir(), &["read", "k"]).output().unwrap();
+    assert!(stderr(&read).contains("--user"), "{}", stderr(&read));
 }

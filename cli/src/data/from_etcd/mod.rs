@@ -21,17 +21,13 @@ use quorate_protocol::time::Millis;
 use serde_json::json;
 
 use self::spool::{Spool, Spooled};
-use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, write_batch};
+use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, skip_past, write_batch};
 use crate::args::{self, Format};
 use crate::common::exit::Failure;
 use crate::common::output::{escaped, print_data, print_message, progress, progress_bar};
 use crate::common::password::ask_password;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
-
-/// How far the revisions here begin above etcd's, which may have gone on since it was read. A client that remembers one of
-/// etcd's is told that it is compacted, and reads again.
-const REVISION_GAP: u64 = 1_000_000_000;
 
 /// How many leases are looked up, or granted, at once.
 const LEASE_CALLS_MAX: usize = 64;
@@ -163,9 +159,7 @@ pub(crate) async fn import(
         )));
     }
     if !args.merge {
-        let revision = Revision(snapshot.revision.0.saturating_add(REVISION_GAP));
-        let options = ChangeOptions::default().timeout(args.common.request.timeout);
-        client.command(Command::SkipTo { revision }, options).await?;
+        skip_past(client, args, snapshot.revision).await?;
     }
     let written = write(client, args, &snapshot, limits_hold).await;
     progress("");

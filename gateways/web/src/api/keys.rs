@@ -134,14 +134,13 @@ pub(crate) enum Outcome {
 
 impl Edit {
     /// Parses `{"key", "revision", "value"}`, or `{"key", "revision", "delete": true}`.
-    pub(crate) fn parse(body: &[u8]) -> Option<Self> {
-        let fields: Json = serde_json::from_slice(body).ok()?;
+    pub(crate) fn parse(fields: &Json) -> Option<Self> {
         let value = match fields["delete"] == true {
             true => None,
-            false => Some(take_bytes(&fields, "value")?.into()),
+            false => Some(take_bytes(fields, "value")?.into()),
         };
         let seen = Revision(fields["revision"].as_u64()?);
-        Some(Self { key: take_bytes(&fields, "key")?.into(), value, seen })
+        Some(Self { key: take_bytes(fields, "key")?.into(), value, seen })
     }
 
     pub(crate) async fn apply(self, client: &Client) -> Result<Outcome, Error> {

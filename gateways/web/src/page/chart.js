@@ -16,6 +16,7 @@ export function chart(title, lines, format, least) {
   let points = [], pointer = null
   plot.onpointermove = event => { pointer = event.clientX - plot.getBoundingClientRect().left; draw() }
   plot.onpointerleave = () => { pointer = null; draw() }
+  new ResizeObserver(() => { if (points.length) draw() }).observe(plot)
 
   function draw() {
     if (points.length < 2) return fill(plot, h('p.empty', 'Measuring…'))

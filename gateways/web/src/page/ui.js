@@ -39,7 +39,7 @@ export const pill = (tone, text) => h('span.pill.' + tone, text)
 
 export const table = (heads, rows) => h('div.scroll', h('table',
   h('thead', h('tr', heads.map(head => h('th', head)))),
-  h('tbody', rows.map(cells => h('tr', cells.map(cell => h('td', cell)))))))
+  h('tbody', rows.map(cells => h('tr', cells.map((cell, at) => h('td', { 'data-label': heads[at] }, h('div', cell))))))))
 
 export function time(ms) {
   const date = new Date(ms), isToday = date.toDateString() === new Date().toDateString()

@@ -1,6 +1,6 @@
 // Shows values, and the differences between two.
 
-import { h } from './ui.js'
+import { count, h } from './ui.js'
 
 const TOKEN = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/g
 const CONTEXT_LINES = 2
@@ -8,6 +8,12 @@ const CONTEXT_LINES = 2
 const CELLS_MAX = 250_000
 // Deeper levels are not indented further, or a hostile value would take gigabytes.
 const INDENT_MAX = 20
+// Colours take an element for each token, so longer values go without.
+const COLOURED_CHARS_MAX = 20_000
+// Longer JSON is not indented: the browser lays out every line, and 128 KiB can make 60,000.
+const INDENTED_LINES_MAX = 5000
+// A history has up to 50 differences, each with an element for each line.
+const DIFF_LINES_MAX = 100
 
 export function isJson(text) {
   try {
@@ -40,7 +46,8 @@ function textOf(item) {
 
 export function value(item) {
   const text = textOf(item)
-  if (!isJson(item.value)) return h('pre.value', text || h('span.dim', '(empty)'))
+  if (item.value != null && text.split('\n').length > INDENTED_LINES_MAX) return h('pre.value', item.value)
+  if (text.length > COLOURED_CHARS_MAX || !isJson(item.value)) return h('pre.value', text || h('span.dim', '(empty)'))
   const element = h('pre.value')
   for (const [part, string, colon] of text.matchAll(/("(?:[^"\\]|\\.)*")(:)?|[\w.+-]+|[^"\w.+-]+/g)) {
     const kind = colon ? 'field' : string ? 'string' : /\w/.test(part) && 'literal'
@@ -54,21 +61,23 @@ export function differences(before, after) {
   const lines = compare(...[before, after].map(item => item ? textOf(item).split('\n') : []))
   if (lines.every(([kind]) => kind === 'same')) return h('p.dim', 'No visible difference.')
   const isNear = at => lines.slice(Math.max(0, at - CONTEXT_LINES), at + CONTEXT_LINES + 1).some(([kind]) => kind !== 'same')
-  return h('pre.diff', lines.map(([kind, line], at) =>
-    isNear(at) ? h('div.' + kind, line) : (at === 0 || isNear(at - 1)) && h('div.gap', '⋯')))
+  const rows = lines.map((row, at) => isNear(at) ? row : (at === 0 || isNear(at - 1)) && ['gap', '⋯']).filter(Boolean)
+  const hidden = rows.length - DIFF_LINES_MAX
+  return h('pre.diff', rows.slice(0, DIFF_LINES_MAX).map(([kind, line]) => h('div.' + kind, line)),
+    hidden > 0 && h('div.gap', `⋯ and ${count(hidden, 'more line')}`))
 }
 
 // Pairs of a kind and a line, by the longest common subsequence.
 function compare(before, after) {
   const head = [], tail = [], middle = []
-  while (before.length && before[0] === after[0]) {
-    head.push(['same', before.shift()])
-    after.shift()
-  }
+  while (head.length < before.length && before[head.length] === after[head.length]) head.push(['same', before[head.length]])
+  before = before.slice(head.length)
+  after = after.slice(head.length)
   while (before.length && before.at(-1) === after.at(-1)) {
-    tail.unshift(['same', before.pop()])
+    tail.push(['same', before.pop()])
     after.pop()
   }
+  tail.reverse()
   if (before.length * after.length > CELLS_MAX) {
     return [...head, ...before.map(line => ['removed', line]), ...after.map(line => ['added', line]), ...tail]
   }

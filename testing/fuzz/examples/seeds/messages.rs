@@ -168,7 +168,8 @@ pub(crate) fn requests(seeds: &Seeds) {
 fn kv_requests(seeds: &Seeds) {
     let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3) };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
-    let watch = Watch { range: Range::prefix(&Key::from("k")), after, previous: true, eager: false };
+    let watch =
+        Watch { range: Range::prefix(&Key::from("k")), after, previous: true, eager: false };
     let mut requests = vec![
         KvRequest::Read { read, user: Some(user()) },
         KvRequest::Watch { watch, user: None },
@@ -323,7 +324,11 @@ pub(crate) fn answers(seeds: &Seeds) {
                 promised: promise(),
             })),
             ReplicaResponse::Pull(Pulled::Entries { batch: batch(&[entry(4)]) }),
-            ReplicaResponse::Confirm(Ok(Confirmed { applied: entry_id(7), fingerprint })),
+            ReplicaResponse::Confirm(Ok(Confirmed {
+                applied: entry_id(7),
+                fingerprint,
+                agreement: Default::default(),
+            })),
         ],
     );
     let opened = CopyOpened { session: 4, snapshot: entry_id(7) };
@@ -371,6 +376,7 @@ fn kv_answers(seeds: &Seeds) {
         applied: entry_id(7),
         by: NodeId(1),
         heard_ms_ago: Some(20),
+        agreement: Default::default(),
     };
     let failed = Answer::Failed(CommandError::NoLease { lease: LeaseId(5) });
     let changed = KeyChange {
@@ -392,7 +398,11 @@ fn kv_answers(seeds: &Seeds) {
             KvResponse::Read(ReadReply::Refused(Refused::NoMajority { holders })),
             KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: outcome }),
             KvResponse::Change(ChangeReply::Applied { entry_id: entry_id(8), answer: failed }),
-            KvResponse::Watch(WatchReply::Changes { changes: vec![changed], up_to, access_changed: Revision(2) }),
+            KvResponse::Watch(WatchReply::Changes {
+                changes: vec![changed],
+                up_to,
+                access_changed: Revision(2),
+            }),
             KvResponse::KeepAlive(KeepAliveReply::Alive { ttl: Millis(10_000) }),
             KvResponse::Coordinator(coordinator_info()),
         ],

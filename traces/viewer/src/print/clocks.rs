@@ -15,21 +15,37 @@ pub(crate) type Counts = Vec<u32>;
 /// Memory: a clock for each process, and one for each message in flight.
 pub(crate) fn with_clocks(
     trace: &Trace,
+    each: impl FnMut(u32, &Counts) -> io::Result<()>,
+) -> io::Result<()> {
+    let process_of: Vec<_> = trace.events.iter().map(|event| event.process as usize).collect();
+    with_lane_clocks(trace, &process_of, trace.processes.len(), each)
+}
+
+/// Like [`with_clocks`], with an entry for each of `lanes` lanes. `lane_of` has the lane of each event. Two lanes of
+/// one process are ordered only by their messages.
+pub(crate) fn with_lane_clocks(
+    trace: &Trace,
+    lane_of: &[usize],
+    lanes: usize,
     mut each: impl FnMut(u32, &Counts) -> io::Result<()>,
 ) -> io::Result<()> {
+    let remote_causes = |index: u32| {
+        let lane = lane_of[index as usize];
+        trace.learned_of(index).filter(move |&cause| lane_of[cause as usize] != lane)
+    };
     // How many events still need the clock of each cause.
     let mut readers: HashMap<u32, u32> = HashMap::new();
     for &index in &trace.order {
-        for cause in remote_causes(trace, index) {
+        for cause in remote_causes(index) {
             *readers.entry(cause).or_default() += 1;
         }
     }
-    let mut clocks = vec![vec![0; trace.processes.len()]; trace.processes.len()];
+    let mut clocks = vec![vec![0; lanes]; lanes];
     let mut sent: HashMap<u32, Counts> = HashMap::new();
     for &index in &trace.order {
-        let process = trace.events[index as usize].process as usize;
-        for cause in remote_causes(trace, index) {
-            let (clock, known) = (&mut clocks[process], &sent[&cause]);
+        let lane = lane_of[index as usize];
+        for cause in remote_causes(index) {
+            let (clock, known) = (&mut clocks[lane], &sent[&cause]);
             clock.iter_mut().zip(known).for_each(|(mine, theirs)| *mine = (*mine).max(*theirs));
             let left = readers.get_mut(&cause).expect("all causes were counted");
             *left -= 1;
@@ -37,18 +53,11 @@ pub(crate) fn with_clocks(
                 sent.remove(&cause);
             }
         }
-        let first = trace.processes[process].events.start;
-        clocks[process][process] = index - first as u32 + 1;
-        each(index, &clocks[process])?;
+        clocks[lane][lane] += 1;
+        each(index, &clocks[lane])?;
         if readers.get(&index).is_some_and(|&left| left > 0) {
-            sent.insert(index, clocks[process].clone());
+            sent.insert(index, clocks[lane].clone());
         }
     }
     Ok(())
-}
-
-/// The direct causes of an event in other processes.
-fn remote_causes(trace: &Trace, index: u32) -> impl Iterator<Item = u32> + '_ {
-    let own = trace.events[index as usize].process;
-    trace.causes(index).filter(move |&cause| trace.events[cause as usize].process != own)
 }

@@ -206,8 +206,14 @@ impl Trace {
         let event = &self.events[index as usize];
         let first = self.processes[event.process as usize].events.start == index as usize;
         let own = (!first).then(|| index - 1);
+        own.into_iter().chain(self.learned_of(index))
+    }
+
+    /// The direct causes that reached an event through messages.
+    pub(crate) fn learned_of(&self, index: u32) -> impl Iterator<Item = u32> + '_ {
+        let from = self.events[index as usize].from;
         let inferred = self.inferred.get(&index).into_iter().flatten().copied();
-        own.into_iter().chain((event.from != NO_EVENT).then_some(event.from)).chain(inferred)
+        (from != NO_EVENT).then_some(from).into_iter().chain(inferred)
     }
 }
 

@@ -573,6 +573,7 @@ class Diagram {
       const text = this.label(i);
       if (this.laneHeight < 48 || x < (ends.get(p) ?? -Infinity)) continue;
       const wide = g.measureText(text).width;
+      if (x + wide > this.width) continue;
       g.fillStyle = colours.canvas;
       g.globalAlpha = 0.82;
       g.fillRect(x - 3, y - this.laneHeight * 0.44, wide + 6, 14);

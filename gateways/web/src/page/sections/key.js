@@ -34,7 +34,7 @@ export function keyPane(select) {
       if (!editing) view()
     } catch (error) {
       if (turn !== reads) return
-      failed = error.status !== 403
+      failed = error.status !== 400 && error.status !== 403
       fill(past, h('p.problem', sentence(error.message)))
     }
   }

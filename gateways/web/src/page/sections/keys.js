@@ -80,6 +80,7 @@ function open(root, parameters) {
   }
 
   if (parameters.has('key')) select({ key: parameters.get('key') })
+  else if (parameters.has('key_base64')) select({ key_base64: parameters.get('key_base64'), name: parameters.get('key_base64') + ' (base64)' })
   return async cluster => {
     // During an outage, keep what was last read.
     if (!cluster.serves && shownTree) return

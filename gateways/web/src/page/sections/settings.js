@@ -1,10 +1,11 @@
 // The settings in force.
 
-import { ask, card, fill, h, pill, table } from '../ui.js'
+import { ask, fill, h, pill, table } from '../ui.js'
 
 function open(root) {
   const list = h('div')
-  root.append(card('Settings', h('p.note', 'Change one with ', h('code', 'quorate settings set NAME VALUE'), '.'), list))
+  root.append(h('section.card', h('div.head', h('h2', 'Settings'),
+    h('span.dim', 'Change one with ', h('code', 'quorate settings set NAME VALUE'))), list))
   return async () => {
     const rows = (await ask('settings')).map(it => [
       h('code', it.name),

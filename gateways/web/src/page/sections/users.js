@@ -13,7 +13,8 @@ function open(root) {
       if (error.status === 403) denied = error
       throw error
     })
-    const rolesOf = user => user.name === 'root' ? 'may do everything' : user.roles.map(role => pill('info', role))
+    const rolesOf = user => user.name === 'root' ? 'may do everything'
+      : user.roles.length ? user.roles.map(role => pill('info', role)) : h('span.dim', 'none')
     fill(users, found.users.length
       ? table(['User', 'Logs in with', 'Roles'],
         found.users.map(user => [h('b', user.name), user.password ? 'password' : 'certificate', rolesOf(user)]))

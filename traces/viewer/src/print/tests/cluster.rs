@@ -72,6 +72,9 @@ fn a_server_is_told_from_the_node_in_its_process() {
     ] {
         assert!(text.contains(line), "no {line} in\n{text}");
     }
+    let log = super::shivized(&trace);
+    let follows_its_server = |it: &str| it.contains(" node-2.1 {") && it.contains("server-2.1");
+    assert!(log.contains(" server-2.1 {") && log.lines().any(follows_its_server), "{log}");
     assert_eq!(merged(&trace).0.matches(r#"{"name":"server"}"#).count(), 2);
     let page: Value = serde_json::from_str(&paged(&trace)).unwrap();
     let hosts: Vec<_> =

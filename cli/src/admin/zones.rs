@@ -1,0 +1,68 @@
+//! Whether a cluster survives the outage of a zone or of a provider, from `serve --zone`.
+
+use std::collections::BTreeMap;
+
+use quorate_client::Warning;
+use quorate_protocol::rpc::registry::ServerStatus;
+
+/// The zones and providers that the cluster cannot do without. A provider is the part of a zone before `/`.
+pub(super) fn warnings(server: &ServerStatus) -> Vec<Warning> {
+    let mut held = BTreeMap::new();
+    for zone in server.servers.iter().filter_map(|seat| zone_of(server, &seat.address)) {
+        *held.entry(("zone", zone)).or_insert(0) += 1;
+        if let Some((provider, _)) = zone.split_once('/') {
+            *held.entry(("provider", provider)).or_insert(0) += 1;
+        }
+    }
+    let seats = server.servers.len();
+    // Half of the seats is too many as well: the rest is not a majority. Fewer than three cannot be spread.
+    let needed = held.into_iter().filter(|(_, count)| seats >= 3 && count * 2 >= seats);
+    let warning = |((kind, name), count)| Warning {
+        what: format!(
+            "{kind} {name} holds {count} of {seats} seats: if it fails, the cluster stops serving"
+        ),
+        remedy: format!(
+            "spread the machines over three {kind}s with `quorate machine replace`; a witness is \
+             enough for the third"
+        ),
+    };
+    needed.map(warning).collect()
+}
+
+/// The seats whose zone is unknown.
+pub(super) fn unknown(server: &ServerStatus) -> Vec<String> {
+    let seats = server.servers.iter().map(|seat| &seat.address);
+    seats.filter(|address| zone_of(server, address).is_none()).cloned().collect()
+}
+
+fn zone_of<'a>(server: &'a ServerStatus, address: &str) -> Option<&'a str> {
+    server.zones.iter().find(|(at, _)| at == address).map(|(_, zone)| zone.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::rpc::registry::SeatStatus;
+
+    use super::*;
+
+    /// What is warned of, with one seat for each zone. `-` is a seat without a zone.
+    fn warned(zones: &str) -> Vec<String> {
+        let mut server = ServerStatus::default();
+        for (at, zone) in zones.split(' ').enumerate() {
+            server.servers.push(SeatStatus { address: at.to_string(), ..SeatStatus::default() });
+            server.zones.extend((zone != "-").then(|| (at.to_string(), zone.to_owned())));
+        }
+        let warnings = warnings(&server);
+        warnings.iter().map(|it| it.what.split(':').next().unwrap().to_owned()).collect()
+    }
+
+    #[test]
+    fn no_zone_or_provider_may_hold_half_of_the_seats() {
+        for zones in ["a", "a b c", "a a b b c", "- - a", "x/a y/a z/a"] {
+            assert_eq!(warned(zones), [""; 0], "{zones}");
+        }
+        assert_eq!(warned("a - a"), ["zone a holds 2 of 3 seats"]);
+        assert_eq!(warned("a a b c"), ["zone a holds 2 of 4 seats"]);
+        assert_eq!(warned("x/a x/b y/a"), ["provider x holds 2 of 3 seats"]);
+    }
+}

@@ -1,0 +1,87 @@
+//! Hints for a command that found nothing, because its key is a directory or has a wildcard.
+
+use std::time::Duration;
+
+use quorate_client::command::{Get, Operation, OperationResult, Range, Txn};
+use quorate_client::{Client, Level, ReadOptions};
+
+use crate::args::{Data, Format};
+use crate::common::exit::Code;
+use crate::common::output::{CommandOutput, print_message};
+
+/// A hint is not worth a longer wait.
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A command on one key, which may have been meant for all keys below it.
+pub(crate) struct DirectoryHint {
+    key: String,
+    level: Level,
+    /// The command for a whole directory, without its last word.
+    instead: &'static str,
+}
+
+impl DirectoryHint {
+    /// `None` for other commands, and for JSON: programs do not read hints.
+    pub(crate) fn of(command: &mut Data) -> Option<Self> {
+        if command.common().request.format() == Format::Json {
+            return None;
+        }
+        let level = command.consistency().map_or(Level::Majority, |it| it.level);
+        let (key, instead) = match command {
+            Data::Read(args) => (args.key.clone(), "list"),
+            Data::Delete(args) => (args.key.clone()?, "delete --prefix"),
+            Data::History(args) => (args.key.clone()?, "history --prefix"),
+            _ => return None,
+        };
+        Some(Self { key, level, instead })
+    }
+
+    /// Prints the hint if it applies. `reply` is `None` for `history`, which does not say whether it found the key.
+    pub(crate) async fn print(self, client: &Client, reply: Option<&CommandOutput>) {
+        let Self { key, level, instead } = self;
+        if reply.is_some_and(|reply| reply.code != Code::Missing) {
+            return;
+        }
+        let is_directory = key.ends_with('/');
+        let directory = if is_directory { key.clone() } else { format!("{key}/") };
+        let ranges = [Range::Key(key.as_str().into()), Range::prefix(&directory.as_str().into())];
+        let gets = ranges
+            .map(|range| Operation::Get(Get { limit: Some(1), keys_only: true, ..Get::of(range) }));
+        let options = ReadOptions::default().level(level).timeout(TIMEOUT);
+        let Ok(found) = client.query(Txn::of(gets), options).await else { return };
+        let [OperationResult::Get(own), OperationResult::Get(below)] = &found.result.results[..]
+        else {
+            return;
+        };
+        if !own.items.is_empty() {
+            return;
+        }
+        if is_directory || !below.items.is_empty() {
+            let directory = quoted(&directory);
+            print_message(&format!(
+                "for all keys below it, use `{instead} {directory}`; `ls {directory}` shows one level"
+            ));
+        } else {
+            print_wildcard(instead, &key);
+        }
+    }
+}
+
+/// If `name` has a `*`, says how to do without. `command` takes a prefix as its next word.
+pub(super) fn print_wildcard(command: &str, name: &str) {
+    if let Some((prefix, _)) = name.split_once('*') {
+        print_message(&format!(
+            "* is not a wildcard here; for all keys with a prefix, use `{command} {}`",
+            quoted(prefix)
+        ));
+    }
+}
+
+/// As one word for a shell.
+fn quoted(word: &str) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/-_.:".contains(letter);
+    match !word.is_empty() && word.chars().all(is_plain) {
+        true => word.to_owned(),
+        false => format!("'{}'", word.replace('\'', r"'\''")),
+    }
+}

@@ -1,0 +1,119 @@
+//! Common mistakes: nothing is lost, and the message says what to type instead.
+
+use std::path::Path;
+
+use serde_json::{Value as Json, json};
+
+use crate::common::{Detached, quorate, run_ok, run_script, runtime, stderr, stdout};
+
+fn cluster() -> Detached {
+    Detached::start(&["--temporary", "--nodes", "1"])
+}
+
+/// Checks the exit code and standard error. `line` is split at spaces.
+#[track_caller]
+fn ends(dir: &Path, line: &str, code: i32, hint: &str) {
+    let output = quorate(dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
+    let said = stderr(&output);
+    assert_eq!(output.status.code(), Some(code), "{line}: {said}");
+    assert!(said.contains(hint) && said.is_empty() == hint.is_empty(), "{line}: {said}");
+}
+
+#[test]
+fn a_directory_or_a_wildcard_in_place_of_a_key_gets_a_hint() {
+    let cluster = cluster();
+    let dir = cluster.dir();
+    run_ok(dir, &["write", "app/x", "1"]);
+    let table = [
+        ("read app", 1, "`list app/`"),
+        ("read app/*", 1, "`list app/`"),
+        ("delete app", 1, "`delete --prefix app/`"),
+        ("history app/", 0, "`history --prefix app/`"),
+        ("history app/x", 0, ""),
+        ("list app/*", 0, "not a wildcard"),
+        ("list nope", 0, ""),
+        ("ls nope", 1, "no such key or directory: nope"),
+        ("watch", 2, "--prefix"),
+        ("write x hello world", 2, "quotes"),
+    ];
+    for (line, code, hint) in table {
+        ends(dir, line, code, hint);
+    }
+    assert_eq!(stderr(&quorate(dir, &["read", "ap"]).output().unwrap()), "no such key: ap\n");
+    run_ok(dir, &["write", "app", "1", "--ttl", "1h30m"]);
+    assert_eq!(run_ok(dir, &["ls", "app"]), "app\napp/x\n");
+    assert_eq!(run_ok(dir, &["ls", "app/"]), "app/x\n");
+    assert!(run_ok(dir, &["ttl", "app"]).starts_with("1h"));
+}
+
+#[test]
+fn a_backup_overwrites_no_file_and_its_revisions_go_on() {
+    let (old, new) = (cluster(), cluster());
+    let dir = old.dir();
+    run_ok(dir, &["run", "W,k,1", "W,k,2", "W,k,3"]);
+    std::fs::write(dir.join("file"), "precious").unwrap();
+    ends(dir, "backup file", 2, "--force");
+    ends(dir, "export file", 2, "--force");
+    ends(dir, "backup . --force", 2, "not a regular file");
+    assert_eq!(std::fs::read_to_string(dir.join("file")).unwrap(), "precious");
+    run_ok(dir, &["backup", "file", "--force"]);
+    std::fs::write(dir.join("empty"), "").unwrap();
+    run_ok(dir, &["export", "empty"]);
+
+    let revision = |dir| {
+        let read: Json = serde_json::from_str(&run_ok(dir, &["read", "k", "--json"])).unwrap();
+        read["revision"].as_u64().unwrap()
+    };
+    let before = revision(dir);
+    run_ok(new.dir(), &["restore", dir.join("file").to_str().unwrap()]);
+    assert!(revision(new.dir()) > before + 1_000_000);
+    ends(new.dir(), &format!("watch k --limit 1 --after {before}"), 3, "revision");
+
+    // The cluster that the backup came from keeps its history.
+    run_ok(dir, &["delete", "k"]);
+    run_ok(dir, &["restore", "file"]);
+    assert_eq!(revision(dir), before + 2);
+}
+
+#[test]
+fn failed_commands_are_reported_and_the_shell_forgives() {
+    let cluster = cluster();
+    let dir = cluster.dir();
+    run_ok(dir, &["run", "W,k,1", "W,k,2"]);
+    let exec = "cat; [ $QUORATE_REVISION = 3 ] || exit 9";
+    let args = ["watch", "k", "--after", "1", "--limit", "2", "--exec", exec];
+    let output = quorate(dir, &args).output().unwrap();
+    assert_eq!((output.status.code(), stdout(&output).as_str()), (Some(9), "12"));
+
+    let output = run_script(dir, &["run", "-", "--json"], "lock job -- false\n");
+    let said: Json = serde_json::from_str(stderr(&output).lines().last().unwrap()).unwrap();
+    assert_eq!((&said["error"], &said["code"]), (&json!("command"), &json!(1)), "{said}");
+
+    let said = stdout(&run_script(dir, &["shell"], "quorate read k\ndoctor\n"));
+    assert!(said.starts_with("2\n") && said.contains("the same version"), "{said}");
+}
+
+#[test]
+fn contexts_users_and_roles_are_listed_truthfully() {
+    let cluster = cluster();
+    let dir = cluster.dir();
+    let address = runtime(dir).unwrap()["nodes"][0]["server"].as_str().unwrap().to_owned();
+    run_ok(dir, &["context", "add", "c", "--server", &address]);
+    run_ok(dir, &["context", "use", "c"]);
+    assert!(!run_ok(dir, &["context", "list"]).contains('*'));
+    ends(dir, "context list", 0, "--context c");
+    ends(dir, &format!("write k v --context c --server {address}"), 0, "");
+    ends(dir, "read k --context c --server 127.0.0.1:1", 2, "leave one out");
+
+    run_ok(dir, &["role", "allow", "r", "a/", "--read"]);
+    let mut add = quorate(dir, &["user", "add", "ada"]);
+    assert!(add.env("QUORATE_NEW_PASSWORD", "secret").output().unwrap().status.success());
+    run_ok(dir, &["user", "grant", "ada", "r"]);
+    let listed = |what| -> Vec<Json> {
+        let lines = run_ok(dir, &[what, "list", "--json"]);
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    };
+    assert_eq!(listed("user"), [json!({ "user": "ada", "login": "password", "roles": ["r"] })]);
+    let grant = json!({ "prefix": "a/", "read": true, "write": false });
+    assert!(listed("role").contains(&json!({ "role": "r", "grants": [grant] })));
+}
