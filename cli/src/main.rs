@@ -37,7 +37,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
 
-use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
+use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, ConnectArgs, Format, UpgradeCommand, invocation};
 use common::exit::{Code, Failure};
 use common::process::block_on;
@@ -118,6 +118,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         }
         Command::Role { command, operator } => {
             client(&operator.connect, users::role(command, &operator))
+        }
+        Command::Device { command, output, operator } => {
+            client(&operator.connect, devices::device(command, &operator, output.format()))
         }
         Command::Bench(args) => client(&args.connect.clone(), bench::bench(args)),
         Command::Trace(args) => trace::trace(&args),

@@ -194,6 +194,14 @@ fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
         ),
         false => format!("for etcd's clients: export ETCDCTL_ENDPOINTS={}", endpoints.join(",")),
     });
+    let ports = status.nodes.iter().filter_map(|node| node.status.as_ref().ok()?.mqtt_port);
+    let brokers: Vec<_> = ports.map(|port| format!("127.0.0.1:{port}")).collect();
+    print_message(&match brokers.is_empty() {
+        true => {
+            format!("no address for MQTT clients: perhaps port {} is taken", quorate_mqtt::PORT)
+        }
+        false => format!("for MQTT clients: {}", brokers.join(", ")),
+    });
     print_message(&describe_dashboards(cluster, status));
     if args.detach {
         let flag = data_flag(&args.data);

@@ -8,7 +8,7 @@
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
 //!
-//! Keys with a lease are left out: their owners write them again.
+//! A key with headers has the field `headers_base64`. Keys with a lease are left out: their owners write them again.
 
 use std::io::{self, BufRead};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
-use quorate_protocol::command::{Get, Item, Range};
+use quorate_protocol::command::{Get, Item, Put, Range};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
@@ -246,11 +246,11 @@ impl<R: BufRead> BackupReader<R> {
         Self { from, line: 0, checksum: 0, revision: None, keys: 0, setup: BackupSetup::default() }
     }
 
-    /// The next key with its value; `None` at the end of a complete backup.
+    /// The write that restores the next key; `None` at the end of a complete backup.
     ///
     /// # Errors
     /// When the backup is damaged, or ends too early.
-    pub fn next_key(&mut self) -> Result<Option<(Key, Value)>, BadBackup> {
+    pub fn next_key(&mut self) -> Result<Option<Put>, BadBackup> {
         let mut text = Vec::new();
         loop {
             text.clear();
@@ -288,9 +288,8 @@ impl<R: BufRead> BackupReader<R> {
                 continue;
             }
             self.keys += 1;
-            let key = take_bytes(&fields, "key").zip(take_bytes(&fields, "value"));
-            let (key, value) = key.ok_or_else(|| damaged("has no key or no value"))?;
-            return Ok(Some((key.into(), value.into())));
+            let put = put_from_json(&fields).ok_or_else(|| damaged("has no key or no value"))?;
+            return Ok(Some(put));
         }
     }
 
@@ -339,11 +338,24 @@ pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
     put_bytes(&mut fields, "key", item.key.as_bytes());
     if let Some(value) = value {
         put_bytes(&mut fields, "value", value.as_bytes());
+        if !item.headers.is_empty() {
+            fields["headers_base64"] = json!(BASE64.encode(item.headers.as_bytes()));
+        }
     }
     if item.lease != LeaseId::NONE {
         fields["lease"] = json!(item.lease.to_string());
     }
     fields
+}
+
+/// The write that restores what [`item_json`] has made, without a lease. `None` if the fields are invalid.
+#[must_use]
+pub fn put_from_json(fields: &Json) -> Option<Put> {
+    let put = Put::of(take_bytes(fields, "key")?.into(), take_bytes(fields, "value")?.into());
+    if fields["headers_base64"].is_null() {
+        return Some(put);
+    }
+    Some(Put { headers: take_bytes(fields, "headers")?.into(), ..put })
 }
 
 /// Sets a field to these bytes. If they are not UTF-8, the field is called `NAME_base64`.

@@ -206,6 +206,16 @@ impl Client {
         Ok(Changed { entry_id, revision: result.revision, found: true, by })
     }
 
+    /// Publishes an event. No key changes; those who watch `key` [with events](crate::Changes::with_events) get it.
+    pub async fn publish(
+        &self,
+        key: impl Into<Key>,
+        value: impl Into<Value>,
+    ) -> Result<Changed, Error> {
+        let Committed { entry_id, result, by } = self.txn(Txn::publish(key, value)).await?;
+        Ok(Changed { entry_id, revision: result.revision, found: true, by })
+    }
+
     /// Deletes a key. If there was none, [`Changed::found`] is `false`.
     pub async fn delete(&self, key: impl Into<Key>) -> Result<Changed, Error> {
         self.delete_with(key, ChangeOptions::default()).await

@@ -40,7 +40,7 @@
 //! The modules, in reading order:
 //!
 //! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
-//! * `read`, `watch`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
+//! * `read`, `watch`, `cursor`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
 //! * [`feed`]: the watches of a gateway.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
@@ -62,6 +62,7 @@ pub mod feed;
 mod lease;
 mod lock;
 mod transaction;
+mod cursor;
 mod backup;
 mod access;
 mod options;
@@ -79,8 +80,11 @@ mod calls;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
-pub use backup::{Backup, BackupReader, BackupSetup, BadBackup, item_json, put_bytes, take_bytes};
+pub use backup::{
+    Backup, BackupReader, BackupSetup, BadBackup, item_json, put_bytes, put_from_json, take_bytes,
+};
 pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
+pub use cursor::{CursorReader, Delivery};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
 pub use health::{Health, Warning};
 pub use lease::Lease;
@@ -92,13 +96,13 @@ pub use quorate_protocol::command;
 pub use quorate_protocol::entry::Token;
 pub use quorate_protocol::entry_id::EntryId;
 pub use quorate_protocol::ids::{LeaseId, Revision};
-pub use quorate_protocol::record::{Key, Value};
+pub use quorate_protocol::record::{Headers, Key, Value};
 pub use quorate_protocol::rpc::kv::{Agreement, Level, Refused};
 pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};
 pub use read::Listing;
 pub use results::{Changed, Committed, QueryResult, Reading};
 pub use transaction::Transaction;
-pub use watch::Changes;
+pub use watch::{Changes, Polled};
 
 /// The examples of the README are compiled.
 #[cfg(doctest)]

@@ -175,7 +175,7 @@ impl Client {
     ) -> Result<Option<Broken>, Error> {
         let (queue, _) = self.lock_queue(name.as_bytes()).await?;
         let Some(holder) = queue.into_iter().next() else { return Ok(None) };
-        let touch = Put { key: holder.key.clone(), value: None, lease: None, previous: false };
+        let touch = Put::touch(holder.key.clone());
         let compares = vec![held_condition(holder.key.clone(), holder.created)];
         self.txn(Txn { compares, ..Txn::of([Operation::Put(touch)]) }).await?;
         let lease = self.leases(Some(holder.lease), DEFAULT_TIMEOUT).await?.pop();

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
-    Answer, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
+    Answer, CursorInfo, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
 };
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::{Level, Read, ReadReply};
+use quorate_protocol::rpc::kv::{Level, Principals, Read, ReadReply, RightsReply};
 use quorate_protocol::time::Timestamp;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
@@ -72,6 +73,23 @@ impl Client {
         let context = until(Instant::now() + options.timeout);
         let found = self.route(options.level).client().revision_at(context, time).await?;
         found.map_err(Error::Refused)?.map_err(Error::Failed)
+    }
+
+    /// The cursors that this client may change, as one node has them. They may be a moment old.
+    pub async fn cursors(&self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
+        let node = self.route(Level::Weak).client();
+        let found = node.cursors(until(Instant::now() + timeout), self.acts_for()).await?;
+        Ok(found.map_err(Error::Refused)?.0)
+    }
+
+    /// For a gateway: what some users may do, by the state of its node.
+    pub async fn rights(
+        &self,
+        of: Vec<Principal>,
+        timeout: Duration,
+    ) -> Result<RightsReply, Error> {
+        let node = self.route(Level::Weak).client();
+        node.rights(until(Instant::now() + timeout), Principals(of)).await?.map_err(Error::Refused)
     }
 
     fn route(&self, level: Level) -> Route<'_> {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::command::{
-    Compare, Delete, Get, Item, Operation, Put, Range, Relation, Target, Txn,
+    Compare, Delete, Get, Item, Operation, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
@@ -36,6 +36,8 @@ struct ReadWriteSet {
     ranges: Vec<(Range, Revision)>,
     /// The buffered writes; `None` deletes the key.
     written: BTreeMap<Key, Option<(Value, LeaseId)>>,
+    /// The buffered events, in order.
+    published: Vec<Publish>,
 }
 
 impl Client {
@@ -68,17 +70,31 @@ impl Client {
         E: From<Error>,
         Running: Future<Output = Result<T, E>>,
     {
+        Ok(self.transaction_and(&[], run).await??)
+    }
+
+    /// The same, with more operations at the end. The outer error is that of the code, the inner one that of the commit.
+    pub(crate) async fn transaction_and<T, E, Running>(
+        &self,
+        more: &[Operation],
+        run: impl Fn(Transaction) -> Running,
+    ) -> Result<Result<T, Error>, E>
+    where
+        Running: Future<Output = Result<T, E>>,
+    {
         let deadline = Instant::now() + DEFAULT_TIMEOUT;
         let mut backoff = Backoff::new();
         loop {
             let transaction = Transaction { client: self.clone(), recorded: Arc::default() };
             let result = run(transaction.clone()).await?;
-            if transaction.commit().await? {
-                return Ok(result);
+            match transaction.commit(more).await {
+                Ok(true) => return Ok(Ok(result)),
+                Ok(false) => {}
+                Err(error) => return Ok(Err(error)),
             }
             if Instant::now() >= deadline {
                 let why = "others changed what the transaction had read, each time".to_owned();
-                return Err(Error::Unavailable { why }.into());
+                return Ok(Err(Error::Unavailable { why }));
             }
             sleep(backoff.wait()).await;
         }
@@ -143,9 +159,15 @@ impl Transaction {
         self.recorded().written.insert(key.into(), None);
     }
 
+    /// Publishes an event when the transaction commits. Events come after the writes, in the order of these calls.
+    pub fn publish(&self, key: impl Into<Key>, value: impl Into<Value>) {
+        self.recorded().published.push(Publish::of(key.into(), value.into()));
+    }
+
     /// Applies the writes if nothing that was read has changed. Returns whether it did.
-    async fn commit(&self) -> Result<bool, Error> {
-        let ReadWriteSet { read, ranges, written, .. } = std::mem::take(&mut *self.recorded());
+    async fn commit(&self, more: &[Operation]) -> Result<bool, Error> {
+        let ReadWriteSet { read, ranges, written, published, .. } =
+            std::mem::take(&mut *self.recorded());
         let keys = read.into_iter().map(|(key, modified)| Compare {
             range: Range::Key(key),
             relation: Relation::Equal,
@@ -163,9 +185,10 @@ impl Transaction {
             }
             None => Operation::Delete(Delete::of(Range::Key(key))),
         });
+        let events = published.into_iter().map(Operation::Publish);
         let txn = Txn {
             compares: keys.chain(ranges).collect(),
-            then: writes.collect(),
+            then: writes.chain(events).chain(more.iter().cloned()).collect(),
             otherwise: Vec::new(),
         };
         let succeeded = match (txn.is_read(), txn.compares.len()) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_protocol::command::TxnResult;
-use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition};
+use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition, WatchScope};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
@@ -29,15 +29,16 @@ pub struct Changes {
 }
 
 /// The answer to one poll: see [`WatchReply::Changes`].
-pub(crate) struct Polled {
-    pub(crate) changes: Vec<KeyChange>,
-    pub(crate) up_to: WatchPosition,
-    pub(crate) access_changed: Revision,
+#[derive(Clone, Debug)]
+pub struct Polled {
+    pub changes: Vec<KeyChange>,
+    pub up_to: WatchPosition,
+    pub access_changed: Revision,
 }
 
 impl Client {
-    /// One long poll. It gives each node `timeout` to answer.
-    pub(crate) async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
+    /// One long poll, for gateways. It gives each node `timeout` to answer. Others use [`Client::changes`].
+    pub async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
         let node = Route::AnyNode(self.finder(), timeout).client();
         match node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await? {
             WatchReply::Changes { changes, up_to, access_changed } => {
@@ -84,6 +85,7 @@ impl Client {
                 key,
                 item: Some(item.clone()),
                 previous: None,
+                is_event: false,
             }])?;
         }
         Ok(dropped)
@@ -98,7 +100,13 @@ impl Client {
         let after = WatchPosition { revision: after, changes: 0 };
         Changes {
             client: self.clone(),
-            watch: Watch { range, after, previous: false, eager: false },
+            watch: Watch {
+                range,
+                after,
+                previous: false,
+                eager: false,
+                scope: WatchScope::Changes,
+            },
         }
     }
 
@@ -141,6 +149,13 @@ impl Changes {
         self
     }
 
+    /// Also returns the events of the range: see [`KeyChange::is_event`].
+    #[must_use]
+    pub fn with_events(mut self) -> Self {
+        self.watch.scope = WatchScope::Events;
+        self
+    }
+
     /// The position up to which all changes were returned.
     #[must_use]
     pub fn position(&self) -> WatchPosition {
@@ -178,8 +193,13 @@ impl Changes {
         Ok(None)
     }
 
+    /// Goes on after this revision.
+    pub(crate) fn skip_to(&mut self, revision: Revision) {
+        self.watch.after = WatchPosition { revision, changes: 0 };
+    }
+
     /// Polls the nodes until one answers, perhaps without changes.
-    async fn poll(&mut self, mut timeout: Duration) -> Result<Vec<KeyChange>, Error> {
+    pub(crate) async fn poll(&mut self, mut timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         loop {
             match self.client.poll(self.watch.clone(), timeout).await {
                 Ok(Polled { changes, up_to, .. }) => {

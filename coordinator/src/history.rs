@@ -32,18 +32,23 @@ impl History {
             return None;
         }
         self.samples.push_back((now, store.revision()));
-        let room = replica.state_bytes_max.saturating_sub(store.live_bytes() as u64);
-        let bytes_max = match settings.history_bytes {
-            0 => replica.state_bytes_max / 4,
-            bytes => bytes,
-        };
-        let fitting = store.oldest_within(bytes_max.min(room));
+        let bytes_max =
+            settings.history_bytes_max(replica.state_bytes_max, store.live_bytes() as u64);
+        let fitting = store.oldest_within(bytes_max);
         // Changes since the last sample stay, however large they are, so that watchers have time to fetch them.
-        let mut revision = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
+        let for_size = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
         let is_old = |(at, _): &mut (Moment, Revision)| now >= *at + settings.history_keep_ms;
+        let mut revision = for_size;
         while let Some((_, sampled)) = self.samples.pop_front_if(is_old) {
             revision = revision.max(sampled);
         }
-        (revision > store.oldest()).then_some(Command::Compact { revision })
+        if revision <= store.oldest() {
+            return None;
+        }
+        let compactable = store.compactable();
+        if for_size > compactable.max(store.oldest()) {
+            return Some(Command::Shrink { revision: for_size });
+        }
+        (compactable > store.oldest()).then_some(Command::Compact { revision })
     }
 }

@@ -59,6 +59,11 @@ impl Leases {
         Some(lease.expires.since(now))
     }
 
+    /// When the next lease ends, unless it is renewed.
+    pub(super) fn next_expiry(&self) -> Option<Moment> {
+        self.by_expiry.first().map(|(expires, _)| *expires)
+    }
+
     /// The commands that end the leases whose time is up.
     pub(super) fn expired(&mut self, now: Moment) -> Vec<Command> {
         let mut commands = Vec::new();

@@ -476,6 +476,12 @@ impl Core {
         self.is_serving() && self.server_failures >= self.settings.reconnect_attempts
     }
 
+    /// When the next lease ends, unless it is renewed.
+    #[must_use]
+    pub fn next_expiry(&self) -> Option<Moment> {
+        self.leases.next_expiry().filter(|_| self.is_serving())
+    }
+
     fn learn_settings(&mut self, settings: Settings) {
         if settings.version > self.settings.version
             && let Ok(patterns) = Patterns::compile(&settings)

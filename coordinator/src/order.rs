@@ -7,14 +7,16 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use quorate_protocol::access::Author;
-use quorate_protocol::command::{Barrier, COMMAND_BYTES_MAX, Command, Footprint, Range, Txn};
+use quorate_protocol::command::{
+    Barrier, COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, Txn,
+};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::{Moment, Timestamp};
-use quorate_store::{Action, Shares};
+use quorate_store::{Action, Shares, Store};
 
 use super::Step;
 use super::effect::Effect;
@@ -203,9 +205,10 @@ fn check(
 ) -> Result<u64, Refused> {
     let command = &waiting.change.command;
     let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
-    store.authorize(&waiting.author.who, Action::Command(command))?;
+    store.authorize(&waiting.author.who, Action::of(&waiting.author, command))?;
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,
+        Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
         Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
         Command::RaiseRules { to } if *to > replica.rules_known => {
             let known = replica.rules_known;
@@ -220,7 +223,7 @@ fn check(
         return Err(invalid(format!("the transaction writes more than {max} MiB; split it")));
     }
     match replica.is_full() {
-        Some((bytes, max)) if command.grows() => {
+        Some((bytes, max)) if command.grows() || creates_cursor(command, store) => {
             Err(Refused::Full { bytes: bytes >> 20, max: max >> 20 })
         }
         _ => Ok(store.estimate(command)),
@@ -233,7 +236,32 @@ pub(super) fn check_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
     if let Some(why) = txn.flaw() {
         return Err(invalid(why));
     }
-    txn.footprints().try_for_each(|footprint| check_operation(&footprint, patterns))
+    for footprint in txn.footprints() {
+        // Only setting a cursor reads. An operator may remove one of these.
+        if footprint.reads && footprint.cursor.is_some_and(CursorName::is_reserved) {
+            return Err(invalid(
+                "cursors that begin with 'quorate.' are reserved; choose another name",
+            ));
+        }
+        check_operation(&footprint, patterns)?;
+    }
+    Ok(())
+}
+
+/// The same for the transaction of a layer. Limits and patterns do not apply to its own keys.
+fn check_layer_txn(txn: &Txn, patterns: &Patterns) -> Result<(), Refused> {
+    if let Some(why) = txn.flaw_in_layer() {
+        return Err(invalid(why));
+    }
+    let mut of_users = txn.footprints().filter(|footprint| !footprint.range.is_layer());
+    of_users.try_for_each(|footprint| check_operation(&footprint, patterns))
+}
+
+/// Whether a client's transaction may create a cursor.
+fn creates_cursor(command: &Command, store: &Store) -> bool {
+    let Command::Txn(txn) = command else { return false };
+    let is_new = |name| store.cursor(name).is_none();
+    txn.footprints().any(|footprint| footprint.reads && footprint.cursor.is_some_and(is_new))
 }
 
 fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(), Refused> {

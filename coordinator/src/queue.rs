@@ -234,7 +234,7 @@ impl Lane {
 
 /// How many conditions and operations of a command look at what keys hold.
 fn reads(command: &Command) -> u64 {
-    let Command::Txn(txn) = command else { return 0 };
+    let Some(txn) = command.txn() else { return 0 };
     let keeps_value = |it: &Footprint<'_>| it.grows && it.value.is_none();
     let operations = txn.footprints().filter(|it| it.reads || keeps_value(it)).count();
     (txn.all_compares().len() + operations) as u64

@@ -23,6 +23,8 @@
 //! damaged KEY                     flips a bit in our own state, which is noticed when the key is read
 //! write CALL KEY VALUE [lease=] [token=c1.1] [for=MS] [times=]  `times`: repeats the value
 //! delete CALL KEY, grant CALL LEASE MS, revoke CALL LEASE, raise CALL VERSION [token=] [for=]
+//! publish CALL KEY VALUE          `layer=` makes this or any other transaction that of a layer; `room=`: it needs room
+//! cursor CALL NAME LEASE [to=], remove-cursor CALL NAME
 //! clear CALL PREFIX               deletes a range
 //! scan CALL PREFIX [times=]       a change with so many conditions on a range
 //! compare CALL KEY [times=]       the same on one key
@@ -364,7 +366,9 @@ impl Runner {
             "by" => self.caller = args.take_as(requests::principal)?,
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
-            | "users" | "remove" => output = self.change(name, args)?,
+            | "users" | "remove" | "publish" | "cursor" | "remove-cursor" => {
+                output = self.change(name, args)?;
+            }
             "read" | "keep" | "confirm" => {
                 let (call, deadline) = self.request(args)?;
                 let query = requests::query(name, self.caller.clone(), args)?;

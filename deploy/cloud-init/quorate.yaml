@@ -9,6 +9,7 @@
 # These may be empty:
 #
 #   etcd             the address for etcd's clients, such as 0.0.0.0:2379
+#   mqtt             the address for MQTT clients, such as 0.0.0.0:8883
 #   public_address   the address of this machine for clients outside the machines' network
 #   zone             the zone of this machine
 #   data_disk        a disk for the data, by a stable name in /dev/disk/. It is formatted if it is blank
@@ -26,6 +27,7 @@ write_files:
       QUORATE_DATA=/var/lib/quorate
       QUORATE_HTTP=${http}
       QUORATE_ETCD=${etcd}
+      QUORATE_MQTT=${mqtt}
       QUORATE_ADVERTISE_CLIENTS=${public_address}
       QUORATE_ZONE=${zone}
   - path: /usr/local/sbin/quorate-first-boot

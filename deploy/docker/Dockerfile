@@ -10,7 +10,7 @@ COPY --from=build /source/target/dist/quorate /usr/local/bin/quorate
 USER quorate
 WORKDIR /data
 VOLUME /data
-EXPOSE 4747 4748 4780
+EXPOSE 4747 4748 4780 1883 8883
 ENV QUORATE_DATA=/data
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["quorate"]

@@ -77,3 +77,49 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} denies {{ $value | humanize }} requests per second."
           action: "Find the users: its log names them in the lines with quorate::audit."
+      - alert: QuorateCursorFarBehind
+        expr: max by (cursor) (quorate_cursor_history_bytes / ignoring(cursor) group_left quorate_history_bytes_max) > 0.5
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cursor {{ $labels.cursor }} holds back {{ $value | humanizePercentage }} of what the history may take."
+          action: "Start its reader, raise the setting history_bytes, or run `quorate cursor remove`. At 100% it loses changes."
+      - alert: QuorateCursorLostChanges
+        expr: max by (cursor) (quorate_cursor_lost) == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The cursor {{ $labels.cursor }} has lost changes."
+          action: "Start its reader, which is told what it lost. If there is none any more, run `quorate cursor remove`."
+      - alert: QuorateMqttLogFills
+        expr: max(quorate_mqtt_log_bytes / quorate_mqtt_log_bytes_max) > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The messages that wait for devices take {{ $value | humanizePercentage }} of their limit."
+          action: "`quorate device list` shows for whom they wait. Bring those devices back, or raise the setting mqtt_log_bytes."
+      - alert: QuorateMqttLogCut
+        expr: max(delta(quorate_mqtt_log_cut_total[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "Messages were lost while they waited for devices."
+          action: "`quorate device list` shows who may have lost some. Raise the setting mqtt_log_bytes or mqtt_log_keep."
+      - alert: QuorateMqttGap
+        expr: max(delta(quorate_mqtt_gaps_total[15m])) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "History was dropped before the router had read it, so devices may have lost messages."
+          action: "Keep a machine with --mqtt running, or raise the setting history_bytes."
+      - alert: QuorateMqttDrops
+        expr: sum by (reason) (rate(quorate_mqtt_dropped_total{reason!~"expired|unacknowledged"}[5m])) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The broker drops {{ $value | humanize }} messages per second: {{ $labels.reason }}."
+          action: "The log names the users of denied and invalid messages under quorate::audit. For full, make room in the store. For slow and too_large, look at the subscribers."
+      - alert: QuorateMqttNoRouter
+        expr: max(quorate_mqtt_router) == 0 or (max(quorate_cursor_held{cursor="quorate.mqtt"}) == 0)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No gateway is the router, so persistent sessions get no messages and no will is published."
+          action: "Start a machine with --mqtt, and look at its log. If MQTT is no longer used, run `quorate cursor remove quorate.mqtt`."

@@ -41,6 +41,12 @@ variable "etcd_port" {
   default     = null
 }
 
+variable "mqtt_port" {
+  description = "A port for MQTT with TLS, such as 8883, open to `clients`. By default there is none."
+  type        = number
+  default     = null
+}
+
 variable "http_port" {
   description = "A port for metrics and the dashboard, open to `clients`. By default they are at 127.0.0.1:4780."
   type        = number
@@ -53,7 +59,7 @@ variable "ssh_key" {
 }
 
 locals {
-  client_ports = compact([22, 4747, 4748, var.etcd_port, var.http_port])
+  client_ports = compact([22, 4747, 4748, var.etcd_port, var.mqtt_port, var.http_port])
   cloud_init   = "${path.module}/../../cloud-init/quorate.yaml"
   # The variables of that file that are the same on all machines.
   shared = {
@@ -62,6 +68,7 @@ locals {
     package_sha256 = var.package_sha256
     http           = var.http_port == null ? "127.0.0.1:4780" : "0.0.0.0:${var.http_port}"
     etcd           = var.etcd_port == null ? "" : "0.0.0.0:${var.etcd_port}"
+    mqtt           = var.mqtt_port == null ? "" : "0.0.0.0:${var.mqtt_port}"
   }
 }
 

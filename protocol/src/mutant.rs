@@ -92,6 +92,24 @@ mutants! {
     KeepOldLogins,
     /// The rights of a watch are checked only when it arrives.
     WatchWithoutRights,
+    /// An MQTT connection writes without the condition on its generation.
+    MqttWithoutGeneration,
+    /// An MQTT gateway sends PUBREL before it has stored the PUBREC.
+    MqttReleaseBeforeStoring,
+    /// An MQTT gateway does not store the id of a device's message of QoS 2.
+    MqttForgetReceived,
+    /// The sweeper deletes a message as soon as one session has passed it.
+    MqttSweepTooEarly,
+    /// The router publishes a will, or removes a session, without the condition on the session's record.
+    MqttSettleBlindly,
+    /// The router writes to the message log without the condition on its head.
+    MqttRouteBlindly,
+    /// An MQTT gateway sends retained messages without waiting for their place in the order.
+    MqttRetainedOutOfOrder,
+    /// An MQTT gateway keeps using the rights that it fetched first.
+    MqttKeepOldRights,
+    /// An MQTT gateway leaves the record of a CONNECT that it has given up.
+    MqttKeepOrphans,
 }
 
 thread_local! {

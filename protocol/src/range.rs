@@ -76,10 +76,27 @@ impl Range {
         }
     }
 
-    /// The range without the system keys at the end of the key space.
+    /// Whether it has only keys of layers.
+    #[must_use]
+    pub fn is_layer(&self) -> bool {
+        match self {
+            Self::Key(key) => key.is_layer(),
+            Self::Span(from, to) => from.is_layer() && to.as_ref().is_some_and(Key::is_layer),
+        }
+    }
+
+    /// Whether a key is in both.
+    #[must_use]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        let first = self.first().max(other.first());
+        self.contains(first) && other.contains(first)
+    }
+
+    /// The range without the system keys at the end of the key space. A range of a layer stays as it is.
     #[must_use]
     pub fn before_system(&self) -> Cow<'_, Self> {
         match self {
+            _ if self.is_layer() => Cow::Borrowed(self),
             Self::Span(from, to) if to.as_ref().is_none_or(Key::is_system) => {
                 Cow::Owned(Self::Span(from.clone(), Some(Key::system(&[]))))
             }

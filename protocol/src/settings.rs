@@ -141,6 +141,16 @@ settings! {
     /// Lets failed nodes be voted out down to one. The cluster then serves for longer, but a write may be on one
     /// disk only, and is lost with it.
     one_copy: bool = false, Switch();
+
+    /// What comes before an MQTT topic in its key. It counts only until the first device has connected;
+    /// `settings set` refuses it after that.
+    mqtt_prefix: String = "mqtt/".to_owned(), Text();
+
+    /// How much memory the MQTT messages may take that wait for devices. At the limit the oldest are lost.
+    mqtt_log_bytes: u64 = 64 * MIB, Size(MIB, 1 << 40);
+
+    /// How long an MQTT message waits for a device. Then it is lost.
+    mqtt_log_keep_ms: Millis = Millis(7 * 24 * HOUR), Time(SECOND, 3_650 * 24 * HOUR);
 }
 
 const SECOND: u64 = 1_000;
@@ -178,6 +188,16 @@ impl Settings {
             value_pattern: ALPHANUMERIC.to_owned(),
             ..Self::default()
         }
+    }
+
+    /// How large the history may be in a state with this limit, of which keys and leases take `live_bytes`.
+    #[must_use]
+    pub fn history_bytes_max(&self, state_bytes_max: u64, live_bytes: u64) -> u64 {
+        let bytes_max = match self.history_bytes {
+            0 => state_bytes_max / 4,
+            bytes => bytes,
+        };
+        bytes_max.min(state_bytes_max.saturating_sub(live_bytes))
     }
 
     /// Sets `name` to `value`, as typed, and raises the version. Setting the same value again changes nothing.

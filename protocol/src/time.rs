@@ -32,6 +32,14 @@ impl Moment {
     }
 }
 
+impl Timestamp {
+    /// The time since `earlier`; zero if that is later.
+    #[must_use]
+    pub fn since(self, earlier: Self) -> Millis {
+        Millis(self.0.saturating_sub(earlier.0))
+    }
+}
+
 impl Millis {
     /// `n` times this duration.
     #[must_use]

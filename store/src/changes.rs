@@ -1,13 +1,13 @@
 //! The history: the last changes, in order, each with the record before it and the one after it.
 //!
 //! Each change links to the previous change of the same key. So a read of a key at an earlier
-//! revision takes one step for each change of the key since then.
+//! revision takes one step for each change of the key since then. An event is kept like a change, but it is in no such chain.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use quorate_protocol::access::Name;
-use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition};
+use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition, WatchScope};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
@@ -44,6 +44,8 @@ pub struct Change {
     pub(crate) after: Option<Arc<Record>>,
     /// The previous change of this key. It may have been dropped.
     pub(crate) earlier: ChangeSeq,
+    /// The key has not changed: `after` is an event, and nothing links to it.
+    pub(crate) is_event: bool,
 }
 
 impl Change {
@@ -63,14 +65,22 @@ impl Change {
 
     /// About how many bytes it takes in a snapshot.
     pub(crate) fn saved_bytes(&self) -> usize {
-        self.bytes() + self.after.as_ref().map_or(0, |after| after.value.len())
+        self.bytes() + self.after.as_ref().map_or(0, |after| after.bytes())
     }
 
-    /// About how much memory it takes. `after` is counted elsewhere: it is live, or the `before` of the
-    /// next change.
+    /// About how much memory it takes. Except for an event, `after` is counted elsewhere: it is live, or the `before` of
+    /// the next change.
     pub(crate) fn bytes(&self) -> usize {
-        let before = self.before.as_ref().map_or(0, |before| before.value.len());
-        CHANGE_BYTES + self.key.len() + before
+        let own = if self.is_event { &self.after } else { &self.before };
+        CHANGE_BYTES + self.key.len() + own.as_ref().map_or(0, |record| record.bytes())
+    }
+
+    /// Whether a watch returns it.
+    fn is_watched(&self, range: &Range, scope: WatchScope) -> bool {
+        if self.key.is_system() {
+            return scope == WatchScope::Layers && self.key.is_layer();
+        }
+        range.contains(&self.key) && (!self.is_event || scope >= WatchScope::Events)
     }
 }
 
@@ -110,6 +120,7 @@ impl Changes {
             offsets.push_back(end);
             end += change.bytes() as u64;
             match change.after {
+                Some(_) if change.is_event => None,
                 Some(_) => deleted.remove(&change.key),
                 None => deleted.insert(change.key.clone(), ChangeSeq(seq)),
             };
@@ -162,7 +173,22 @@ impl Changes {
         } else if before.is_none() {
             self.deleted.remove(&key);
         }
-        let change = Change { revision, origin, key, before, after, earlier };
+        self.append(Change { revision, origin, key, before, after, earlier, is_event: false });
+    }
+
+    pub(crate) fn push_event(&mut self, origin: Origin, key: Key, event: Record) {
+        self.append(Change {
+            revision: event.modified,
+            origin,
+            key,
+            before: None,
+            after: Some(Arc::new(event)),
+            earlier: ChangeSeq::NONE,
+            is_event: true,
+        });
+    }
+
+    fn append(&mut self, change: Change) {
         self.offsets.push_back(self.end);
         self.end += change.bytes() as u64;
         self.kept.push_back(change);
@@ -175,6 +201,9 @@ impl Changes {
         }
         let change = self.kept.pop_back()?;
         self.end = self.offsets.pop_back().expect("each change has an offset");
+        if change.is_event {
+            return Some(change);
+        }
         let was_deleted = change.before.is_none() && self.get(change.earlier).is_some();
         match was_deleted {
             true => self.deleted.insert(change.key.clone(), change.earlier),
@@ -300,6 +329,12 @@ impl Changes {
         self.offsets.front().map_or(0, |first| self.end - first) as usize
     }
 
+    /// The size of the changes after a revision.
+    pub(crate) fn bytes_after(&self, revision: Revision) -> u64 {
+        let first = self.count_through(revision.max(self.oldest));
+        self.offsets.get(first).map_or(0, |offset| self.end - offset)
+    }
+
     /// The oldest revision after which the changes take at most `bytes_max`.
     pub(crate) fn oldest_within(&self, bytes_max: u64) -> Revision {
         let surplus = self.offsets.partition_point(|offset| self.end - offset > bytes_max);
@@ -315,21 +350,20 @@ impl Changes {
 
 impl Store {
     /// The changes of a range after a position, and the position that they reach. Stops after about
-    /// `bytes_max` bytes, but not before the first change. Leaves out system keys, and the changes of a command
-    /// that is not finished.
+    /// `bytes_max` bytes, but not before the first change. Leaves out the changes of a command that is not finished.
     ///
     /// # Errors
     /// The oldest revision that is kept, if the position is before it.
     pub fn changes_after(
         &self,
         from: WatchPosition,
-        range: &Range,
+        (range, scope): (&Range, WatchScope),
         bytes_max: usize,
     ) -> Result<(Vec<KeyChange>, WatchPosition), Revision> {
         if from.revision < self.oldest() {
             return Err(self.oldest());
         }
-        self.unfreed_changes_after(from, range, bytes_max)
+        self.unfreed_changes_after(from, (range, scope), bytes_max)
     }
 
     /// The keys that were changed after a revision, with system keys and repetitions. `None` if some of these changes are
@@ -344,7 +378,7 @@ impl Store {
     pub fn unfreed_changes_after(
         &self,
         from: WatchPosition,
-        range: &Range,
+        (range, scope): (&Range, WatchScope),
         bytes_max: usize,
     ) -> Result<(Vec<KeyChange>, WatchPosition), Revision> {
         let Changes { kept, oldest, freed, .. } = &self.changes;
@@ -370,7 +404,7 @@ impl Store {
             }
             self.spend(cost::NEXT_CHANGE);
             at.changes += 1;
-            if range.contains(&change.key) && !change.key.is_system() {
+            if change.is_watched(range, scope) {
                 let item = |record: &Option<Arc<Record>>| {
                     let record = record.as_ref()?;
                     self.check(&change.key, record);
@@ -386,6 +420,7 @@ impl Store {
                     key: change.key.clone(),
                     item,
                     previous,
+                    is_event: change.is_event,
                 });
             }
         }

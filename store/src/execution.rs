@@ -8,8 +8,10 @@ use std::mem;
 use std::sync::Arc;
 use std::vec;
 
+use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
-    Answer, CommandError, Delete, Item, Operation, OperationResult, Put, Range, Txn, TxnResult,
+    Answer, CommandError, Delete, Item, Operation, OperationResult, Publish, Put, Range, Txn,
+    TxnResult,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
@@ -28,6 +30,7 @@ pub(crate) struct Request {
     pub(crate) entry_id: EntryId,
     pub(crate) token: Option<Token>,
     pub(crate) origin: Origin,
+    pub(crate) who: Principal,
 }
 
 /// A transaction under way.
@@ -161,6 +164,23 @@ impl Execution {
                 self.deleting = Some(Deleting { range, with_previous, ..Deleting::default() });
                 Ok(None)
             }
+            Operation::Publish(Publish { key, value, headers }) => {
+                let origin = self.request.origin.clone();
+                let at = (store.revision.next(), store.changes.next_seq(), origin.time);
+                let event = Record::new(&key, (value, headers), LeaseId::NONE, None, at);
+                store.changes.push_event(origin, key, event);
+                Ok(Some(OperationResult::Publish))
+            }
+            Operation::SetCursor(set) => {
+                let Request { who, origin, .. } = &self.request;
+                store
+                    .set_cursor(*set, who, origin, self.first)
+                    .map(|at| Some(OperationResult::Cursor(at)))
+            }
+            Operation::RemoveCursor(name) => {
+                let removed = store.remove_cursor(name, &self.request.origin, self.first);
+                removed.map(|at| Some(OperationResult::Cursor(at)))
+            }
             Operation::Txn(txn) => {
                 let succeeded = self.nested.next().unwrap_or_default();
                 let outer = mem::replace(&mut self.level, Level::of(*txn, succeeded));
@@ -171,7 +191,7 @@ impl Execution {
     }
 
     fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, CommandError> {
-        let Put { key, value, lease, previous: with_previous } = put;
+        let Put { key, value, headers, lease, previous: with_previous } = put;
         let Store { records, changes, leases, revision, .. } = store;
         let (mut previous, mut written) = (None, None);
         let before = records.update(&key, |before| {
@@ -179,7 +199,10 @@ impl Execution {
                 return Err(CommandError::ChangedTwice { key: key.clone() });
             }
             let existing = || before.ok_or_else(|| CommandError::NoKey { key: key.clone() });
-            let value = value.map_or_else(|| Ok(existing()?.value.clone()), Ok)?;
+            let content = match value {
+                Some(value) => (value, headers),
+                None => existing().map(|old| (old.value.clone(), old.headers.clone()))?,
+            };
             let lease = lease.map_or_else(|| Ok(existing()?.lease), Ok)?;
             if lease != LeaseId::NONE && leases.get(lease).is_none() {
                 return Err(CommandError::NoLease { lease });
@@ -188,7 +211,7 @@ impl Execution {
                 self.budget.take_item(previous.insert(Box::new(before.item(&key, false))))?;
             }
             let at = (revision.next(), changes.next_seq(), self.request.origin.time);
-            let record = Record::new(&key, value, lease, before.map(Arc::as_ref), at);
+            let record = Record::new(&key, content, lease, before.map(Arc::as_ref), at);
             written = Some(Arc::new(record));
             Ok(written.clone())
         })?;

@@ -23,6 +23,9 @@
 //! nodes have the same history. Each frees the memory in its own time, so that its watchers can still fetch what was
 //! compacted a moment after it was written.
 //!
+//! An *event* is in the history only: it takes a revision, and changes no record. A *cursor* is a watcher's position, kept
+//! in the state. `Compact` stops at the oldest cursor; only `Shrink` goes beyond it.
+//!
 //! # Sessions
 //!
 //! A client may have to send a request twice, because the first answer was lost. The store must not
@@ -67,6 +70,7 @@
 //! * `read`: ranges and conditions, now and as of an earlier revision.
 //! * `execution`: runs one transaction, in slices.
 //! * `rights`, `users`: who may do what; changes of users and roles.
+//! * `cursors`: named watch positions.
 //! * `shares`: what each user costs a node, and who has to wait.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
 //!
@@ -82,6 +86,7 @@ mod read;
 mod execution;
 mod rights;
 mod users;
+mod cursors;
 mod shares;
 mod snapshot;
 mod load;
@@ -220,14 +225,14 @@ impl Store {
             return Some(result);
         }
         let origin = Origin { time, user: author.who.name().cloned() };
-        let request = Request { entry_id, token, origin };
+        let request = Request { entry_id, token, origin, who: author.who };
         let answer = match command {
             // An example for the tests of an upgrade: version 2 does not let transactions be empty.
             #[cfg(test)]
             Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
                 Answer::Failed(CommandError::TooLarge)
             }
-            Command::Txn(txn) => {
+            Command::Txn(txn) | Command::Layer { txn, .. } => {
                 return self.run_slice(cost_before, Execution::of_txn(self, request, txn));
             }
             Command::Revoke { lease, granted_at } => match self.leases.get(lease) {
@@ -237,10 +242,14 @@ impl Store {
                 _ => Answer::Failed(CommandError::NoLease { lease }),
             },
             Command::Grant { lease, ttl } => {
-                let (granted_at, owner) = (entry_id.index, self.owner(&author.who));
+                let (granted_at, owner) = (entry_id.index, self.owner(&request.who));
                 self.leases.grant(lease, Lease { granted_at, ttl, owner, keys: BTreeSet::new() })
             }
             Command::Compact { revision } => {
+                self.changes.compact(revision.min(self.compactable()));
+                Answer::Done
+            }
+            Command::Shrink { revision } => {
                 self.changes.compact(revision.min(self.revision));
                 Answer::Done
             }
@@ -271,7 +280,7 @@ impl Store {
     ) -> Option<ApplyResult> {
         let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
             true => Ok(()),
-            false => self.authorize(&author.who, Action::Command(command)),
+            false => self.authorize(&author.who, Action::of(author, command)),
         };
         if let Some(token) = token {
             // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
@@ -327,7 +336,7 @@ impl Store {
     }
 
     fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {
-        let Request { entry_id, token, origin: Origin { user, .. } } = request;
+        let Request { entry_id, token, origin: Origin { user, .. }, .. } = request;
         self.entry_cost += shares::sending_cost(&answer);
         self.count_work(user.as_ref(), self.entry_cost);
         let stored = Arc::new(StoredAnswer { entry_id, user, answer });
@@ -383,17 +392,20 @@ impl Store {
 
     /// Undoes the last change, unless it is older than `first`. Returns whether it did.
     fn undo_last(&mut self, first: ChangeSeq) -> bool {
-        let Some(Change { key, before, after, .. }) = self.changes.undo_last(first) else {
+        let Some(Change { key, before, after, is_event, .. }) = self.changes.undo_last(first)
+        else {
             return false;
         };
-        self.leases.attach(&key, after.as_deref(), before.as_deref());
-        self.records.set(&key, before);
+        if !is_event {
+            self.leases.attach(&key, after.as_deref(), before.as_deref());
+            self.records.set(&key, before);
+        }
         true
     }
 
     /// Marks the store as damaged if the record does not match its hash: memory can flip bits.
     fn check(&self, key: &Key, record: &Record) {
-        self.scan(cost::scan::RECORD + (key.len() + record.value.len()) as u64);
+        self.scan(cost::scan::RECORD + (key.len() + record.bytes()) as u64);
         if !record.matches_hash(key) {
             self.damaged.set(true);
         }

@@ -54,7 +54,7 @@ fn run(
         Operation::Get(get) => store.get(get, store.revision, budget).map(OperationResult::Get),
         Operation::Txn(nested) => run(store, nested, budget)
             .map(|(succeeded, results)| OperationResult::Txn { succeeded, results }),
-        Operation::Put(_) | Operation::Delete(_) => panic!("a read changes nothing"),
+        _ => panic!("a read changes nothing"),
     });
     Ok((succeeded, results.collect::<Result<_, _>>()?))
 }

@@ -2,7 +2,7 @@
 
 use quorate_protocol::command::Item;
 use quorate_protocol::ids::{LeaseId, Revision};
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed, xxh3_128_with_seed};
@@ -36,6 +36,7 @@ fn checksums(value: &[u8]) -> [u8; 16] {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub(crate) value: Value,
+    pub(crate) headers: Headers,
     pub(crate) created: Revision,
     pub(crate) modified: Revision,
     /// How many changes the key has had since it was created.
@@ -53,16 +54,22 @@ impl Record {
     /// The record that replaces `before`.
     pub(crate) fn new(
         key: &Key,
-        value: Value,
+        (value, headers): (Value, Headers),
         lease: LeaseId,
         before: Option<&Self>,
         (modified, seq, time): (Revision, ChangeSeq, Timestamp),
     ) -> Self {
         let created = before.map_or(modified, |before| before.created);
         let changes = before.map_or(0, |before| before.changes) + 1;
-        let mut record = Self { value, created, modified, changes, lease, time, seq, hash: [0; 2] };
+        let mut record =
+            Self { value, headers, created, modified, changes, lease, time, seq, hash: [0; 2] };
         record.hash = record.compute_hash(key);
         record
+    }
+
+    /// The size of its value and headers.
+    pub(crate) fn bytes(&self) -> usize {
+        self.value.len() + self.headers.len()
     }
 
     /// A copy in which one bit of the value has flipped, but not the hash.
@@ -81,7 +88,10 @@ impl Record {
         for (to, number) in numbers.chunks_exact_mut(8).zip(all) {
             to.copy_from_slice(&number.to_le_bytes());
         }
-        let seed = xxh3_64_with_seed(&numbers, xxh3_64(key.as_bytes()));
+        let mut seed = xxh3_64_with_seed(&numbers, xxh3_64(key.as_bytes()));
+        if !self.headers.is_empty() {
+            seed = xxh3_64_with_seed(self.headers.as_bytes(), seed);
+        }
         let value = self.value.as_bytes();
         let hash = match value.len() < LONG_BYTES {
             true => xxh3_128_with_seed(value, seed),
@@ -103,6 +113,7 @@ impl Record {
         Item {
             key: key.clone(),
             value: if keys_only { Value::default() } else { self.value.clone() },
+            headers: if keys_only { Headers::default() } else { self.headers.clone() },
             created: self.created,
             modified: self.modified,
             changes: self.changes,
@@ -121,14 +132,14 @@ mod tests {
     fn the_encoding_and_the_hash_never_change() {
         let record = Record::new(
             &"k".into(),
-            "v".into(),
+            ("v".into(), Headers::default()),
             LeaseId(5),
             None,
             (Revision(7), ChangeSeq(9), Timestamp(3)),
         );
         let hash: [u64; 2] = [0xde4b_49e0_a60d_4278, 0x1765_faaa_7aef_2cd0];
         let bytes =
-            [&[1, b'v', 7, 7, 1, 5, 3, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
+            [&[1, b'v', 0, 7, 7, 1, 5, 3, 9][..], &postcard::to_stdvec(&hash).unwrap()].concat();
         assert_eq!(postcard::to_stdvec(&record).unwrap(), bytes);
         assert_eq!(postcard::from_bytes(&bytes), Ok(record));
     }

@@ -94,7 +94,7 @@ impl Records {
 }
 
 fn bytes(key: &Key, record: &Record) -> usize {
-    key.len() + record.value.len() + RECORD_BYTES
+    key.len() + record.bytes() + RECORD_BYTES
 }
 
 /// Builds the whole tree from sorted records: faster than single inserts, and its nodes are full.

@@ -1,9 +1,10 @@
 //! Rights: the one function that decides who may do what, by the users and roles in the state.
 
 use quorate_protocol::access::{
-    Denial, Grant, Identity, Name, Principal, Proof, Role, SystemKey, USER_PLACEHOLDER, User,
+    Author, Denial, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
+    USER_PLACEHOLDER, User,
 };
-use quorate_protocol::command::{Command, Range, Txn};
+use quorate_protocol::command::{Command, CursorName, Range, Txn};
 use quorate_protocol::exact;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::mutant::{self, Mutant};
@@ -21,10 +22,25 @@ pub enum Action<'a> {
     Read(&'a Range),
     Txn(&'a Txn),
     Command(&'a Command),
+    /// The transaction of a layer, sent by a gateway. The keys of layers are the gateway's.
+    Layer(&'a Txn),
+    /// Move a cursor, or remove it.
+    UseCursor(&'a CursorName),
     /// Renew a lease, revoke it, or attach a key to it.
     UseLease(LeaseId),
     /// See what only an administrator may.
     Administer,
+}
+
+impl<'a> Action<'a> {
+    /// What the author of an entry wants to do.
+    #[must_use]
+    pub fn of(author: &Author, command: &'a Command) -> Self {
+        match command {
+            Command::Layer { txn, .. } if author.via_gateway => Self::Layer(txn),
+            _ => Self::Command(command),
+        }
+    }
 }
 
 impl Store {
@@ -33,9 +49,20 @@ impl Store {
     /// # Errors
     /// Why not.
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
+        let rights = self.rights(who)?;
+        let Some(name) = who.name().filter(|_| rights != Rights::All) else { return Ok(()) };
+        let user = LimitedUser { store: self, name, rights };
+        user.check(action).map_err(|what| Denial::NoRight { user: name.clone(), what })
+    }
+
+    /// The keys that `who` may read and write. A gateway that delivers one change to many users goes by this.
+    ///
+    /// # Errors
+    /// If the store does not let `who` in.
+    pub fn rights(&self, who: &Principal) -> Result<Rights, Denial> {
         let identity = match who {
-            Principal::Machine => return Ok(()),
-            Principal::Unknown if !self.access_is_on() => return Ok(()),
+            Principal::Machine => return Ok(Rights::All),
+            Principal::Unknown if !self.access_is_on() => return Ok(Rights::All),
             Principal::Unknown | Principal::Stranger => return Err(Denial::NoLogin),
             Principal::User(identity) => identity,
         };
@@ -47,18 +74,17 @@ impl Store {
             return Err(ended());
         }
         if !self.access_is_on() {
-            return Ok(());
+            return Ok(Rights::All);
         }
         if user.is_removed {
             return Err(ended());
         }
         if name.is_root() || user.roles.iter().any(Name::is_root) {
-            return Ok(());
+            return Ok(Rights::All);
         }
         let roles = user.roles.into_iter().filter_map(|it| self.system(&SystemKey::Role(it)));
         let grants = roles.flat_map(|role: Role| role.grants).map(|grant| expand(grant, name));
-        let rights = Rights { store: self, name, grants: grants.collect() };
-        rights.check(action).map_err(|what| Denial::NoRight { user: name.clone(), what })
+        Ok(Rights::Granted(grants.collect()))
     }
 
     /// Whether clients need a user and its rights.
@@ -117,18 +143,20 @@ fn with_name(key: &Key, name: &Name) -> Option<Key> {
 }
 
 /// The rights of a user who is no administrator. An error says what the user may not do.
-struct Rights<'a> {
+struct LimitedUser<'a> {
     store: &'a Store,
     name: &'a Name,
-    grants: Vec<Grant>,
+    rights: Rights,
 }
 
-impl Rights<'_> {
+impl LimitedUser<'_> {
     fn check(&self, action: Action<'_>) -> Result<(), String> {
         match action {
             Action::Inquire => Ok(()),
             Action::Read(range) => self.reads(range),
-            Action::Txn(txn) | Action::Command(Command::Txn(txn)) => self.txn(txn),
+            Action::Txn(txn) | Action::Command(Command::Txn(txn)) => self.txn(txn, |_| false),
+            Action::Layer(txn) => self.txn(txn, Range::is_layer),
+            Action::UseCursor(name) => self.cursor(name),
             Action::UseLease(lease) => self.lease(lease),
             Action::Command(Command::Grant { .. }) => self.writes_any(),
             Action::Command(Command::Revoke { lease, .. }) => self.lease(*lease),
@@ -137,11 +165,14 @@ impl Rights<'_> {
     }
 
     /// Checks both branches, so that the answer does not depend on keys.
-    fn txn(&self, txn: &Txn) -> Result<(), String> {
-        for compare in txn.all_compares() {
+    fn txn(&self, txn: &Txn, is_gateways: fn(&Range) -> bool) -> Result<(), String> {
+        for compare in txn.all_compares().into_iter().filter(|it| !is_gateways(&it.range)) {
             self.reads(&compare.range)?;
         }
-        for footprint in txn.footprints() {
+        for footprint in txn.footprints().filter(|it| !is_gateways(&it.range)) {
+            if let Some(name) = footprint.cursor {
+                self.cursor(name)?;
+            }
             if footprint.is_system {
                 self.check(Action::Administer)?;
             }
@@ -158,25 +189,26 @@ impl Rights<'_> {
         Ok(())
     }
 
-    /// The grants that each cover the whole range. None covers a system key.
-    fn covering(&self, range: &Range) -> impl Iterator<Item = &Grant> {
-        self.grants.iter().filter(|grant| grant.keys.covers(range) && !range.first().is_system())
-    }
-
     fn reads(&self, range: &Range) -> Result<(), String> {
-        let may = self.covering(range).any(|grant| grant.read);
-        if may { Ok(()) } else { Err(format!("read {range}")) }
+        if self.rights.may_read(range) { Ok(()) } else { Err(format!("read {range}")) }
     }
 
     fn writes(&self, range: &Range) -> Result<(), String> {
-        let may = self.covering(range).any(|grant| grant.write);
-        if may { Ok(()) } else { Err(format!("write {range}")) }
+        if self.rights.may_write(range) { Ok(()) } else { Err(format!("write {range}")) }
     }
 
     /// Leases take memory, and are of use only with keys.
     fn writes_any(&self) -> Result<(), String> {
-        let may = self.grants.iter().any(|grant| grant.write);
+        let may = self.rights.any(|grant| grant.write);
         if may { Ok(()) } else { Err("use leases without the right to write any key".to_owned()) }
+    }
+
+    fn cursor(&self, name: &CursorName) -> Result<(), String> {
+        let owner = self.store.cursor(name).and_then(|cursor| cursor.owner);
+        if name.is_reserved() || owner.is_some_and(|owner| owner != *self.name) {
+            return Err(format!("use the cursor {name} of another user"));
+        }
+        Ok(())
     }
 
     /// Looks at the owner only, never at the keys: there may be millions.

@@ -181,7 +181,7 @@ impl Store {
             Range::Span(..) => cost::UNKNOWN,
         };
         match command {
-            Command::Txn(txn) => {
+            Command::Txn(txn) | Command::Layer { txn, .. } => {
                 let compared = txn.all_compares().into_iter().map(|it| of_stored(&it.range));
                 let touched = txn.footprints().map(|it| {
                     let keeps_value = it.grows && it.value.is_none();

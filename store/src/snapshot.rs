@@ -285,7 +285,7 @@ impl Store {
                 continue;
             }
             self.check(key, record);
-            bytes += key.len() + record.value.len();
+            bytes += key.len() + record.bytes();
             let is_in_history = record.seq >= snapshot.head.first_change;
             let saved = match is_in_history {
                 true => SavedRecord::InHistory(record.seq),

@@ -3,24 +3,29 @@
 //! Each command of a script is one entry, unless it says otherwise.
 //!
 //! ```text
-//! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`; `times=` repeats it; `system/…` is a system key
+//! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`; `times=` repeats it; `system/…` is a system key,
+//!                                         and `layer/…` one of a layer; `headers=` has its headers
+//! publish KEY VALUE [times=] [headers=]
+//! cursor NAME KEYS LEASE [from=] [to=], remove-cursor NAME
 //! delete KEY | FROM.. | FROM..TO [prev=]
 //! get KEY | FROM.. | FROM..TO [at=REVISION] [limit=] [bytes=] [reverse=] [keys=] [count=] [system=]
 //! if KEY created|modified|changes|lease|value is|not|below|above WHAT     a condition of the next transaction
 //! then put …, else delete …               an operation of the next transaction; `then txn … end` nests
-//! commit                                  applies that transaction
-//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, barrier [incarnation=] [epoch=]
+//! commit [layer=]                         applies that transaction
+//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, shrink REVISION, barrier [incarnation=] [epoch=]
 //! access CHANGE… [more=]                  changes users and roles, see `access.rs`; `more`: together with the next
 //! raise VERSION                           raises the rules
 //! by WHO [gateway=]                       the author from now on, see `access.rs`; at first a machine
 //! time MS                                 the time of the entries from now on
 //! as CLIENT REQUEST [done=] [born=]       the token of the next entry
 //! read …                                  as `get`, without an entry
-//! changes AFTER [KEYS] [part=] [bytes=] [eager=]           what a watcher gets
+//! changes AFTER [KEYS] [part=] [bytes=] [eager=] [events=] [layers=]    what a watcher gets
 //! keep-for-watchers REVISION, free        frees no change after REVISION from now on; frees what a tick does
 //! may inquire | administer | watch KEYS | renew LEASE      whether the author has that right
 //! when KEY, revision-at MS                the time of a key's last change; the revision at a time
 //! leases USER, memory                     the leases of a user; what takes the memory
+//! cursors                                 all cursors, as a node lists them
+//! many-cursors PREFIX COUNT LEASE         creates COUNT cursors
 //! limits [sessions=] [bytes=]             begins again with a store that remembers less
 //! grants COUNT                            grants COUNT leases, from number 1,000 on
 //! fill COUNT                              writes COUNT keys, one entry each

@@ -12,7 +12,7 @@ use quorate_protocol::access::{
 use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
 use quorate_protocol::exact;
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
 use serde::de::DeserializeOwned;
 
@@ -44,6 +44,17 @@ impl Store {
         self.write_system(raised.into_iter().collect(), origin)
     }
 
+    /// Writes or deletes a system key, for the next revision.
+    pub(crate) fn set_system(&mut self, key: Key, value: Option<Value>, origin: &Origin) {
+        let before = self.records.get(&key).map(Arc::as_ref);
+        let at = (self.revision.next(), self.changes.next_seq(), origin.time);
+        let record =
+            |value| Record::new(&key, (value, Headers::default()), LeaseId::NONE, before, at);
+        let after = value.map(record).map(Arc::new);
+        let before = self.records.set(&key, after.clone());
+        self.note_change(key, before, after, origin);
+    }
+
     fn write_system(&mut self, writes: Writes, origin: &Origin) -> Answer {
         let first = self.changes.next_seq();
         for (key, value) in writes {
@@ -51,10 +62,7 @@ impl Store {
             if before.map(|record| &record.value) == value.as_ref() {
                 continue;
             }
-            let at = (self.revision.next(), self.changes.next_seq(), origin.time);
-            let after = value.map(|it| Arc::new(Record::new(&key, it, LeaseId::NONE, before, at)));
-            let before = self.records.set(&key, after.clone());
-            self.note_change(key, before, after, origin);
+            self.set_system(key, value, origin);
         }
         if self.changes.next_seq() > first {
             self.revision = self.revision.next();

@@ -39,7 +39,7 @@ fn a_kept_value_is_not_copied_by_a_put_or_by_loading() {
         let (mut store, mut loading) = (Store::new(), Loading::default());
         apply(&mut store, Txn::put("k", vec![7; VALUE_BYTES]));
         for _ in 0..100 {
-            let keep = Put { key: "k".into(), value: None, lease: None, previous: false };
+            let keep = Put::touch("k".into());
             apply(&mut store, Txn::of([Operation::Put(keep)]));
         }
         let snapshot = store.snapshot().expect("no entry is under way");

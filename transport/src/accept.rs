@@ -23,6 +23,7 @@ use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::service::Service;
+use crate::tls::Audience;
 use crate::tls::Socket;
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::DiskId;
@@ -115,7 +116,7 @@ impl Acceptor {
     ) -> Result<Accepted, AcceptError> {
         let cluster = &self.policy.cluster;
         let tls = cluster.credentials().tls.as_deref();
-        let (mut stream, peer) = secure(stream, address, tls).await?;
+        let (mut stream, peer) = secure(stream, address, tls, Audience::Programs).await?;
         let answering = self.answer_hello(&mut stream, address, peer);
         let (hello, slot, peer) = in_time(address, answering).await??;
         let rate_limit = (peer != Principal::Machine).then(|| RateLimit::new(cluster.clone()));

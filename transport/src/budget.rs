@@ -51,6 +51,18 @@ impl Held {
         self.budget.held.fetch_sub(std::mem::take(&mut self.amount), Relaxed);
     }
 
+    #[must_use]
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
+    /// Gives back what is more than this.
+    pub fn shrink_to(&mut self, amount: usize) {
+        let surplus = self.amount.saturating_sub(amount);
+        self.budget.held.fetch_sub(surplus, Relaxed);
+        self.amount -= surplus;
+    }
+
     /// Makes this part at least so large. `false` if the budget is used up.
     #[must_use]
     pub fn grow_to(&mut self, amount: usize) -> bool {

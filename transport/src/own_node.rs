@@ -13,7 +13,8 @@ use std::time::Duration;
 use postcard::ser_flavors::Size;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision};
-use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{DeviceCounts, KvRequest, KvResponse};
+use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
@@ -38,6 +39,7 @@ struct Shared {
     inbox: RwLock<Option<Inbox>>,
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
+    devices: RwLock<Option<DeviceCounts>>,
 }
 
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
@@ -59,6 +61,7 @@ pub struct Standing {
     /// The newest active view that it knows.
     pub view: Option<View>,
     pub nodes: Directory,
+    pub settings: Settings,
     /// Its state has been complete since it started, so it answers weak reads.
     pub has_caught_up: bool,
     /// It follows a coordinator that has a majority, and its state is recent.
@@ -74,6 +77,7 @@ impl OwnNode {
             inbox: RwLock::default(),
             standing: watch::Sender::default(),
             revision: AtomicU64::new(0),
+            devices: RwLock::default(),
         }))
     }
 
@@ -98,6 +102,17 @@ impl OwnNode {
     #[must_use]
     pub fn revision(&self) -> Revision {
         Revision(self.0.revision.load(Ordering::Relaxed))
+    }
+
+    /// What the MQTT gateway has last reported for the node's status.
+    #[must_use]
+    pub fn devices(&self) -> Option<DeviceCounts> {
+        *self.0.devices.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The MQTT gateway reports its state, or that it does not run.
+    pub fn set_devices(&self, counts: Option<DeviceCounts>) {
+        *self.0.devices.write().unwrap_or_else(PoisonError::into_inner) = counts;
     }
 
     fn inbox(&self) -> RwLockReadGuard<'_, Option<Inbox>> {

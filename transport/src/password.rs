@@ -3,6 +3,8 @@
 //! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which costs
 //! the client tens of milliseconds, and sends that key. The user's record has a hash of it. So checking a
 //! password is cheap for a node, whether it is right or wrong. A gateway gets the password itself, and has to do that work.
+//!
+//! A [generated](generate) password cannot be guessed, so it needs no Argon2. Thousands of devices can log in at once.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -22,6 +24,22 @@ pub const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
 const ARGON_KIB: u32 = 19 << 10;
 const ARGON_PASSES: u32 = 2;
 
+/// A generated password is this prefix, and so many hexadecimal digits.
+const GENERATED_PREFIX: &str = "qd-";
+const GENERATED_DIGITS: usize = 32;
+
+/// Makes a password of random bits.
+#[must_use]
+pub fn generate(random: u128) -> String {
+    format!("{GENERATED_PREFIX}{random:0GENERATED_DIGITS$x}")
+}
+
+fn is_generated(password: &str) -> bool {
+    password.strip_prefix(GENERATED_PREFIX).is_some_and(|digits| {
+        digits.len() == GENERATED_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())
+    })
+}
+
 /// A key derived from a password. Clients send it instead.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct PasswordKey(pub [u8; 32]);
@@ -30,6 +48,10 @@ impl PasswordKey {
     /// Derives the key of a password, salted with the user and the cluster in which it is set.
     #[must_use]
     pub fn derive(cluster: ClusterId, user: &str, password: &str) -> Self {
+        let salt = [&cluster.0.to_le_bytes()[..], user.as_bytes()].concat();
+        if is_generated(password) {
+            return Self(sha256(&[&salt, password.as_bytes()].concat()));
+        }
         let params = Params::new(ARGON_KIB, ARGON_PASSES, 1, Some(size_of::<Self>()));
         let params = params.expect("the parameters are constants in their bounds");
         // One at a time: each takes 19 MiB, and anybody who reaches a node's etcd port can start one.
@@ -37,7 +59,6 @@ impl PasswordKey {
         static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
         let mut memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
         memory.resize(params.block_count(), Block::default());
-        let salt = [&cluster.0.to_le_bytes()[..], user.as_bytes()].concat();
         let mut key = [0; 32];
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)
             .hash_password_into_with_memory(password.as_bytes(), &salt, &mut key, &mut memory[..])
@@ -49,8 +70,7 @@ impl PasswordKey {
     /// The hash that the user's record has.
     #[must_use]
     pub fn hash(&self) -> PasswordHash {
-        let digest = ring::digest::digest(&ring::digest::SHA256, &self.0);
-        PasswordHash(digest.as_ref().try_into().expect("SHA-256 has 32 bytes"))
+        PasswordHash(sha256(&self.0))
     }
 
     /// As [`derive`](Self::derive), on another thread, and one password at a time.
@@ -64,6 +84,9 @@ impl PasswordKey {
         password: &str,
         from: Option<IpAddr>,
     ) -> Self {
+        if is_generated(password) {
+            return Self::derive(salt, user, password);
+        }
         type Queues<K> = LazyLock<PerKey<K, tokio::sync::Mutex<()>>>;
         static OF_USER: Queues<(Option<IpAddr>, String)> = LazyLock::new(PerKey::default);
         static OF_ADDRESS: Queues<Option<IpAddr>> = LazyLock::new(PerKey::default);
@@ -97,6 +120,11 @@ impl fmt::Debug for PasswordKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("PasswordKey(..)")
     }
+}
+
+fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
 /// An authentication code for `text`. Only machines of the cluster have the hash, so only they can make it.

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -23,7 +24,7 @@ use crate::connection::prepare;
 use crate::connection_limit::{ConnectionLimit, Slot};
 use crate::hello::HELLO_TIMEOUT_MS;
 use crate::service::Service;
-use crate::tls::{self, Socket, Tls};
+use crate::tls::{self, Audience, Socket, Tls};
 use quorate_protocol::access::Principal;
 
 /// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
@@ -38,6 +39,9 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How long a TLS handshake is safe from newer connections. Many clients reconnect at once after a restart, and they
 /// should queue instead of aborting one another.
 const HANDSHAKE_GRACE: Duration = Duration::from_millis(500);
+
+/// A device may sleep to save its battery. The system asks whether it is still there only after so long a silence.
+const DEVICE_IDLE: Duration = Duration::from_secs(30 * 60);
 
 pub(crate) const REVOKED: &str = "its certificate is revoked";
 
@@ -178,12 +182,32 @@ pub async fn serve_each<S: Future<Output = ()> + Send + 'static>(
     connections_max: usize,
     serve: impl Fn(Socket, Arc<Visitor>) -> S,
 ) -> Infallible {
+    serve_audience(Audience::Programs, listener, tls, connections_max, serve).await
+}
+
+/// As [`serve_each`], for devices: they may have only TLS 1.2, and may be silent for long.
+pub async fn serve_devices<S: Future<Output = ()> + Send + 'static>(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    connections_max: usize,
+    serve: impl Fn(Socket, Arc<Visitor>) -> S,
+) -> Infallible {
+    serve_audience(Audience::Devices, listener, tls, connections_max, serve).await
+}
+
+async fn serve_audience<S: Future<Output = ()> + Send + 'static>(
+    audience: Audience,
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    connections_max: usize,
+    serve: impl Fn(Socket, Arc<Visitor>) -> S,
+) -> Infallible {
     let limit = ConnectionLimit::new(connections_max, true);
     let mut port = Port::new(listener, HANDSHAKE_GRACE);
     let handshake = |stream, dialer| {
         let tls = tls.clone();
         async move {
-            let (socket, peer) = secure(stream, dialer, tls.as_deref()).await?;
+            let (socket, peer) = secure(stream, dialer, tls.as_deref(), audience).await?;
             Ok((socket, peer.ok_or_else(|| AcceptError::audit(dialer, REVOKED))?, dialer))
         }
     };
@@ -215,10 +239,15 @@ pub(crate) async fn secure(
     stream: TcpStream,
     dialer: SocketAddr,
     tls: Option<&Tls>,
+    audience: Audience,
 ) -> Result<(Socket, Option<Principal>), AcceptError> {
     prepare(&stream)?;
+    if audience == Audience::Devices {
+        let probes = TcpKeepalive::new().with_time(DEVICE_IDLE).with_interval(DEVICE_IDLE / 30);
+        SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+    }
     let Some(tls) = tls else { return Ok((Socket::Left(stream), Some(Principal::Unknown))) };
-    let (error, stream) = match in_time(dialer, tls.accept(stream)).await? {
+    let (error, stream) = match in_time(dialer, tls.accept(stream, audience)).await? {
         Ok(secured) => return Ok(secured),
         Err(failed) => failed,
     };

@@ -27,7 +27,7 @@ use tokio_rustls::rustls::crypto::ring::{self, cipher_suite, kx_group};
 use tokio_rustls::rustls::pki_types::pem::{self, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::version::TLS13;
+use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{
     self, AlertDescription, CertificateError, ClientConfig, CommonState, RootCertStore,
     ServerConfig,
@@ -103,13 +103,27 @@ struct Revocations {
     open: Vec<(Serial, Weak<socket2::Socket>)>,
 }
 
+/// Who dials a port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Audience {
+    /// They need TLS 1.3.
+    Programs,
+    /// Many have only TLS 1.2, and some name a protocol of their vendor.
+    Devices,
+}
+
+struct Acceptors {
+    programs: TlsAcceptor,
+    devices: TlsAcceptor,
+}
+
 /// The files' contents.
 struct Loaded {
     /// The latest modification time of the files.
     modified: SystemTime,
     connector: TlsConnector,
     /// `None` if there is no certificate. Then the process can dial, but not accept.
-    acceptor: Option<TlsAcceptor>,
+    acceptors: Option<Acceptors>,
     /// The owner of the certificate.
     owner: Principal,
     serial: Option<Serial>,
@@ -232,8 +246,13 @@ impl Tls {
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
+        audience: Audience,
     ) -> Result<(Socket, Option<Principal>), (io::Error, TcpStream)> {
-        let Some(acceptor) = self.current().acceptor.clone() else {
+        let acceptor = self.current().acceptors.as_ref().map(|it| match audience {
+            Audience::Programs => it.programs.clone(),
+            Audience::Devices => it.devices.clone(),
+        });
+        let Some(acceptor) = acceptor else {
             let error = io::Error::other("there is no certificate to accept connections with");
             return Err((error, stream));
         };
@@ -274,7 +293,7 @@ impl Loaded {
             return Ok(Self {
                 modified,
                 connector: TlsConnector::from(Arc::new(client.with_no_client_auth())),
-                acceptor: None,
+                acceptors: None,
                 owner: Principal::Stranger,
                 serial: None,
                 expires: None,
@@ -285,10 +304,17 @@ impl Loaded {
         let first = chain.first().ok_or_else(|| unusable(format!("{CERTIFICATE} is empty")))?;
         let (owner, serial) = identify(first).unzip();
         let (owner, expires) = (owner.unwrap_or(Principal::Stranger), expiry(first));
-        let acceptor = acceptor(provider, authority, chain.clone(), key.clone_key());
+        let acceptor = |audience| {
+            let own = (chain.clone(), key.clone_key());
+            acceptor(audience, provider.clone(), authority.clone(), own).map_err(unusable)
+        };
+        let acceptors = Acceptors {
+            programs: acceptor(Audience::Programs)?,
+            devices: acceptor(Audience::Devices)?,
+        };
         Ok(Self {
             modified,
-            acceptor: Some(acceptor.map_err(unusable)?),
+            acceptors: Some(acceptors),
             connector: TlsConnector::from(Arc::new(
                 client.with_client_auth_cert(chain, key).map_err(wrong)?,
             )),
@@ -310,29 +336,39 @@ fn provider() -> Arc<CryptoProvider> {
         cipher_suite::TLS13_AES_128_GCM_SHA256,
         cipher_suite::TLS13_AES_256_GCM_SHA384,
         cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
+        // Only for devices.
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256,
+        cipher_suite::TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256,
+        cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
     ];
     Arc::new(provider)
 }
 
 /// Client certificates are optional: clients may log in with a password instead.
 fn acceptor(
+    audience: Audience,
     provider: Arc<CryptoProvider>,
     authority: Arc<RootCertStore>,
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
+    (chain, key): (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>),
 ) -> Result<TlsAcceptor, String> {
+    let versions: &[_] = match audience {
+        Audience::Programs => &[&TLS13],
+        Audience::Devices => &[&TLS13, &TLS12],
+    };
     let verifier = WebPkiClientVerifier::builder_with_provider(authority, provider.clone())
         .allow_unauthenticated()
         .build()
         .map_err(|error| error.to_string())?;
     let mut config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&TLS13])
+        .with_protocol_versions(versions)
         .map_err(|error| error.to_string())?
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(|error| error.to_string())?;
-    // For browsers and gRPC. Quorate's own processes do not negotiate a protocol.
-    config.alpn_protocols = ["h2", "http/1.1"].map(Into::into).to_vec();
+    if audience == Audience::Programs {
+        // For browsers and gRPC. Quorate's own processes do not negotiate a protocol.
+        config.alpn_protocols = ["h2", "http/1.1"].map(Into::into).to_vec();
+    }
     Ok(TlsAcceptor::from(Arc::new(config)))
 }
 

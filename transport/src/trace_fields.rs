@@ -20,10 +20,10 @@ impl Traced for KvRequest {
         match self {
             Self::Read { .. } => "store.read",
             Self::Change { change, .. } => match &change.command {
-                Command::Txn(txn) => name_of_txn(txn),
+                Command::Txn(txn) | Command::Layer { txn, .. } => name_of_txn(txn),
                 Command::Grant { .. } => "store.grant",
                 Command::Revoke { .. } => "store.revoke",
-                Command::Compact { .. } => "store.compact",
+                Command::Compact { .. } | Command::Shrink { .. } => "store.compact",
                 Command::Access(_) => "store.access",
                 Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseRules { .. } => "store.raise_rules",
@@ -37,6 +37,8 @@ impl Traced for KvRequest {
             Self::Status {} => "store.status",
             Self::RevisionAt { .. } => "store.revision_at",
             Self::Metrics { .. } => "store.metrics",
+            Self::Cursors { .. } => "store.cursors",
+            Self::Rights { .. } => "store.rights",
         }
     }
 
@@ -64,7 +66,7 @@ impl Traced for KvRequest {
         match self {
             Self::Read { read, .. } => out.field("level", format_args!("{:?}", read.level)),
             Self::Change { change, .. } => {
-                let Command::Txn(txn) = &change.command else { return out };
+                let Some(txn) = change.command.txn() else { return out };
                 let values = txn.footprints().filter_map(|footprint| footprint.value);
                 out.field("bytes", values.map(Value::len).sum::<usize>())
             }

@@ -91,6 +91,7 @@ fn item() -> Item {
     Item {
         key: Key::default(),
         value,
+        headers: Default::default(),
         created: zero,
         modified: zero,
         changes: 0,
@@ -133,8 +134,15 @@ fn transactions() {
     });
     check("changes", |n| {
         let (revision, key) = (Revision(0), Key::default());
-        let changed =
-            KeyChange { revision, key, item: None, previous: None, time: Timestamp(0), user: None };
+        let changed = KeyChange {
+            revision,
+            key,
+            item: None,
+            previous: None,
+            time: Timestamp(0),
+            user: None,
+            is_event: false,
+        };
         let (changes, up_to) = (vec![changed; n], Default::default());
         answer(KvResponse::Watch(WatchReply::Changes {
             access_changed: Revision(0),

@@ -227,6 +227,7 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
         false => good(risk),
     }));
     findings.extend(health.list_warnings().map(|it| bad(it.what, &it.remedy)));
+    findings.extend(health.backlog_warnings().map(|it| bad(it.what, &it.remedy)));
     findings.extend(health.full().map(|what| bad(what, MAKE_ROOM)));
     findings.extend(upgrade::unfinished(health).map(|what| bad(what, upgrade::FINISH)));
     findings

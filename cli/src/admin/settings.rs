@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, ReadOptions};
+use quorate_mqtt::devices::fixed_prefix;
 
 use crate::args::{self, Format, SettingsCommand};
 use crate::common::exit::{Code, Failure};
@@ -25,6 +26,9 @@ pub(crate) async fn perform(
 ) -> Result<(), Failure> {
     let settings = match &command {
         Some(SettingsCommand::Set { name, value }) => {
+            if name == "mqtt_prefix" {
+                check_prefix(client, value, timeout).await?;
+            }
             client.set_setting(name, value, timeout).await?
         }
         _ => client.settings(timeout).await?,
@@ -47,4 +51,14 @@ pub(crate) async fn perform(
             format!("{}\n", serde_json::Value::Object(fields.collect()))
         }
     })
+}
+
+/// The gateways keep the prefix that they began with, so another one would only mislead.
+async fn check_prefix(client: &Client, wanted: &str, timeout: Duration) -> Result<(), Failure> {
+    match fixed_prefix(client, ReadOptions::default().timeout(timeout)).await? {
+        Some(fixed) if fixed != wanted.trim() => Err(Failure::usage(format!(
+            "mqtt_prefix is '{fixed}' for good, because devices have used it; another one needs a new cluster"
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use quorate_client::{Client, ConnectError, Health};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
+use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::view::View;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
@@ -133,6 +134,10 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         (None, _) => format!("serving, but {down} machines are down"),
     };
     let mut lines = vec![format!("status  {verdict}"), format!("size    {}", health.tolerance())];
+    if let Some(devices) = health.devices() {
+        lines.push(format!("mqtt    {}", health.mqtt_addresses().join(", ")));
+        lines.push(format!("devices {}", describe_devices(devices)));
+    }
     if health.outage().is_some() && down > 0 {
         lines.push(format!("to do   {RESTART}"));
     }
@@ -148,6 +153,17 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         upgrade::unfinished(health).map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
     );
     lines.join("\n") + "\n"
+}
+
+fn describe_devices(counts: DeviceCounts) -> String {
+    let DeviceCounts { online, sessions, log_messages, log_bytes, cut, .. } = counts;
+    let waiting = match log_messages {
+        0 => "no message waits".to_owned(),
+        1 => format!("1 message waits ({})", size(log_bytes)),
+        _ => format!("{log_messages} messages wait ({})", size(log_bytes)),
+    };
+    let lost = if cut > 0 { format!(", {cut} lost so far") } else { String::new() };
+    format!("{online} online, {} offline; {waiting}{lost}", sessions.saturating_sub(online))
 }
 
 fn no_server(why: &ConnectError) -> String {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
+use quorate_client::command::CursorName;
 
 use super::{
     At, ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision,
@@ -44,6 +45,11 @@ pub(crate) enum Data {
     Keep(Keep),
     /// Print changes as they happen: the revision, when, by whom, and what
     Watch(Watch),
+    /// Publish an event: `watch --events` gets it, and no key changes
+    Publish(Publish),
+    /// List or remove the cursors of `watch --cursor`
+    #[command(subcommand)]
+    Cursor(CursorCommand),
     /// Run a command while holding a lock
     Lock(Lock),
     /// Run a command while being the leader
@@ -85,6 +91,8 @@ impl Data {
             | Self::Ttl(KeyArgs { common, .. })
             | Self::Keep(Keep { common, .. })
             | Self::Watch(Watch { common, .. })
+            | Self::Publish(Publish { common, .. })
+            | Self::Cursor(CursorCommand::List { common } | CursorCommand::Remove { common, .. })
             | Self::Lock(Lock { common, .. })
             | Self::Elect(Elect { common, .. })
             | Self::Register(Register { common, .. })
@@ -294,6 +302,7 @@ or none:
   write lamp off             or with --ttl 30s at the end
   add money -10              or with --ttl 30s, which applies if the key is new
   delete lock                or delete --prefix locks/, or delete --all
+  publish bell ring          an event
   read lamp                  or list lamps/
   else                       what follows runs if a condition does not hold
   read money
@@ -349,13 +358,55 @@ pub(crate) struct Watch {
     #[arg(long, conflicts_with = "after")]
     pub(crate) initial: bool,
     /// Run this with `sh -c` once for each revision, one after the other. QUORATE_REVISION is the revision, and
-    /// QUORATE_CHANGES names a file with all its changes, as `watch` prints them. QUORATE_KEY and QUORATE_CHANGE (write
-    /// or delete) describe the last of them, and standard input is its value. If a run fails, the watch goes on; at
-    /// --limit it exits with the status of the first that failed
+    /// QUORATE_CHANGES names a file with all its changes, as `watch` prints them. QUORATE_KEY and QUORATE_CHANGE (write,
+    /// delete or publish) describe the last of them, and standard input is its value. If a run fails, the watch goes on;
+    /// at --limit it exits with the status of the first that failed
     #[arg(long, value_name = "COMMAND")]
     pub(crate) exec: Option<String>,
+    /// Also show events, from `publish` or from MQTT. --exec then runs once for each event or change, and
+    /// QUORATE_INDEX counts the runs of one revision, from 0
+    #[arg(long)]
+    pub(crate) events: bool,
+    /// Go on where the last watch with this cursor stopped; a new cursor begins now. Of several watches with one
+    /// cursor, one runs and the others stand by. With --exec, the cursor moves after each success, and a run that fails
+    /// is repeated; with --limit, the watch exits instead
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["after", "initial"])]
+    pub(crate) cursor: Option<CursorName>,
+    /// With --cursor: how long others stand by if this process is killed or cut off
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
+    #[arg(requires = "cursor")]
+    pub(crate) ttl: Duration,
     #[command(flatten)]
     pub(crate) common: Common,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Publish {
+    /// The key whose watchers get the event. It need not exist
+    pub(crate) key: String,
+    /// The value; `-`, `@FILE` and `@=TEXT` work as in `write`
+    #[arg(allow_hyphen_values = true)]
+    pub(crate) value: String,
+    #[command(flatten)]
+    pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum CursorCommand {
+    /// Show each cursor, how far it is behind, and how much history it holds
+    List {
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Remove a cursor that has no reader, so that it no longer holds history
+    Remove {
+        /// The name of the cursor
+        name: CursorName,
+        #[command(flatten)]
+        common: Common,
+    },
 }
 
 #[derive(Debug, Args)]

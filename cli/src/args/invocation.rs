@@ -56,7 +56,7 @@ pub(crate) fn with_tip(mut error: clap::Error) -> clap::Error {
         ErrorKind::MissingRequiredArgument if is_of(&["watch", "history", "delete"]) => {
             "for all keys with a prefix: --prefix app/"
         }
-        ErrorKind::UnknownArgument if is_of(&["write"]) && !wrong.starts_with('-') => {
+        ErrorKind::UnknownArgument if is_of(&["write", "publish"]) && !wrong.starts_with('-') => {
             "put a value with spaces in quotes: write greeting 'hello world'"
         }
         _ => return error,

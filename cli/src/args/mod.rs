@@ -9,6 +9,7 @@ mod data;
 mod at;
 mod cluster;
 mod access;
+mod device;
 mod context;
 mod bench;
 mod trace;
@@ -36,9 +37,11 @@ pub(crate) use cluster::{
 };
 pub(crate) use context::ContextCommand;
 pub(crate) use data::{
-    Add, Backup, Common, Data, Delete, Elect, Expire, FromEtcd, History, Holding, Keep, KeyArgs,
-    LeaseTime, List, Lock, Ls, Read, Register, Restore, Txn, Watch, Write, parse_delete_prefix,
+    Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
+    Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
+    parse_delete_prefix,
 };
+pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
 pub(crate) use trace::TraceCommand;
 
@@ -162,6 +165,15 @@ pub(crate) enum Command {
     Role {
         #[command(subcommand)]
         command: RoleCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
+    /// Manage the devices that connect by MQTT, and see which are online
+    Device {
+        #[command(subcommand)]
+        command: DeviceCommand,
+        #[command(flatten)]
+        output: OutputArgs,
         #[command(flatten)]
         operator: OperatorArgs,
     },
@@ -511,7 +523,7 @@ mod tests {
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
-                            etcd-cacert etcd-cert etcd-key etcd-user initial";
+                            etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

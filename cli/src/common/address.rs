@@ -12,8 +12,11 @@ pub(crate) fn server_address(args: &str) -> Result<String, Failure> {
     parse_address(args.trim()).map_err(Failure::usage)
 }
 
-/// Adds a port to an address that has none.
+/// Adds a port to an address that has none. A port alone is one of this machine only.
 pub(crate) fn with_port(args: &str, port: u16) -> String {
+    if args.parse::<u16>().is_ok_and(|port| port > 0) {
+        return format!("127.0.0.1:{args}");
+    }
     if let Ok(ip) = args.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
         return format!("[{ip}]:{port}");
     }
@@ -28,6 +31,7 @@ mod tests {
     fn a_missing_port_is_added() {
         let table = [
             ("127.0.0.1", "127.0.0.1:9"),
+            ("1883", "127.0.0.1:1883"),
             ("127.0.0.1:5", "127.0.0.1:5"),
             ("host", "host:9"),
             ("::1", "[::1]:9"),

@@ -14,7 +14,7 @@ use quorate_protocol::view::node_beside;
 use quorate_transport::{KnownCluster, OwnNode};
 use tokio::sync::oneshot;
 
-use super::gateways::open_endpoints;
+use super::gateways::{open_endpoints, stop_gateway};
 use super::lifecycle::{announce, prepare_child, stop};
 use super::listen::{listen, open_tls, public_address, seats};
 use super::notify::notify;
@@ -88,10 +88,11 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
         cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
         log_segment_bytes: args.options.log_segment_bytes,
         etcd_port: None,
+        mqtt_port: None,
         rules_known: RULES,
     };
     print_message(&format!("quorate serves at {address}, with the node at {advertise}"));
-    open_endpoints(&args.options, &args.secure, &args.process, &mut node)?;
+    let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &mut node)?;
     let served = block_on(async {
         // Spawned, so that it still handles signals if the server ends first.
         let stop = tokio::spawn(stop(args.process.child)?);
@@ -102,7 +103,7 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
             }
         };
         announce("node", node_bound, args.process.child)?;
-        run_node(node, node_listener, stop).await
+        run_node(node, node_listener, stop_gateway(mqtt, stop)).await
     });
     // Stop the server last: the node needs the registry to hand over its role.
     drop(stop_server);

@@ -8,7 +8,7 @@ use quorate_protocol::ids::ClusterId;
 use quorate_transport::OwnNode;
 use quorate_transport::{Credentials, KnownCluster};
 
-use super::gateways::open_endpoints;
+use super::gateways::{open_endpoints, stop_gateway};
 use super::lifecycle::{announce, prepare_child, stop};
 use super::listen::{listen, open_tls, public_address, seats};
 use super::roles::{run_node, server_alone, warn_existing_cluster};
@@ -84,12 +84,13 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
             log_segment_bytes: args.options.log_segment_bytes,
             etcd_port: None,
+            mqtt_port: None,
             rules_known: RULES,
         };
-        open_endpoints(&args.options, &args.cluster.secure, &args.process, &mut config)?;
+        let mqtt = open_endpoints(&args.options, &args.cluster.secure, &args.process, &mut config)?;
         let stop = stop(args.process.child)?;
         announce("node", bound, args.process.child)?;
-        run_node(config, listener, stop).await
+        run_node(config, listener, stop_gateway(mqtt, stop)).await
     })
 }
 

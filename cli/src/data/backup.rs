@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Operation, Put, Range, Txn};
 use quorate_client::{
-    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Key, Level, Refused,
-    Revision, Value, put_bytes, take_bytes,
+    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Level, Refused, Revision,
+    Value, put_bytes, put_from_json,
 };
 use serde_json::{Value as Json, json};
 
@@ -163,8 +163,8 @@ impl Source {
         })
     }
 
-    /// The next key with its value; `None` at the end.
-    fn next_key(&mut self, file: &Path) -> Result<Option<(Key, Value)>, Failure> {
+    /// The write that restores the next key; `None` at the end.
+    fn next_key(&mut self, file: &Path) -> Result<Option<Put>, Failure> {
         let (lines, expiring) = match self {
             Self::Backup(reader) => return reader.next_key().map_err(|why| bad(file, &why)),
             Self::Plain(lines, expiring) => (lines, expiring),
@@ -177,8 +177,7 @@ impl Source {
                 *expiring += 1;
                 continue;
             }
-            let pair = take_bytes(&fields, "key").zip(take_bytes(&fields, "value"));
-            let (key, value) = pair.ok_or_else(|| {
+            let put = put_from_json(&fields).ok_or_else(|| {
                 Failure::usage(format!(
                     "line {} of {} is not like {{\"key\":\"lamp\",\"value\":\"on\"}}; put numbers in \
                      quotes too, and each key on one line, as `jq -c` does",
@@ -186,7 +185,7 @@ impl Source {
                     file.display()
                 ))
             })?;
-            return Ok(Some((key.into(), value.into())));
+            return Ok(Some(put));
         }
         Ok(None)
     }
@@ -327,16 +326,16 @@ async fn write_keys(client: &Client, args: &args::Restore, keys: Keys<'_>) -> Re
         // A transaction changes a key only once. If several lines have the same key, the last one counts.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
         while count < BATCH_KEYS && bytes < BATCH_BYTES {
-            let Some((key, value)) = source.next_key(file)? else { break };
+            let Some(put) = source.next_key(file)? else { break };
             count += 1;
-            bytes += key.len() + value.len();
-            batch.insert(key, value);
+            bytes += put.key.len() + put.value.as_ref().map_or(0, Value::len) + put.headers.len();
+            batch.insert(put.key.clone(), put);
         }
         if count == 0 {
             let why = format!("{} became shorter; {done} keys are written", file.display());
             return Err(Failure::refused(why));
         }
-        let puts = batch.into_iter().map(|(key, value)| Put::of(key, value)).collect();
+        let puts = batch.into_values().collect();
         let hint = format!("{done} keys are written; go on with {resume} --skip {done}");
         write_batch(client, args, puts, limits_hold, &hint).await?;
         done += count;

@@ -1,9 +1,9 @@
-//! The commands on keys: read, write, delete, list, ttl, expire and keep.
+//! The commands on keys: read, write, publish, delete, list, ttl, expire and keep.
 
 use std::time::Duration;
 
 use quorate_client::command::{
-    Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn,
+    Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::{
     ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions, Revision,
@@ -178,6 +178,20 @@ pub(crate) async fn write(
     }
 }
 
+pub(crate) async fn publish(
+    client: &Client,
+    args: args::Publish,
+    value: Vec<u8>,
+) -> Result<CommandOutput, Failure> {
+    let args::Publish { key: name, holding, common, .. } = args;
+    let key = Key::from(name.as_str());
+    let event = Operation::Publish(Publish::of(key.clone(), value.into()));
+    Ok(match change(client, common.request, (&key, &holding), Vec::new(), event).await? {
+        Ok(committed) => reply_to(&committed, "published", json!({ "key": name })),
+        Err(unmet) => unmet,
+    })
+}
+
 pub(crate) async fn delete(
     client: &Client,
     args: args::Delete,
@@ -314,7 +328,7 @@ async fn set_lease(
 ) -> Result<CommandOutput, Failure> {
     let key = Key::from(name);
     let note = if lease == LeaseId::NONE { "kept" } else { "will expire" };
-    let put = Put { key: key.clone(), value: None, lease: Some(lease), previous: false };
+    let put = Put { lease: Some(lease), ..Put::touch(key.clone()) };
     match change(client, request, (&key, holding), Vec::new(), Operation::Put(put)).await {
         Ok(Ok(committed)) => Ok(reply_to(&committed, note, json!({ "key": name }))),
         Ok(Err(unmet)) => Ok(unmet),

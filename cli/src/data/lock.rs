@@ -27,10 +27,10 @@ use crate::common::signals::Signals;
 const LOCKS: &str = "locks/";
 const ELECTIONS: &str = "elections/";
 
-/// How often to check whether the command has ended.
+/// The longest pause between two checks whether the command has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a command may take to stop after its lock is lost, before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `register` pauses before it writes its key once more.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -261,7 +261,7 @@ pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Fail
     Err(Failure::cannot_run(program, &Command::new(program).args(rest).exec()))
 }
 
-struct RunningCommand {
+pub(super) struct RunningCommand {
     child: Child,
     /// Whether the command has its own process group, so that signals reach its children too. Not on a terminal, which
     /// only the foreground group may read.
@@ -271,14 +271,9 @@ struct RunningCommand {
 }
 
 impl RunningCommand {
-    /// Starts it by way of [`held_command`]. This must be the main thread: the kernel kills the command when the thread
-    /// that started it ends.
     fn start(command: &[String], lock: Option<&Lock>) -> Result<Self, Failure> {
-        let has_group = !std::io::stdin().is_terminal();
-        // This program, even if an upgrade has replaced its file.
-        let mut starter = Command::new("/proc/self/exe");
-        starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
-        if let Some(lock) = lock {
+        Self::start_with(command, |starter| {
+            let Some(lock) = lock else { return Ok(()) };
             let token = lock.token().to_string();
             let mut holding = format!("{}@{token}", String::from_utf8_lossy(lock.key().as_bytes()));
             // If this process itself runs under a lock, the command needs both.
@@ -287,7 +282,21 @@ impl RunningCommand {
                 holding = format!("{outer}\n{holding}");
             }
             starter.env("QUORATE_TOKEN", &token).env("QUORATE_HOLDING", holding);
-        }
+            Ok(())
+        })
+    }
+
+    /// Starts it by way of [`held_command`]. This must be the main thread: the kernel kills the command when the thread
+    /// that started it ends.
+    pub(super) fn start_with(
+        command: &[String],
+        configure: impl FnOnce(&mut Command) -> Result<(), Failure>,
+    ) -> Result<Self, Failure> {
+        let has_group = !std::io::stdin().is_terminal();
+        // This program, even if an upgrade has replaced its file.
+        let mut starter = Command::new("/proc/self/exe");
+        starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
+        configure(&mut starter)?;
         if has_group {
             starter.process_group(0);
         }
@@ -299,7 +308,9 @@ impl RunningCommand {
     }
 
     /// Waits until the command has ended. If it fails, so does this process.
-    async fn wait(&mut self) -> Result<(), Failure> {
+    pub(super) async fn wait(&mut self) -> Result<(), Failure> {
+        // Most commands of `watch --cursor` end at once, and the next one waits for them.
+        let mut pause = Duration::from_millis(1);
         loop {
             match self.child.try_wait().map_err(Failure::cannot("wait for the command"))? {
                 Some(_) if self.is_signalled && self.reap_group() => {}
@@ -307,7 +318,8 @@ impl RunningCommand {
                 Some(status) => return Err(Failure::command_failed(status)),
                 None => {}
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(pause).await;
+            pause = POLL_INTERVAL.min(pause * 2);
         }
     }
 
@@ -322,7 +334,7 @@ impl RunningCommand {
         }
     }
 
-    fn forward(&mut self, signal: Signal) {
+    pub(super) fn forward(&mut self, signal: Signal) {
         // On a terminal, Ctrl-C has reached the command already.
         if self.has_group || signal != Signal::INT {
             self.send(signal);
@@ -338,7 +350,7 @@ impl RunningCommand {
             if self.has_group { kill_process_group(id, signal) } else { kill_process(id, signal) };
     }
 
-    async fn stop(&mut self, timeout: Duration) {
+    pub(super) async fn stop(&mut self, timeout: Duration) {
         self.send(Signal::TERM);
         let _ = tokio::time::timeout(timeout * 2 / 3, self.wait()).await;
         // Even if it has ended: its children may still run.

@@ -1,6 +1,6 @@
 //! The commands on keys, which applications and their developers type.
 //!
-//! * `keys`, [`tree`], `txn`, `watch`, `lock`, `backup`: the commands.
+//! * `keys`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
 //! * `origin`: which node answered a read, and which agreed.
@@ -12,12 +12,13 @@ pub(crate) mod tree;
 mod txn;
 mod watch;
 pub(crate) mod lock;
+mod cursor;
 mod origin;
 pub(crate) mod backup;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
-mod time;
+pub(crate) mod time;
 pub(crate) mod value;
 pub(crate) mod words;
 
@@ -59,6 +60,7 @@ impl Input {
                 let if_value = args.if_value.as_deref();
                 input.if_value = if_value.map(|it| take_value(it, stdin_is_free)).transpose()?;
             }
+            Data::Publish(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
             Data::Restore(args) | Data::Import(args)
@@ -149,7 +151,15 @@ async fn run(
         Data::List(args) => return keys::list(client, args).await,
         Data::Ls(args) => return tree::ls(client, args).await,
         Data::History(args) => return watch::history(client, args).await.map(|()| None),
-        Data::Watch(args) => return watch::watch(client, args).await.map(|()| None),
+        Data::Watch(args) => {
+            match &args.cursor {
+                Some(name) => cursor::watch(client, &args, name).await?,
+                None => watch::watch(client, args).await?,
+            }
+            return Ok(None);
+        }
+        Data::Publish(args) => keys::publish(client, args, input.value).await?,
+        Data::Cursor(command) => return cursor::cursor(client, command).await,
         Data::Lock(args) => return lock::lock(client, args).await,
         Data::Elect(args) => return lock::elect(client, args).await,
         Data::Register(args) => {

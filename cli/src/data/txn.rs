@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_client::command::{
-    Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation, Target, Txn,
+    Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
+    Txn,
 };
 use quorate_client::{
     ChangeOptions, Client, Committed, Key, Lease, ReadOptions, Revision, item_json,
@@ -283,7 +284,8 @@ pub(crate) async fn txn(
             }
             OperationResult::Delete { count, .. } => results.push(json!({ "deleted": count })),
             OperationResult::Put { .. } => results.push(json!({ "written": true })),
-            OperationResult::Txn { .. } => {}
+            OperationResult::Publish => results.push(json!({ "published": true })),
+            OperationResult::Txn { .. } | OperationResult::Cursor(_) => {}
         }
     }
     let json = json!({ "held": succeeded, "revision": revision.0, "results": results });
@@ -382,7 +384,8 @@ fn parse_number(text: &str) -> Result<i64, String> {
 
 /// `add` uses the number from before the transaction, so no other line may change the same key.
 fn check_adds(branch: &Branch) -> Result<(), String> {
-    let others = Txn::of(branch.operations.clone());
+    let changes = branch.operations.iter().filter(|it| !matches!(it, Operation::Publish(_)));
+    let others = Txn::of(changes.cloned().collect::<Vec<_>>());
     let mut seen = BTreeSet::new();
     for AddLine { key, .. } in &branch.adds {
         let is_added_twice = !seen.insert(key);
@@ -402,6 +405,10 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
             let value = take_value(value, false).map_err(|failure| failure.to_string())?;
             Operation::Put(Put::of((*key).into(), value.into()))
         }
+        ["publish", key, value] => {
+            let value = take_value(value, false).map_err(|failure| failure.to_string())?;
+            Operation::Publish(Publish::of((*key).into(), value.into()))
+        }
         ["delete" | "del", "--all"] => Operation::Delete(Delete::of(Range::all())),
         ["delete" | "del", "--prefix"] => {
             return Err(format!("'{line}' names no prefix; to delete all keys, use --all"));
@@ -417,8 +424,8 @@ fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
         _ => {
             return Err(format!(
                 "'{line}' is none of: write KEY VALUE, add KEY N, delete KEY, delete --prefix P, \
-                 delete --all, read KEY, list PREFIX, if ..., else. A value with spaces needs \
-                 quotes"
+                 delete --all, publish KEY VALUE, read KEY, list PREFIX, if ..., else. A value \
+                 with spaces needs quotes"
             ));
         }
     })

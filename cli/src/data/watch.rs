@@ -1,7 +1,8 @@
 //! `watch` prints future changes, `history` past ones.
 
 use std::io::{BufWriter, Write};
-use std::process::{Command, Stdio};
+use std::os::unix::fs::FileExt;
+use std::process::Command;
 
 use futures::FutureExt;
 use quorate_client::command::{self, Get, KeyChange, Range, Txn};
@@ -55,15 +56,24 @@ async fn range_history(
     }
 }
 
-pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
-    let args::Watch { key, prefix, after, limit, initial, exec, common } = args;
-    if let Some(key) = key.as_ref().filter(|key| key.ends_with('/')) {
+/// The keys that a `watch` is for.
+pub(super) fn watched_range(args: &args::Watch) -> Range {
+    let name = args.key.as_deref().or(args.prefix.as_deref()).unwrap_or_default();
+    if name.split('/').any(|level| level == "#" || level == "+") {
+        print_message("# and + are not wildcards here; give --prefix the part before them");
+    }
+    let Some(key) = &args.key else {
+        return prefix_range(args.prefix.as_deref().unwrap_or_default());
+    };
+    if key.ends_with('/') {
         print_message(&format!("this watches one key; for all keys below it, use --prefix {key}"));
     }
-    let range = match (key, prefix) {
-        (Some(key), _) => Range::Key(key.into()),
-        (None, prefix) => prefix_range(&prefix.unwrap_or_default()),
-    };
+    Range::Key(key.as_str().into())
+}
+
+pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
+    let range = watched_range(&args);
+    let args::Watch { after, limit, initial, exec, events, common, .. } = args;
     let newest = first(client, common.request, range.clone()).await?.result.revision;
     let after = match after {
         // The nodes would wait for this revision, and skip all changes before it.
@@ -82,6 +92,9 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
         failed = present_state(client, range.clone(), newest, exec.as_deref(), request).await?;
     }
     let mut changes = client.changes(range, after);
+    if events {
+        changes = changes.with_events();
+    }
     let (mut left, mut last) = (limit.unwrap_or(u64::MAX), Revision(0));
     // The changes of the revision `last`, until we know that we have all of them: they may come in several answers.
     let mut pending: Option<Run<'_>> = None;
@@ -117,7 +130,9 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
             continue;
         };
         for change in happened {
-            if let Some(run) = pending.take_if(|run| run.revision != change.revision) {
+            let earlier = pending.as_ref().filter(|run| run.revision == change.revision);
+            let index = earlier.map_or(0, |run| run.index + 1);
+            if let Some(run) = pending.take_if(|run| events || run.revision != change.revision) {
                 failed = failed.or(run.finish().await?);
                 if (&mut interrupted).now_or_never().is_some() {
                     return Ok(());
@@ -125,7 +140,7 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
             }
             let run = match &mut pending {
                 Some(run) => run,
-                None => pending.insert(Run::new(command, change.revision)?),
+                None => pending.insert(Run::new(command, change.revision, index)?),
             };
             run.add(change, request)?;
         }
@@ -142,13 +157,20 @@ async fn present_state(
 ) -> Result<Option<Failure>, Failure> {
     let options = ReadOptions::default().timeout(request.timeout);
     let mut listing = client.list(Get { at: Some(revision), ..Get::of(range) }, options);
-    let mut run = exec.map(|command| Run::new(command, revision)).transpose()?;
+    let mut run = exec.map(|command| Run::new(command, revision, 0)).transpose()?;
     while let Some(items) = listing.next().await? {
         for item in items {
             let (time, key) = (item.time, item.key.clone());
             // A record does not say who wrote it.
-            let change =
-                KeyChange { revision, time, user: None, key, item: Some(item), previous: None };
+            let change = KeyChange {
+                revision,
+                time,
+                user: None,
+                key,
+                item: Some(item),
+                previous: None,
+                is_event: false,
+            };
             match &mut run {
                 Some(run) => run.add(change, request)?,
                 None => print(&[change], request)?,
@@ -162,10 +184,14 @@ async fn present_state(
 }
 
 fn what(change: &KeyChange) -> &'static str {
-    if change.item.is_some() { "write" } else { "delete" }
+    match change.item {
+        Some(_) if change.is_event => "publish",
+        Some(_) => "write",
+        None => "delete",
+    }
 }
 
-fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
+pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
     print_data(lines(changes, request))
 }
 
@@ -196,10 +222,12 @@ fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
     text
 }
 
-/// One run of the command of `--exec`, for one revision.
-struct Run<'a> {
+/// One run of the command of `--exec`, for one revision. With `--events`, for one event or change.
+pub(super) struct Run<'a> {
     command: &'a str,
     revision: Revision,
+    /// How many runs of this revision come before it.
+    index: usize,
     /// The changes go to a file, because one revision can change more keys than fit into memory.
     changes: BufWriter<NamedTempFile>,
     last: Option<KeyChange>,
@@ -208,37 +236,52 @@ struct Run<'a> {
 const SPOOL: &str = "write the changes to a temporary file";
 
 impl<'a> Run<'a> {
-    fn new(command: &'a str, revision: Revision) -> Result<Self, Failure> {
+    pub(super) fn new(command: &'a str, revision: Revision, index: usize) -> Result<Self, Failure> {
         let file = NamedTempFile::new().map_err(Failure::cannot(SPOOL))?;
-        Ok(Self { command, revision, changes: BufWriter::new(file), last: None })
+        Ok(Self { command, revision, index, changes: BufWriter::new(file), last: None })
     }
 
-    fn add(&mut self, change: KeyChange, request: RequestArgs) -> Result<(), Failure> {
+    pub(super) fn add(&mut self, change: KeyChange, request: RequestArgs) -> Result<(), Failure> {
         let line = lines(std::slice::from_ref(&change), request);
         self.last = Some(change);
         self.changes.write_all(line.as_bytes()).map_err(Failure::cannot(SPOOL))
     }
 
-    /// Runs the command. If it fails, prints a message and returns `Some`, and the watch continues.
-    async fn finish(mut self) -> Result<Option<Failure>, Failure> {
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// The program to start, and its arguments.
+    pub(super) fn words(&self) -> [String; 3] {
+        ["sh", "-c", self.command].map(str::to_owned)
+    }
+
+    /// Gives a process the changes: in its environment, and on standard input.
+    pub(super) fn configure(&mut self, process: &mut Command) -> Result<(), Failure> {
         self.changes.flush().map_err(Failure::cannot(SPOOL))?;
         let last = self.last.as_ref();
         let item = last.and_then(|change| change.item.as_ref());
-        let started = Command::new("sh")
-            .args(["-c", self.command])
+        // A pipe would block this thread if the command does not read it.
+        let input = tempfile::tempfile().and_then(|file| {
+            file.write_all_at(item.map(|it| it.value.as_bytes()).unwrap_or_default(), 0)?;
+            Ok(file)
+        });
+        process
             .env("QUORATE_REVISION", self.revision.to_string())
+            .env("QUORATE_INDEX", self.index.to_string())
             .env("QUORATE_CHANGES", self.changes.get_ref().path())
             .env("QUORATE_KEY", last.map(|it| escaped(it.key.as_bytes())).unwrap_or_default())
             .env("QUORATE_CHANGE", last.map_or("", what))
-            .stdin(Stdio::piped())
-            .spawn();
-        let ended = started.and_then(|mut child| {
-            if let Some(mut stdin) = child.stdin.take() {
-                // The command need not read its input.
-                let _ = stdin.write_all(item.map(|it| it.value.as_bytes()).unwrap_or_default());
-            }
-            child.wait()
-        });
+            .stdin(input.map_err(Failure::cannot(SPOOL))?);
+        Ok(())
+    }
+
+    /// Runs the command. If it fails, prints a message and returns `Some`, and the watch continues.
+    async fn finish(mut self) -> Result<Option<Failure>, Failure> {
+        let [program, arguments @ ..] = self.words();
+        let mut process = Command::new(program);
+        self.configure(process.args(arguments))?;
+        let ended = process.status();
         let failure = match ended {
             Ok(status) => (!status.success()).then(|| Failure::command_failed(status)),
             Err(error) => Some(Failure::cannot_run("sh", &error)),

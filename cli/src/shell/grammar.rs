@@ -138,7 +138,8 @@ impl Grammar {
             .map_err(|error| from_clap(&with_tip(error)))?;
         let mut step = Line::from_arg_matches(&matches).map_err(|error| from_clap(&error))?.step;
         if let (Step::Data(data), Some((_, given))) = (&mut step, matches.subcommand()) {
-            self.inherit_options(data, given)?;
+            // `cursor` has commands of its own, which have the options.
+            self.inherit_options(data, given.subcommand().map_or(given, |(_, inner)| inner))?;
         }
         Ok(step)
     }

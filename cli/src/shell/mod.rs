@@ -191,6 +191,7 @@ fn runs_command(step: &Step) -> bool {
         Data::Lock(args::Lock { list: false, .. })
             | Data::Elect(args::Elect { list: false, .. })
             | Data::Register(_)
+            | Data::Watch(args::Watch { cursor: Some(_), .. })
     )
 }
 
@@ -206,7 +207,10 @@ async fn perform_in_script(
     let signals = match &step {
         // `quorate up` catches signals itself.
         Step::Data(data) if session.up.is_none() => match **data {
-            Data::Lock(_) | Data::Elect(_) | Data::Register(_) => {
+            Data::Lock(_)
+            | Data::Elect(_)
+            | Data::Register(_)
+            | Data::Watch(args::Watch { cursor: Some(_), .. }) => {
                 // They pass signals on to their command, and the script ends after it.
                 *ending = JoinSet::new();
                 Some(Signals::listen(&[Signal::TERM, Signal::INT])?)

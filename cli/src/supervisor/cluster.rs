@@ -206,8 +206,10 @@ impl Cluster {
         if let Some(dir) = &self.runtime.trace {
             command.arg("--trace").arg(dir).args(["--trace-name", &name]);
         }
-        if let Some(port) = etcd_port(slot) {
-            command.args(["--etcd", &format!("127.0.0.1:{port}")]);
+        for (flag, first) in [("--etcd", ETCD_PORT), ("--mqtt", quorate_mqtt::PORT)] {
+            if let Some(port) = gateway_port(first, slot) {
+                command.args([flag, &format!("127.0.0.1:{port}")]);
+            }
         }
         // A dashboard polls the cluster, which would fill a trace.
         let dashboard = dashboard_port(slot).filter(|_| self.runtime.trace.is_none());
@@ -317,8 +319,8 @@ fn dashboard_port(slot: u32) -> Option<u16> {
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
 }
 
-/// The port of the etcd API: 2379 for the first machine, 12379 for the second, and so on.
-fn etcd_port(slot: u32) -> Option<u16> {
+/// The port of a gateway. If the first machine has 2379, the second has 12379, and so on.
+fn gateway_port(first: u16, slot: u32) -> Option<u16> {
     let tens = u16::try_from(slot).ok()?.checked_sub(1)?;
-    tens.checked_mul(10_000)?.checked_add(ETCD_PORT)
+    tens.checked_mul(10_000)?.checked_add(first)
 }

@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::range_index::RangeIndex;
@@ -113,7 +114,13 @@ impl<Encoded: Default> Feed<Encoded> {
                 self.wanted.notified().await;
             }
             let after = self.lock().position;
-            let watch = Watch { range: Range::all(), after, previous: true, eager: true };
+            let watch = Watch {
+                range: Range::all(),
+                after,
+                previous: true,
+                eager: true,
+                scope: WatchScope::Changes,
+            };
             let polled = self.client.poll(watch, POLL_TIMEOUT).await;
             let woken = match (self.lock(), polled) {
                 // All watches had ended, and a new one began further on.
@@ -353,6 +360,7 @@ mod tests {
             key: "k".into(),
             item: None,
             previous: None,
+            is_event: false,
         };
         let bytes = Fed::<()>::new(change.clone()).bytes();
         let up_to = WatchPosition { revision: Revision(2), changes: 0 };

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{
     CommandError, Get, OPERATIONS_MAX, Operation, Range, Txn, WatchPosition,
 };
@@ -261,7 +262,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
         let (range, after) = (range.clone(), *after);
         let whole = WatchPosition { revision: after, changes: 0 };
         let from = self.partial.as_ref().map_or(whole, |partial| partial.position);
-        let watch = Watch { range, after: from, previous: true, eager: true };
+        let watch =
+            Watch { range, after: from, previous: true, eager: true, scope: WatchScope::Changes };
         let Polled { changes, up_to, .. } = match self.client.poll(watch, CALL_TIMEOUT).await {
             Ok(polled) => polled,
             Err(Error::Unavailable { .. }) => return None,

@@ -40,6 +40,25 @@ impl Health {
         all["cluster"] = json!(self.found.cluster.map(|cluster| cluster.to_string()));
         all["server"] = server;
         all["nodes"] = json!(self.nodes_json());
+        if let Some(state) = self.newest_state().filter(|state| state.cursors.all > 0) {
+            all["cursors"] = json!({
+                "all": state.cursors.all,
+                "far_behind": state.cursors.far_behind,
+                "lost": state.cursors.lost,
+                "history_bytes_max": state.history_bytes_max,
+            });
+        }
+        if let Some(it) = self.devices() {
+            all["mqtt"] = json!({
+                "addresses": self.mqtt_addresses(),
+                "online": it.online,
+                "sessions": it.sessions,
+                "log_messages": it.log_messages,
+                "log_bytes": it.log_bytes,
+                "log_bytes_max": it.log_bytes_max,
+                "cut": it.cut,
+            });
+        }
         all
     }
 

@@ -4,13 +4,16 @@
 //! nodes has every one that is known from an answering process, the given addresses, or the members of the view.
 //!
 //! * `margin`: how many machines may be lost, and what an operator should fix.
+//! * `backlog`: cursors and devices that are behind.
 //! * `json`: all of it as JSON.
 
 mod margin;
+mod backlog;
 mod json;
 
 use std::time::{Duration, Instant};
 
+use quorate_protocol::command::CursorInfo;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
@@ -30,6 +33,8 @@ pub struct Health {
     pub found: ClusterStatus,
     /// The newest active view that any process reported.
     pub view: Option<View>,
+    /// The cursors that the caller may see. Only fetched if one needs attention.
+    cursors: Vec<CursorInfo>,
 }
 
 impl Health {
@@ -40,8 +45,12 @@ impl Health {
     pub async fn take(client: &Client, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         loop {
-            let health = Self::of(client.status(timeout).await);
+            let mut health = Self::of(client.status(timeout).await);
             if !health.takes_over() || Instant::now() >= deadline {
+                if health.has_late_cursors() {
+                    // Without the right, the warning has no names.
+                    health.cursors = client.cursors(timeout).await.unwrap_or_default();
+                }
                 return health;
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -78,7 +87,7 @@ impl Health {
             }
         }
         found.nodes.sort_by_key(|report| (report.node.is_none(), report.node));
-        Self { found, view }
+        Self { found, view, cursors: Vec::new() }
     }
 
     /// Whether any process answered.
@@ -150,8 +159,9 @@ impl Health {
 
     /// Everything that an operator should know, although the cluster may serve.
     pub fn warnings(&self) -> Vec<String> {
-        let lists = self.list_warnings().map(|it| format!("{}; {}", it.what, it.remedy));
-        [self.degraded(), self.full()].into_iter().flatten().chain(lists).collect()
+        let others = self.list_warnings().chain(self.backlog_warnings());
+        let others = others.map(|it| format!("{}; {}", it.what, it.remedy));
+        [self.degraded(), self.full()].into_iter().flatten().chain(others).collect()
     }
 
     /// The status of the server, if one answers.

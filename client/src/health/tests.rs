@@ -44,7 +44,7 @@ fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) 
         nodes,
         silent: Default::default(),
     };
-    Health { found, view: active }
+    Health { found, view: active, cursors: Vec::new() }
 }
 
 #[test]

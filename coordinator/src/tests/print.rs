@@ -76,10 +76,13 @@ fn entry(entry: &Entry) -> String {
     let command = match &entry.command {
         Command::Barrier(_) => "barrier".to_owned(),
         Command::Txn(txn) if txn.then.is_empty() => format!("compare x{}", txn.compares.len()),
-        Command::Txn(txn) => txn.then.iter().map(operation).collect::<Vec<_>>().join(" "),
+        Command::Txn(txn) | Command::Layer { txn, .. } => {
+            txn.then.iter().map(operation).collect::<Vec<_>>().join(" ")
+        }
         Command::Grant { lease, ttl } => format!("grant {lease} {ttl}"),
         Command::Revoke { lease, .. } => format!("revoke {lease}"),
         Command::Compact { revision } => format!("compact r{revision}"),
+        Command::Shrink { revision } => format!("shrink r{revision}"),
         Command::Access(changes) => changes.last().map(ToString::to_string).unwrap_or_default(),
         Command::SkipTo { revision } => format!("skip to r{revision}"),
         Command::RaiseRules { to } => format!("raise the rules to {to}"),
@@ -95,6 +98,9 @@ fn operation(operation: &Operation) -> String {
             format!("{key}={}", value.clone().unwrap_or_default())
         }
         Operation::Delete(delete) => format!("delete {}", delete.range),
+        Operation::Publish(event) => format!("publish {}", event.key),
+        Operation::SetCursor(set) => format!("cursor {}", set.name),
+        Operation::RemoveCursor(name) => format!("remove cursor {name}"),
         other => format!("{other:?}"),
     }
 }

@@ -3,7 +3,7 @@
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{AccessChange, Grant, Name, Principal, Proof, Serial};
 use quorate_protocol::command::{
-    Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
+    Command, Compare, Delete, Get, Operation, Put, Range, Relation, SetCursor, Target, Txn,
 };
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::{Key, Value};
@@ -25,9 +25,12 @@ pub(super) fn client(caller: &Principal) -> u32 {
     caller.name().map_or(9, |name| name.as_str().bytes().map(u32::from).sum())
 }
 
-/// `system/…` is a system key.
+/// `system/…` is a system key, and `layer/…` one of a layer.
 fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
     let word = args.word().ok_or("no key")?;
+    if let Some(path) = word.strip_prefix("layer/") {
+        return Ok([Key::LAYER_PREFIX, path.as_bytes()].concat().into());
+    }
     Ok(match word.strip_prefix("system/") {
         Some(path) => [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into(),
         None => word.into(),
@@ -36,7 +39,7 @@ fn key(args: &mut Args<'_>) -> ScriptResult<Key> {
 
 pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> {
     let times = args.key("times")?.unwrap_or(1);
-    Ok(match name {
+    let command = match name {
         "write" => {
             let lease = args.key("lease")?.unwrap_or(LeaseId::NONE);
             let key = key(args)?;
@@ -45,6 +48,17 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             Command::Txn(Txn::of([Operation::Put(put)]))
         }
         "delete" => Command::Txn(Txn::delete(key(args)?)),
+        "publish" => Command::Txn(Txn::publish(key(args)?, args.word().ok_or("no value")?)),
+        "cursor" => {
+            let (name, range) = (args.word().ok_or("no name")?.parse()?, Range::all());
+            let set =
+                SetCursor { name, range, holder: args.take()?, from: None, to: args.key("to")? };
+            Command::Txn(Txn::of([Operation::SetCursor(Box::new(set))]))
+        }
+        "remove-cursor" => {
+            let name = args.word().ok_or("no name")?.parse()?;
+            Command::Txn(Txn::of([Operation::RemoveCursor(name)]))
+        }
         "clear" => {
             let delete = Delete::of(Range::prefix(&key(args)?));
             Command::Txn(Txn::of([Operation::Delete(delete)]))
@@ -64,6 +78,12 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             Command::Access(vec![AccessChange::RemoveUser { user, now: Timestamp(0) }])
         }
         other => return Err(format!("no change {other}").into()),
+    };
+    Ok(match command {
+        Command::Txn(txn) if args.flag("layer") => {
+            Command::Layer { txn, needs_room: args.flag("room") }
+        }
+        command => command,
     })
 }
 

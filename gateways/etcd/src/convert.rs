@@ -7,6 +7,7 @@ use quorate_client::command::{
     Relation, Target, Txn,
 };
 use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_protocol::record::Headers;
 
 use crate::errors;
 use crate::pb::range_request::{SortOrder, SortTarget};
@@ -137,6 +138,7 @@ pub(crate) fn put(request: pb::PutRequest) -> Result<Put, Status> {
     Ok(Put {
         key: Key::from(request.key),
         value: (!request.ignore_value).then(|| Value::from(request.value)),
+        headers: Headers::default(),
         lease: (!request.ignore_lease).then(|| lease(request.lease)),
         previous: request.prev_kv,
     })
@@ -233,7 +235,7 @@ pub(crate) fn result(
                 response_op::Response::ResponsePut(pb::PutResponse { header, prev_kv })
             }
             // Unreachable: each result is of the kind of its operation.
-            (_, OperationResult::Get(_) | OperationResult::Txn { .. }) => {
+            _ => {
                 return pb::ResponseOp { response: None };
             }
         };

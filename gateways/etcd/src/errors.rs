@@ -84,6 +84,7 @@ fn of_failure(failure: &CommandError) -> Status {
         CommandError::LeaseExists { .. } => lease_exists(),
         CommandError::NoKey { .. } => key_not_found(),
         CommandError::ChangedTwice { .. } => duplicate_key(),
+        CommandError::Cursor(..) => Status::new(Code::Internal, failure.to_string()),
         CommandError::TooManyLeases => Status::new(Code::ResourceExhausted, failure.to_string()),
         CommandError::Access(AccessError::NoUser(_)) => no_such_user(),
         CommandError::Access(AccessError::NoRole(_)) => no_such_role(),

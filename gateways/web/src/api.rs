@@ -3,12 +3,16 @@
 //! * `keys`: the tree, one key, its history, and edits.
 //! * `leases`: leases, and the locks and elections that rest on them.
 //! * `admin`: users, roles and settings.
+//! * `cursors`: the positions of readers.
+//! * `devices`: MQTT sessions and messages.
 //!
 //! Keys and values that are not UTF-8 travel as `key_base64` and `value_base64`, in both directions.
 
 mod keys;
 mod leases;
 mod admin;
+mod cursors;
+mod devices;
 
 use std::time::Duration;
 
@@ -30,6 +34,9 @@ pub(super) async fn read(client: &Client, uri: &Uri) -> Result<Option<Json>, Err
             "/api/key" => keys::one(client, parameter(uri, "key")).await?,
             "/api/history" => keys::history(client, parameter(uri, "key")).await?,
             "/api/leases" => leases::all(client).await?,
+            "/api/cursors" => cursors::all(client).await?,
+            "/api/devices" => devices::sessions(client).await?,
+            "/api/messages" => devices::messages(client, &parameters(uri)).await?,
             "/api/users" => admin::users(client).await?,
             "/api/settings" => admin::settings(client).await?,
             _ => return Ok(None),

@@ -33,6 +33,7 @@ use hyper_util::server::conn::auto;
 use quorate_client::ConnectError;
 use quorate_client::Health;
 use quorate_client::{Client, Denial, Error, Level, ReadOptions, Refused};
+use quorate_mqtt::Monitor;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -75,8 +76,8 @@ const READERS_MAX: usize = 4;
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// How often the cluster is polled for events. Every second poll adds a point to the charts.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How often the cluster is polled for events, and for a point of the charts. Each poll wakes every machine.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type HttpResponse = Response<Full<Bytes>>;
 
@@ -89,6 +90,8 @@ pub struct Config {
     pub node: String,
     /// What that node knows of its cluster.
     pub cluster: KnownCluster,
+    /// This machine's MQTT gateway, if it has one.
+    pub mqtt: Option<Monitor>,
 }
 
 /// Serves requests about this machine and its cluster until the process ends.
@@ -96,13 +99,14 @@ pub struct Config {
 /// # Errors
 /// If the address of a server is malformed.
 pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
-    let Config { servers, node, cluster } = config;
+    let Config { servers, node, cluster, mqtt } = config;
     // No TLS on a loopback address, so that a local browser needs no certificate.
     let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let tls = cluster.credentials().tls.clone().filter(|_| !is_loopback);
     let state = Arc::new(HttpState {
         client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
         node,
+        mqtt,
         is_loopback,
         has_tls: cluster.credentials().tls.is_some(),
         scrapers: Semaphore::new(READERS_MAX),
@@ -147,12 +151,24 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
 
 /// The metrics of this machine, in the text format of Prometheus. For the etcd port, give the version of etcd that it
 /// reports: then some figures are there under etcd's names too.
-pub async fn metrics(client: &Client, node: &str, etcd_version: Option<&str>) -> String {
+pub async fn metrics(
+    client: &Client,
+    node: &str,
+    mqtt: Option<&Monitor>,
+    etcd_version: Option<&str>,
+) -> String {
     let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
     let own = client.status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) = tokio::join!(own, metrics, client.status(CLUSTER_TIMEOUT));
     let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
     let mut text = metrics::render(own, metrics, &cluster);
+    if let Some(own) = own.filter(|own| own.cursors.all > 0) {
+        let cursors = client.cursors(CLUSTER_TIMEOUT).await.unwrap_or_default();
+        metrics::cursors::render(&mut text, own, cursors);
+    }
+    if let Some(monitor) = mqtt {
+        metrics::mqtt::render(&mut text, monitor);
+    }
     if let Some(version) = etcd_version {
         metrics::etcd::render(&mut text, version, own, metrics);
     }
@@ -164,6 +180,7 @@ struct HttpState {
     client: Client,
     /// The node of this machine.
     node: String,
+    mqtt: Option<Monitor>,
     is_loopback: bool,
     /// Whether the cluster uses TLS. On loopback, this port does not.
     has_tls: bool,
@@ -193,7 +210,8 @@ impl HttpState {
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
                 let _turn = self.scrapers.acquire().await;
-                page(metrics(&self.client, &self.node, None).await, "text/plain; version=0.0.4")
+                let text = metrics(&self.client, &self.node, self.mqtt.as_ref(), None).await;
+                page(text, "text/plain; version=0.0.4")
             }
             path if path.starts_with("/api/") => {
                 self.answer_api(request, connection).await.unwrap_or_else(failure)
@@ -268,13 +286,11 @@ impl HttpState {
 
     /// Polls the cluster forever, for the events and the charts.
     async fn observe(self: Arc<Self>) {
-        for poll in 0_u64.. {
+        loop {
             let health = Health::take(&self.client, CLUSTER_TIMEOUT).await;
             lock(&self.events).observe(&health);
-            if poll.is_multiple_of(2) {
-                let sample = sample(&self.client, &health).await;
-                lock(&self.charts).add(now_ms(), sample, health.outage().is_none());
-            }
+            let sample = sample(&self.client, &health).await;
+            lock(&self.charts).add(now_ms(), sample, health.outage().is_none());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }

@@ -1,9 +1,12 @@
 //! The metrics of one machine, in the text format of Prometheus. No label has a key.
 //!
 //! * `process`: what every program reports about its process.
+//! * `cursors`, `mqtt`: only where those are used.
 //! * `etcd`: some of the same figures under etcd's names.
 
+pub(super) mod cursors;
 pub(super) mod etcd;
+pub(super) mod mqtt;
 mod process;
 
 use std::fmt::{Display, Write as _};

@@ -19,6 +19,7 @@ const FILES: &[(&str, &str)] = files![
     "sections/keys.js",
     "sections/key.js",
     "sections/leases.js",
+    "sections/devices.js",
     "sections/users.js",
     "sections/settings.js",
 ];

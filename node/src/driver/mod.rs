@@ -15,6 +15,7 @@
 //! * `reads`: reads that any node answers; `watches`: calls that wait for changes.
 //! * `copies`: state copies, both ends.
 //! * `checkpoints`: when the state is saved, and when the log is shortened.
+//! * `rest`: when few ticks are enough.
 
 mod message;
 mod requests;
@@ -24,6 +25,7 @@ mod reads;
 mod watches;
 mod copies;
 mod checkpoints;
+mod rest;
 #[cfg(test)]
 mod tests;
 
@@ -345,6 +347,12 @@ impl Driver {
     pub fn beat(&self) -> Option<Beat> {
         let lost = self.coordinator.as_ref().is_some_and(Coordinator::has_lost_server);
         self.node.beat(lost, self.state_bytes_max)
+    }
+
+    /// The time of the last input.
+    #[must_use]
+    pub fn now(&self) -> Moment {
+        self.now
     }
 
     /// The node's core.

@@ -9,8 +9,8 @@ use quorate_protocol::ids::{Index, LeaseId, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::kv::{
-    ChangeReply, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo,
-    LeasesReply, NodeStatus, Refused, Role,
+    ChangeReply, CursorCounts, Cursors, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX,
+    LEASES_MAX, LeaseInfo, LeasesReply, NodeStatus, Principals, Refused, RightsReply, Role,
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
@@ -104,6 +104,8 @@ impl Driver {
             KvRequest::RevisionAt { time } => {
                 KvResponse::RevisionAt(self.revision_at(&author.who, time))
             }
+            KvRequest::Cursors { .. } => KvResponse::Cursors(self.cursors(&author.who)),
+            KvRequest::Rights { of } => KvResponse::Rights(self.rights(&author.who, &of)),
             KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
@@ -159,8 +161,31 @@ impl Driver {
             is_administrator
                 || store.authorize(who, Action::Read(&Range::Key((*key).clone()))).is_ok()
         };
-        let keys = found.keys.iter().take(if may_use { LEASE_KEYS_MAX } else { 0 });
+        // System keys come last.
+        let keys = found.keys.iter().take_while(|key| !key.is_system()).take(if may_use {
+            LEASE_KEYS_MAX
+        } else {
+            0
+        });
         vec![LeaseInfo { lease, ttl: found.ttl, keys: keys.filter(may_read).cloned().collect() }]
+    }
+
+    /// The cursors that the caller may change. The list may be long, so it takes turns with reads.
+    fn cursors(&mut self, who: &Principal) -> Result<Cursors, Refused> {
+        self.caught_up_store().ok_or(Refused::NotServing)?.authorize(who, Action::Inquire)?;
+        let store = self.store.as_ref().ok_or(Refused::NotServing)?;
+        self.reads.shares.admit(store, who, self.now)?;
+        let mut cursors = store.cursors();
+        self.reads.shares.charge_list(store, who, (cursors.len(), 0), self.now);
+        cursors.retain(|it| store.authorize(who, Action::UseCursor(&it.cursor.name)).is_ok());
+        Ok(Cursors(cursors))
+    }
+
+    fn rights(&self, who: &Principal, of: &Principals) -> Result<RightsReply, Refused> {
+        let store = self.caught_up_store().ok_or(Refused::NotServing)?;
+        store.authorize(who, Action::Administer)?;
+        let rights = of.0.iter().map(|user| store.rights(user)).collect();
+        Ok(RightsReply { revision: store.revision(), rights })
     }
 
     fn revision_at(
@@ -255,6 +280,10 @@ impl Driver {
             rules: store.map_or(0, Store::rules),
             rules_known: self.rules_known,
             state_bytes_max: self.state_room(),
+            history_bytes_max: self
+                .node
+                .settings()
+                .history_bytes_max(self.state_room(), store.map_or(0, Store::live_bytes) as u64),
             log_bytes: self.log_bytes,
             pid: std::process::id(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -263,6 +292,9 @@ impl Driver {
             certificate: None,
             revoked: Vec::new(),
             etcd_port: None,
+            mqtt_port: None,
+            devices: None,
+            cursors: CursorCounts::default(),
             is_behind: self.is_behind(),
         }
     }

@@ -3,6 +3,7 @@
 mod watches;
 
 use quorate_protocol::access::Principal;
+use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Command, Delete, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::ids::{ClusterId, DiskId, Fingerprint, Revision};
 use quorate_protocol::rpc::kv::{Read, Watch};
@@ -113,7 +114,13 @@ fn one_turn_answers_only_so_many_watches() {
             driver.watch(
                 call,
                 Principal::Machine,
-                Watch { range: Range::all(), after, previous: false, eager: false },
+                Watch {
+                    range: Range::all(),
+                    after,
+                    previous: false,
+                    eager: false,
+                    scope: WatchScope::Changes,
+                },
                 Moment(9),
             );
         }
@@ -140,7 +147,13 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
     driver.take(Moment(0), Input::Registered(Box::new(registered)), &mut times);
     let mut refusals_at = |driver: &mut Driver, now: Moment| {
         let after = WatchPosition { revision: Revision(1), changes: 0 };
-        let watch = Watch { range: Range::all(), after, previous: false, eager: false };
+        let watch = Watch {
+            range: Range::all(),
+            after,
+            previous: false,
+            eager: false,
+            scope: WatchScope::Changes,
+        };
         driver.take(now, Input::ApplyMore, &mut times);
         driver.read(CallId(1), Principal::Machine, Read::weak(Txn::get("a")), now + Millis(20_000));
         driver.watch(CallId(10 + now.0), Principal::Machine, watch, now + Millis(20_000));

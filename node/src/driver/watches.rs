@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Range, SYSTEM_KEYS_ARE_RESERVED, WatchPosition};
+use quorate_protocol::command::{Range, SYSTEM_KEYS_ARE_RESERVED, WatchPosition, WatchScope};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::range_index::RangeIndex;
@@ -56,7 +56,7 @@ impl Watcher {
     /// Whether it is answered at the next revision, even if nothing has changed in its range. One that has part of a
     /// revision may wait for the rest.
     fn wants_any_revision(&self) -> bool {
-        self.watch.eager || self.watch.after.changes > 0
+        self.watch.eager || self.watch.scope == WatchScope::Layers || self.watch.after.changes > 0
     }
 
     fn woken_by(&self) -> Range {
@@ -65,6 +65,10 @@ impl Watcher {
 }
 
 impl Watches {
+    pub(super) fn next_deadline(&self) -> Option<Moment> {
+        self.deadlines.first().map(|(deadline, _)| *deadline)
+    }
+
     fn insert(&mut self, call: CallId, watcher: Watcher) {
         self.index.insert(watcher.woken_by(), call);
         self.deadlines.insert((watcher.deadline, call));
@@ -119,6 +123,8 @@ impl Driver {
         } else if who == Principal::Machine {
             // Its rights do not depend on the state, and a feed serves many users.
             None
+        } else if watch.scope == WatchScope::Layers {
+            Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
         } else if self.watchers() >= WAITING_MAX || self.reads.shares.must_wait(&user, self.now) {
             Some(Refused::Busy)
         } else {
@@ -170,9 +176,10 @@ impl Driver {
         if store.is_busy() {
             return Err(Refused::Busy);
         }
+        let watched = (&watch.range, watch.scope);
         let changes = match watch.eager || has_waited {
-            true => store.unfreed_changes_after(watch.after, &watch.range, self.part_bytes),
-            false => store.changes_after(watch.after, &watch.range, self.part_bytes),
+            true => store.unfreed_changes_after(watch.after, watched, self.part_bytes),
+            false => store.changes_after(watch.after, watched, self.part_bytes),
         };
         if store.is_damaged() {
             return Err(Refused::Damaged);

@@ -3,11 +3,12 @@
 //! Rights are not decided here, but by the store.
 
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{AUDIT, Author, Denial, Principal};
 use quorate_protocol::command::{Answer, Command};
-use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused};
-use quorate_store::Action;
+use quorate_protocol::rpc::kv::{ChangeReply, CursorCounts, KvRequest, KvResponse, Refused};
+use quorate_store::{Action, Store};
 use quorate_transport::budget::{Budget, Held};
 use quorate_transport::{Responder, audit};
 
@@ -34,7 +35,21 @@ pub(super) struct ClientCall {
     _share: Option<Held>,
 }
 
+/// For how long a count of the cursors is used. Anybody can ask for the status, and counting reads all of them.
+const CURSORS_COUNTED_FOR: Duration = Duration::from_secs(1);
+
 impl Shell {
+    fn count_cursors(&mut self, history_bytes_max: u64) -> CursorCounts {
+        let (counted_at, counts) = self.cursor_counts;
+        if counts.all > 0 && counted_at.elapsed() < CURSORS_COUNTED_FOR {
+            return counts;
+        }
+        let cursors = self.driver.store().map(Store::cursors).unwrap_or_default();
+        let counts = CursorCounts::of(&cursors, history_bytes_max);
+        self.cursor_counts = (Instant::now(), counts);
+        counts
+    }
+
     pub(super) fn client_call(
         &mut self,
         peer: &Principal,
@@ -44,7 +59,10 @@ impl Shell {
         // Answers may be long. Drop the request if the client does not read its earlier ones.
         let is_long = matches!(
             request,
-            KvRequest::Read { .. } | KvRequest::Watch { .. } | KvRequest::Leases { .. }
+            KvRequest::Read { .. }
+                | KvRequest::Watch { .. }
+                | KvRequest::Leases { .. }
+                | KvRequest::Cursors { .. }
         );
         if is_long && !responder.has_room() {
             return;
@@ -82,6 +100,9 @@ impl Shell {
                     status.revoked = tls.revoked();
                 }
                 status.etcd_port = self.etcd_port;
+                status.mqtt_port = self.mqtt_port;
+                status.devices = self.own.devices();
+                status.cursors = self.count_cursors(status.history_bytes_max);
             }
             KvResponse::Metrics(metrics) if self.may_see_metrics(&who) => {
                 **metrics = self.timeline.meter.results(&self.driver, self.directory.path());

@@ -30,13 +30,23 @@ impl Shell {
         let has_caught_up = store.is_some();
         let is_current = has_caught_up && !self.driver.is_behind();
         let is_published = self.own.with_standing(|it| {
-            (it.node, it.view.as_ref(), &it.nodes, it.has_caught_up, it.is_current)
-                == (node.node(), node.view(), node.nodes(), has_caught_up, is_current)
+            let has_place =
+                (it.node, it.view.as_ref(), &it.nodes) == (node.node(), node.view(), node.nodes());
+            let has_state = (it.has_caught_up, it.is_current) == (has_caught_up, is_current);
+            has_place && has_state && it.settings.version == node.settings().version
         });
         if !is_published {
             let (view, nodes) = (node.view().cloned(), node.nodes().clone());
+            let settings = node.settings().clone();
             let node = node.node();
-            self.own.set_standing(Standing { node, view, nodes, has_caught_up, is_current });
+            self.own.set_standing(Standing {
+                node,
+                view,
+                nodes,
+                settings,
+                has_caught_up,
+                is_current,
+            });
         }
     }
 }

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 use std::{io, mem, thread};
 
 use dashmap::DashMap;
@@ -21,7 +21,7 @@ use quorate_transport::{
     Accepted, CallError, ConnectError, KnownCluster, Link, Responder, Service, serve_channel,
 };
 use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -40,9 +40,20 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// What the core thread and the heartbeat thread share.
 pub(crate) struct SharedBeats {
     own: Mutex<OwnBeat>,
-    /// The last beat of each other node. The core thread empties this at each tick.
-    heard: DashMap<NodeId, Beat>,
+    /// The last beat of each other node.
+    heard: DashMap<NodeId, HeardBeat>,
+    /// A beat differs from the one before. This wakes a core thread that rests.
+    pub(crate) news: Notify,
 }
+
+struct HeardBeat {
+    beat: Beat,
+    /// `None` once the core thread has taken it.
+    came_at: Option<Instant>,
+}
+
+/// A beat that the core thread has taken is forgotten if there are more than this many.
+const HEARD_MAX: usize = 64;
 
 /// This node's beat.
 struct OwnBeat {
@@ -68,6 +79,7 @@ impl SharedBeats {
                 interval: heartbeat_ms.into(),
             }),
             heard: DashMap::new(),
+            news: Notify::new(),
         })
     }
 
@@ -108,13 +120,23 @@ impl SharedBeats {
     }
 
     fn hear(&self, beat: Beat) {
-        self.heard.insert(beat.node, beat);
+        let is_news = self.heard.get(&beat.node).is_none_or(|last| last.beat != beat);
+        self.heard.insert(beat.node, HeardBeat { beat, came_at: Some(Instant::now()) });
+        if is_news {
+            self.news.notify_one();
+        }
     }
 
-    /// The beats that came since the last time.
-    pub(crate) fn take_heard(&self) -> Vec<Beat> {
-        let nodes: Vec<_> = self.heard.iter().map(|entry| *entry.key()).collect();
-        nodes.iter().filter_map(|node| self.heard.remove(node)).map(|(_, beat)| beat).collect()
+    /// The beats that came since the last time, each with its time, the oldest first.
+    pub(crate) fn take_heard(&self) -> Vec<(Instant, Beat)> {
+        let heard = self.heard.iter_mut();
+        let new = heard.filter_map(|mut it| Some((it.came_at.take()?, it.beat.clone())));
+        let mut new: Vec<_> = new.collect();
+        new.sort_by_key(|(came_at, _)| *came_at);
+        if self.heard.len() > HEARD_MAX {
+            self.heard.retain(|_, it| it.came_at.is_some());
+        }
+        new
     }
 }
 
@@ -201,7 +223,7 @@ async fn call(
     let _sentinel = inbox.sentinel("a heartbeat task");
     let (mut answered, mut hurried) = (true, false);
     loop {
-        let begun = Instant::now();
+        let (begun, time_of_day) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed());
         let Some(beat) = beats.beat() else {
             // It has not registered yet, or its core hangs. Look again soon, so that others hear at once when it has
             // registered.
@@ -229,7 +251,8 @@ async fn call(
             }
             Ok(Err(_)) | Err(_) => {}
         }
-        let rest = beats.own().interval.saturating_sub(begun.elapsed());
+        let pause = until_next_beat(time_of_day.unwrap_or_default(), beats.own().interval);
+        let rest = pause.saturating_sub(begun.elapsed());
         // Hurry only once in a row, in case the node answers and hangs up every time.
         if !answered || hurried {
             hurried = false;
@@ -240,6 +263,13 @@ async fn call(
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
+}
+
+/// Beats leave at multiples of the interval, by the time of day. So those of all nodes come together, and a thread wakes
+/// less often. Whatever that clock does, the pause is at most one interval.
+fn until_next_beat(time_of_day: Duration, interval: Duration) -> Duration {
+    let past_us = time_of_day.as_micros() % interval.as_micros().max(1);
+    interval - Duration::from_micros(past_us as u64)
 }
 
 #[cfg(test)]
@@ -270,6 +300,26 @@ mod tests {
         pace(Duration::from_secs(60));
         beats.publish(Some(beat()));
         assert_eq!(beats.beat(), Some(beat()), "it goes on");
+    }
+
+    #[test]
+    fn only_a_beat_that_differs_wakes_the_core() {
+        let beats = SharedBeats::new();
+        let wakes = |beat| {
+            beats.hear(beat);
+            assert_eq!(beats.take_heard().len(), 1);
+            assert!(beats.take_heard().is_empty());
+            std::pin::pin!(beats.news.notified()).enable()
+        };
+        let leaving = Beat { leaving: true, ..beat() };
+        assert_eq!([beat(), beat(), leaving].map(wakes), [true, false, true]);
+    }
+
+    #[test]
+    fn the_next_beat_is_at_most_an_interval_away() {
+        let ms = Duration::from_millis;
+        let pauses = [700, 701, 799].map(|time| until_next_beat(ms(time), ms(100)));
+        assert_eq!(pauses, [100, 99, 1].map(ms));
     }
 
     /// The next beat is a minute away, but the broken connection is noticed at once.

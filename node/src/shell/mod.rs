@@ -14,6 +14,7 @@
 //! * `directory`, `identity`, `open`: the data directory, and opening what is in it.
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
 //! * `heartbeats`: heartbeats, on a thread of their own.
+//! * `ticks`: how often the driver gets a tick.
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections; `clients`: the calls of clients; `gateways`: those of this process.
 //! * `trace`: spans, events and log lines; `meter`: how long things take.
@@ -32,11 +33,12 @@ pub(crate) mod open;
 mod registry;
 mod checkpoint_thread;
 mod serve;
+mod ticks;
 mod trace;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::Name;
@@ -44,6 +46,7 @@ use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
+use quorate_protocol::rpc::kv::CursorCounts;
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
 use quorate_protocol::settings::Settings;
@@ -53,7 +56,7 @@ use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::{KnownCluster, Link, Listener, OwnNode, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
+use tokio::time::sleep_until;
 
 use self::clients::ClientCall;
 use self::directory::Directory;
@@ -75,8 +78,6 @@ pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;
 pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;
 
-/// The time between two ticks of the driver.
-const TICK: Duration = Duration::from_millis(10);
 /// How many inputs are taken at once, before batches leave.
 const BURST_MAX: usize = 4_096;
 /// The timeout of a call to another node. After a timeout the call may still have been carried out.
@@ -99,6 +100,8 @@ pub struct Config {
     pub log_segment_bytes: u64,
     /// Where this machine answers etcd's clients, if it does.
     pub etcd_port: Option<u16>,
+    /// The same for its MQTT gateway.
+    pub mqtt_port: Option<u16>,
     /// The newest version of the rules that it applies. Only tests have another one than the program.
     pub rules_known: u32,
 }
@@ -185,6 +188,9 @@ async fn run_once(
     };
     let mut shell = Shell {
         started: Instant::now(),
+        ticked_at: Instant::now(),
+        stirred_at: Instant::now(),
+        cursor_counts: (Instant::now(), CursorCounts::default()),
         driver: Driver::new(Moment::default(), found),
         log_thread: JobThread::start("log", inbox.clone(), move |jobs, inbox| {
             log_thread::run(log, jobs, inbox);
@@ -199,6 +205,7 @@ async fn run_once(
         directory,
         own: config.own.clone(),
         etcd_port: config.etcd_port,
+        mqtt_port: config.mqtt_port,
         links: BTreeMap::new(),
         source: None,
         pending_calls: BTreeMap::new(),
@@ -240,6 +247,11 @@ enum PendingCall {
 struct Shell {
     /// The driver counts its time from here.
     started: Instant,
+    ticked_at: Instant,
+    /// When the last input came that was not routine.
+    stirred_at: Instant,
+    /// The last count for the status, and its time.
+    cursor_counts: (Instant, CursorCounts),
     driver: Driver,
     log_thread: JobThread<LogJob>,
     checkpoint_thread: JobThread<(u64, CheckpointStep)>,
@@ -250,6 +262,7 @@ struct Shell {
     directory: Directory,
     own: OwnNode,
     etcd_port: Option<u16>,
+    mqtt_port: Option<u16>,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
     /// The connection to the node that a state is copied from, or was last.
@@ -276,8 +289,8 @@ impl Shell {
         let server = self.server.clone();
         let mut registration = Box::pin(async move { server.register(registering).await });
         let mut has_registered = false;
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tick = pin!(sleep_until(self.ticked_at.into()));
+        let beats = self.heartbeats.beats.clone();
         let mut burst = Vec::new();
         loop {
             // Polled in this order, so that a full inbox delays neither a stop nor a tick.
@@ -287,12 +300,19 @@ impl Shell {
                     tracing::info!("stopping");
                     self.driver.stop(self.now(), &mut self.timeline);
                 }
-                _ = tick.tick() => self.tick(),
+                () = &mut tick => self.tick(),
+                () = beats.news.notified(), if self.is_calm() => self.stirred_at = Instant::now(),
                 registered = &mut registration, if !has_registered => {
                     has_registered = true;
                     self.registered(registered?);
                 }
                 1.. = inputs.recv_many(&mut burst, BURST_MAX) => {
+                    if self.is_calm() {
+                        self.take_beats();
+                    }
+                    if !burst.iter().all(ticks::is_routine) {
+                        self.stirred_at = Instant::now();
+                    }
                     for input in burst.drain(..) {
                         self.take(input);
                         // Send answers at once, so that `Responder::has_room` counts them for the next request.
@@ -313,6 +333,11 @@ impl Shell {
             }
             if self.driver.may_end(self.now()) {
                 return Ok(());
+            }
+            // Only a tick begins a rest. Under load, moving the timer back and forth would cost more.
+            let next = self.next_tick().into();
+            if next < tick.deadline() || tick.is_elapsed() {
+                tick.as_mut().reset(next);
             }
         }
     }
@@ -482,11 +507,18 @@ impl Shell {
         });
     }
 
+    /// Gives the driver each new heartbeat with the time at which it came, so that a rest delays no suspicion.
+    fn take_beats(&mut self) {
+        for (came_at, beat) in self.heartbeats.beats.take_heard() {
+            let at = self.at(came_at).max(self.driver.now());
+            let input = driver::Input::Heard(Event::Heard(Box::new(beat)));
+            self.driver.take(at, input, &mut self.timeline);
+        }
+    }
+
     /// Passes on the heartbeats that came and then a tick, so that no node is suspected that was just heard.
     fn tick(&mut self) {
-        for beat in self.heartbeats.beats.take_heard() {
-            self.drive(driver::Input::Heard(Event::Heard(Box::new(beat))));
-        }
+        self.take_beats();
         let Settings { heartbeat_ms, suspect_after_ms, .. } = *self.driver.node().settings();
         self.heartbeats.beats.set_pace(heartbeat_ms.into(), suspect_after_ms.into());
         let node = self.driver.node();
@@ -498,6 +530,7 @@ impl Shell {
         }
         self.driver.set_clock(self.now(), Timestamp(now_ms()));
         self.drive(driver::Input::Tick);
+        self.ticked_at = Instant::now();
         self.watch_memory();
         if let Err(why) = self.follow_revocations() {
             self.failed.get_or_insert(Error::Failed(why));

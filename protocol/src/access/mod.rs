@@ -16,7 +16,7 @@ pub use principal::{
     Author, Denial, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT, Serial,
 };
 pub use records::{
-    GRANTS_MAX, Grant, Password, PasswordHash, ROLES_MAX, Role, SERIALS_MAX, SystemKey,
+    GRANTS_MAX, Grant, Password, PasswordHash, ROLES_MAX, Rights, Role, SERIALS_MAX, SystemKey,
     USER_PLACEHOLDER, User, encode,
 };
 

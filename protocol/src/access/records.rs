@@ -68,10 +68,10 @@ impl SystemKey {
         Range::prefix(&Key::system(&["role/"]))
     }
 
-    /// All system keys.
+    /// All of these keys. Cursors and the keys of layers come after them: they belong to one cluster, and are in no backup.
     #[must_use]
     pub fn all() -> Range {
-        Range::prefix(&Key::system(&[]))
+        Range::Span(Key::system(&[]), Some(Key::system(&["~"])))
     }
 }
 
@@ -150,6 +150,39 @@ impl Grant {
             (true, true) => "read and write",
             (true, false) => "read",
             (false, _) => "write",
+        }
+    }
+}
+
+/// What somebody may do with keys, as `Store::rights` has found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Rights {
+    /// Those of an administrator.
+    All,
+    /// The grants of a user's roles, with the user's name filled in.
+    Granted(
+        #[serde(deserialize_with = "list::at_most::<_, _, { ROLES_MAX * GRANTS_MAX }>")] Vec<Grant>,
+    ),
+}
+
+impl Rights {
+    /// Whether one grant lets all keys of the range be read.
+    #[must_use]
+    pub fn may_read(&self, range: &Range) -> bool {
+        self.any(|grant| grant.read && grant.keys.covers(range) && !range.first().is_system())
+    }
+
+    /// Whether one grant lets all keys of the range be written.
+    #[must_use]
+    pub fn may_write(&self, range: &Range) -> bool {
+        self.any(|grant| grant.write && grant.keys.covers(range) && !range.first().is_system())
+    }
+
+    /// Whether a grant passes the test. An administrator needs none.
+    pub fn any(&self, test: impl Fn(&Grant) -> bool) -> bool {
+        match self {
+            Self::All => true,
+            Self::Granted(grants) => grants.iter().any(test),
         }
     }
 }

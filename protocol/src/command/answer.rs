@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::cursor::{CursorError, CursorName};
 use super::nesting::bounded;
 use crate::access::{AccessError, Name};
 use crate::ids::{LeaseId, Revision};
 use crate::list;
-use crate::record::{Key, Value};
+use crate::record::{Headers, Key, Value};
 use crate::time::Timestamp;
 
 /// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
@@ -26,6 +27,7 @@ pub struct Item {
     pub key: Key,
     /// Its value; empty if the read was `keys_only`.
     pub value: Value,
+    pub headers: Headers,
     /// The revision that created it.
     pub created: Revision,
     /// The revision of its last change.
@@ -41,7 +43,7 @@ impl Item {
     /// About how many bytes of an answer it takes.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.key.len() + self.value.len() + ITEM_BYTES
+        self.key.len() + self.value.len() + self.headers.len() + ITEM_BYTES
     }
 }
 
@@ -100,7 +102,9 @@ pub enum OperationResult {
     /// The answer to a `Get`.
     Get(GetResult),
     /// The key was written. Has what was there before, if asked for.
-    Put { previous: Option<Box<Item>> },
+    Put {
+        previous: Option<Box<Item>>,
+    },
     /// The keys were deleted.
     Delete {
         count: u64,
@@ -116,6 +120,9 @@ pub enum OperationResult {
         #[serde(deserialize_with = "bounded")]
         results: Vec<Self>,
     },
+    Publish,
+    /// The cursor is at this revision, or was when it was removed.
+    Cursor(Revision),
 }
 
 /// The keys that a `Get` found.
@@ -146,6 +153,20 @@ pub struct KeyChange {
     pub item: Option<Item>,
     /// The state before, if asked for.
     pub previous: Option<Item>,
+    /// The key has not changed: `item` is an event that was published.
+    pub is_event: bool,
+}
+
+/// What a watch returns. Each includes the one before.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum WatchScope {
+    /// The changes of its range.
+    #[default]
+    Changes,
+    /// The events of its range.
+    Events,
+    /// The changes of all keys of layers. For machines only.
+    Layers,
 }
 
 /// How far a watcher has read. It may be in the middle of a revision, for one revision can change more
@@ -189,6 +210,8 @@ pub enum CommandError {
     TooManyLeases,
     #[error(transparent)]
     Access(AccessError),
+    #[error("the cursor {0} {1}")]
+    Cursor(CursorName, CursorError),
 }
 
 impl CommandError {

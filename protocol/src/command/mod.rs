@@ -6,11 +6,13 @@
 //!
 //! * `txn`: transactions, and what each operation does with which keys.
 //! * `operations`: the parameters of each operation.
+//! * `cursor`: named watch positions.
 //! * `answer`: what comes back.
 //! * `nesting`: the bounds on what a decoder accepts.
 
 mod txn;
 mod operations;
+mod cursor;
 mod answer;
 mod nesting;
 
@@ -20,10 +22,13 @@ use serde::{Deserialize, Serialize};
 pub use crate::range::Range;
 pub use answer::{
     ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange,
-    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, TxnResult, WatchPosition,
+    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, TxnResult, WatchPosition, WatchScope,
+};
+pub use cursor::{
+    CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorError, CursorInfo, CursorName, SetCursor,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
-pub use operations::{Delete, Get, Put};
+pub use operations::{Delete, Get, Publish, Put};
 pub use txn::{
     Compare, Description, Footprint, Operation, Relation, SYSTEM_KEYS_ARE_RESERVED, Target, Txn,
 };
@@ -58,7 +63,7 @@ pub enum Command {
         /// it, so that it never revokes a lease that was granted again in the meantime.
         granted_at: Option<Index>,
     },
-    /// Drops the history before a revision.
+    /// Drops the history before a revision, but nothing that a cursor needs.
     Compact { revision: Revision },
     /// Changes users and roles, all or nothing.
     Access(
@@ -70,20 +75,39 @@ pub enum Command {
     /// Begins a new history at this revision, unless the store is there already. So clients that remember the revisions of
     /// another store are told that those are compacted.
     SkipTo { revision: Revision },
+    /// Drops the history before a revision because it takes too much memory. Cursors may lose changes.
+    Shrink { revision: Revision },
+    /// A transaction of a layer, such as the MQTT gateway. It may also name the keys that begin with
+    /// [`Key::LAYER_PREFIX`]. If a gateway sends it on behalf of a user, those are the gateway's, and all other keys
+    /// are checked against the user. Otherwise it needs an administrator.
+    Layer {
+        txn: Txn,
+        /// A full store refuses it. Without this, its changes of layer keys pass.
+        needs_room: bool,
+    },
 }
 
 impl Command {
+    /// Its transaction, if it is one.
+    #[must_use]
+    pub fn txn(&self) -> Option<&Txn> {
+        match self {
+            Self::Txn(txn) | Self::Layer { txn, .. } => Some(txn),
+            _ => None,
+        }
+    }
+
     /// The key of the first operation, for traces.
     #[must_use]
     pub fn first_key(&self) -> Option<Key> {
-        if let Self::Txn(txn) = self { txn.first_key() } else { None }
+        self.txn()?.first_key()
     }
 
     /// About how many bytes its keys and values have.
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Txn(txn) => txn.bytes(),
+            Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
             Self::Access(changes) => {
                 postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
             }
@@ -95,7 +119,7 @@ impl Command {
     #[must_use]
     pub fn overhead(&self) -> usize {
         match self {
-            Self::Txn(txn) => txn.overhead(),
+            Self::Txn(txn) | Self::Layer { txn, .. } => txn.overhead(),
             Self::Access(changes) => changes.len() * size_of::<AccessChange>(),
             _ => 0,
         }
@@ -106,6 +130,7 @@ impl Command {
     pub fn grows(&self) -> bool {
         match self {
             Self::Txn(txn) => txn.grows(),
+            Self::Layer { txn, needs_room } => *needs_room || txn.grows(),
             Self::Grant { .. } => true,
             Self::Access(changes) => changes.iter().any(|change| match change {
                 // Access control can always be turned on.

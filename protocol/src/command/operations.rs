@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
-use crate::record::{Key, Value};
+use crate::record::{Headers, Key, Value};
 
 /// Reads the keys of a range.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +55,8 @@ pub struct Put {
     pub key: Key,
     /// The new value. `None` keeps the old one; then the key must exist.
     pub value: Option<Value>,
+    /// Stored with `value`. Without one, the old headers stay.
+    pub headers: Headers,
     /// The new lease. `None` keeps the old one; then the key must exist.
     pub lease: Option<LeaseId>,
     /// Also return what was there before.
@@ -65,7 +67,29 @@ impl Put {
     /// Writes a value without a lease.
     #[must_use]
     pub fn of(key: Key, value: Value) -> Self {
-        Self { key, value: Some(value), lease: Some(LeaseId::NONE), previous: false }
+        Self { value: Some(value), lease: Some(LeaseId::NONE), ..Self::touch(key) }
+    }
+
+    /// Gives an existing key a new revision, and keeps its value and lease.
+    #[must_use]
+    pub fn touch(key: Key) -> Self {
+        Self { key, value: None, headers: Headers::default(), lease: None, previous: false }
+    }
+}
+
+/// Publishes an event. It takes a revision and changes no key. Watchers of the key get it if they ask for events.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Publish {
+    pub key: Key,
+    pub value: Value,
+    pub headers: Headers,
+}
+
+impl Publish {
+    /// An event without headers.
+    #[must_use]
+    pub fn of(key: Key, value: Value) -> Self {
+        Self { key, value, headers: Headers::default() }
     }
 }
 

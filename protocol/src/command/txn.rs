@@ -5,11 +5,12 @@ use std::{iter, mem};
 
 use serde::{Deserialize, Serialize};
 
+use super::cursor::{CURSOR_RANGE_BYTES_MAX, CursorName, SetCursor};
 use super::nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX, bounded};
-use super::operations::{Delete, Get, Put};
+use super::operations::{Delete, Get, Publish, Put};
 use crate::ids::{LeaseId, Revision};
 use crate::range::Range;
-use crate::record::{Key, Value};
+use crate::record::{HEADERS_BYTES_MAX, Key, Value};
 
 /// The error for a request that names a system key.
 pub const SYSTEM_KEYS_ARE_RESERVED: &str =
@@ -46,6 +47,12 @@ impl Txn {
     #[must_use]
     pub fn put(key: impl Into<Key>, value: impl Into<Value>) -> Self {
         Self::of([Operation::Put(Put::of(key.into(), value.into()))])
+    }
+
+    /// Publishes one event.
+    #[must_use]
+    pub fn publish(key: impl Into<Key>, value: impl Into<Value>) -> Self {
+        Self::of([Operation::Publish(Publish::of(key.into(), value.into()))])
     }
 
     /// Deletes one key.
@@ -93,13 +100,13 @@ impl Txn {
     /// Whether it only reads.
     #[must_use]
     pub fn is_read(&self) -> bool {
-        self.footprints().all(|footprint| !footprint.writes)
+        self.footprints().all(|footprint| !footprint.writes && footprint.cursor.is_none())
     }
 
-    /// Whether it may make the state larger.
+    /// Whether it may make the state larger, not counting the keys of layers.
     #[must_use]
     pub fn grows(&self) -> bool {
-        self.footprints().any(|footprint| footprint.grows)
+        self.footprints().any(|footprint| footprint.grows && !footprint.range.is_layer())
     }
 
     /// The key of the first operation, for traces.
@@ -122,8 +129,10 @@ impl Txn {
             let value = if let Target::Value(value) = &compare.target { value.len() } else { 0 };
             compare.range.bytes() + value
         });
-        let operations =
-            self.footprints().map(|it| it.range.bytes() + it.value.map_or(0, Value::len));
+        let operations = self.footprints().map(|it| {
+            let name = it.cursor.map_or(0, |name| name.as_str().len());
+            it.range.bytes() + it.value.map_or(0, Value::len) + it.header_bytes + name
+        });
         compares.chain(operations).sum()
     }
 
@@ -141,6 +150,16 @@ impl Txn {
     /// What is wrong with it in any state: it has too many operations, nests too deep, or names a system key.
     #[must_use]
     pub fn flaw(&self) -> Option<String> {
+        self.flaw_unless(|_| false)
+    }
+
+    /// The same for the transaction of a layer, which may name the keys of layers.
+    #[must_use]
+    pub fn flaw_in_layer(&self) -> Option<String> {
+        self.flaw_unless(Range::is_layer)
+    }
+
+    fn flaw_unless(&self, is_allowed: fn(&Range) -> bool) -> Option<String> {
         let count = self.count();
         if count > OPERATIONS_MAX {
             return Some(format!(
@@ -151,9 +170,25 @@ impl Txn {
         if depth > TXN_DEPTH_MAX {
             return Some(format!("transactions nest {depth} deep; the limit is {TXN_DEPTH_MAX}"));
         }
-        let compares_one = self.all_compares().iter().any(|it| it.range.first().is_system());
-        let uses_one = self.footprints().any(|it| it.range.first().is_system() && !it.is_system);
-        (compares_one || uses_one).then(|| SYSTEM_KEYS_ARE_RESERVED.to_owned())
+        let is_reserved = |range: &Range| range.first().is_system() && !is_allowed(range);
+        if self.all_compares().iter().any(|it| is_reserved(&it.range)) {
+            return Some(SYSTEM_KEYS_ARE_RESERVED.to_owned());
+        }
+        self.footprints().find_map(|it| {
+            if is_reserved(&it.range) && !it.is_system {
+                Some(SYSTEM_KEYS_ARE_RESERVED.to_owned())
+            } else if it.header_bytes > HEADERS_BYTES_MAX {
+                let bytes = it.header_bytes;
+                Some(format!("the headers have {bytes} bytes; the limit is {HEADERS_BYTES_MAX}"))
+            } else if it.cursor.is_some() && it.range.bytes() > CURSOR_RANGE_BYTES_MAX {
+                Some(format!(
+                    "the prefix of a cursor has at most {} bytes",
+                    CURSOR_RANGE_BYTES_MAX / 2
+                ))
+            } else {
+                None
+            }
+        })
     }
 }
 
@@ -198,6 +233,10 @@ pub enum Operation {
     Delete(Delete),
     /// Another transaction within this one.
     Txn(Box<Txn>),
+    Publish(Publish),
+    SetCursor(Box<SetCursor>),
+    /// Fails while the cursor is held.
+    RemoveCursor(CursorName),
 }
 
 /// Describes an operation for code that inspects it without executing it.
@@ -221,12 +260,35 @@ pub struct Footprint<'a> {
     pub grows: bool,
     /// The value that it stores.
     pub value: Option<&'a Value>,
-    /// The lease that it attaches a key to.
+    /// The lease that it attaches a key to, or that holds its cursor.
     pub lease: LeaseId,
     /// It reads system keys, as only an administrator may.
     pub is_system: bool,
     /// It reads as of an earlier revision.
     pub is_past: bool,
+    /// The size of the headers that it stores.
+    pub header_bytes: usize,
+    /// The cursor that it changes.
+    pub cursor: Option<&'a CursorName>,
+}
+
+impl<'a> Footprint<'a> {
+    /// That of an operation that does nothing with its keys.
+    fn of(traced_as: &'static str, range: Cow<'a, Range>) -> Self {
+        Self {
+            traced_as,
+            range,
+            reads: false,
+            writes: false,
+            grows: false,
+            value: None,
+            lease: LeaseId::NONE,
+            is_system: false,
+            is_past: false,
+            header_bytes: 0,
+            cursor: None,
+        }
+    }
 }
 
 impl Operation {
@@ -235,38 +297,45 @@ impl Operation {
     pub fn describe(&self) -> Description<'_> {
         Description::Keys(match self {
             Self::Get(get) => Footprint {
-                traced_as: "store.txn",
-                range: Cow::Borrowed(&get.range),
                 reads: true,
-                writes: false,
-                grows: false,
-                value: None,
-                lease: LeaseId::NONE,
                 is_system: get.system,
                 is_past: get.at.is_some(),
+                ..Footprint::of("store.txn", Cow::Borrowed(&get.range))
             },
             Self::Put(put) => Footprint {
-                traced_as: "store.write",
-                range: Cow::Owned(Range::Key(put.key.clone())),
                 reads: put.previous,
                 writes: true,
                 grows: true,
                 value: put.value.as_ref(),
+                header_bytes: put.headers.len(),
                 lease: put.lease.unwrap_or(LeaseId::NONE),
-                is_system: false,
-                is_past: false,
+                ..Footprint::of("store.write", Cow::Owned(Range::Key(put.key.clone())))
             },
             Self::Delete(delete) => Footprint {
-                traced_as: "store.delete",
-                range: Cow::Borrowed(&delete.range),
                 reads: delete.previous,
                 writes: true,
-                grows: false,
-                value: None,
-                lease: LeaseId::NONE,
-                is_system: false,
-                is_past: false,
+                ..Footprint::of("store.delete", Cow::Borrowed(&delete.range))
             },
+            Self::Publish(event) => Footprint {
+                writes: true,
+                grows: true,
+                value: Some(&event.value),
+                header_bytes: event.headers.len(),
+                ..Footprint::of("store.publish", Cow::Owned(Range::Key(event.key.clone())))
+            },
+            Self::SetCursor(set) => Footprint {
+                reads: true,
+                lease: set.holder,
+                cursor: Some(&set.name),
+                ..Footprint::of("store.cursor", Cow::Borrowed(&set.range))
+            },
+            Self::RemoveCursor(name) => {
+                let no_key = Range::Span(Key::default(), Some(Key::default()));
+                Footprint {
+                    cursor: Some(name),
+                    ..Footprint::of("store.cursor", Cow::Owned(no_key))
+                }
+            }
             Self::Txn(nested) => return Description::Nested(nested),
         })
     }

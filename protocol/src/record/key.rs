@@ -30,9 +30,12 @@ impl Key {
     /// The keys that begin with this belong to the store itself: see [`SystemKey`](crate::access::SystemKey).
     pub const SYSTEM_PREFIX: &[u8] = b"\xff\xff";
 
+    /// The system keys that begin with this belong to layers: see [`Command::Layer`](crate::command::Command::Layer).
+    pub const LAYER_PREFIX: &[u8] = b"\xff\xff~layer/";
+
     /// The system key with these parts after the prefix.
     pub(crate) fn system(parts: &[&str]) -> Self {
-        let mut bytes = [0; 64];
+        let mut bytes = [0; 96];
         let mut length = 0;
         for part in iter::once(Self::SYSTEM_PREFIX).chain(parts.iter().map(|it| it.as_bytes())) {
             bytes[length..length + part.len()].copy_from_slice(part);
@@ -44,6 +47,11 @@ impl Key {
     #[must_use]
     pub fn is_system(&self) -> bool {
         self.as_bytes().starts_with(Self::SYSTEM_PREFIX)
+    }
+
+    #[must_use]
+    pub fn is_layer(&self) -> bool {
+        self.as_bytes().starts_with(Self::LAYER_PREFIX)
     }
 
     /// An inline key; `None` if the bytes do not fit.

@@ -2,8 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::access::{Denial, Principal, Serial};
-use crate::command::{Answer, Command, CommandError, KeyChange, Range, Txn, WatchPosition};
+use crate::access::{Denial, Principal, Rights, Serial};
+use crate::command::{
+    Answer, CURSORS_MAX, Command, CommandError, CursorInfo, KeyChange, Range, Txn, WatchPosition,
+    WatchScope,
+};
 use crate::entry::Token;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision};
@@ -12,7 +15,6 @@ use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
 use crate::settings::REVOKED_MAX;
-use crate::since::Since;
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, Members, NODES_MAX, View};
 
@@ -41,6 +43,35 @@ pub trait Kv {
     async fn status() -> Box<NodeStatus>;
     /// Returns the node's measurements. They contain keys, so all but administrators get empty ones.
     async fn metrics(user: Option<Principal>) -> Box<Metrics>;
+    /// Lists the cursors that the user may change, on any node.
+    async fn cursors(user: Option<Principal>) -> Result<Cursors, Refused>;
+    /// Tells a gateway what some users may do, on any node. For administrators only.
+    async fn rights(of: Principals) -> Result<RightsReply, Refused>;
+}
+
+/// The answer to a request for cursors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cursors(
+    #[serde(deserialize_with = "list::at_most::<_, _, { 2 * CURSORS_MAX }>")] pub Vec<CursorInfo>,
+);
+
+/// The most users in a request for rights.
+pub const PRINCIPALS_MAX: usize = 256;
+
+/// Whose rights a gateway asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Principals(
+    #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")] pub Vec<Principal>,
+);
+
+/// The answer to a request for rights.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RightsReply {
+    /// The revision of the state that answers.
+    pub revision: Revision,
+    /// In the order of the request.
+    #[serde(deserialize_with = "list::at_most::<_, _, PRINCIPALS_MAX>")]
+    pub rights: Vec<Result<Rights, Denial>>,
 }
 
 /// The consistency of a read.
@@ -93,7 +124,6 @@ pub enum ReadReply {
         /// For a weak read, how long ago the node last knew that it had everything committed.
         heard_ms_ago: Option<u64>,
         /// Empty for a weak read.
-        #[serde(with = "Since::<15>")]
         agreement: Agreement,
     },
     Refused(Refused),
@@ -143,6 +173,7 @@ pub struct Watch {
     /// For a reader that keeps up with the node, such as a gateway's feed. It is answered at each new revision, even
     /// without a change in its range. And it gets compacted changes, as long as the node has not freed them.
     pub eager: bool,
+    pub scope: WatchScope,
 }
 
 /// The answer to a watch.
@@ -207,6 +238,7 @@ impl KvRequest {
             | Self::Watch { user, .. }
             | Self::KeepAlive { user, .. }
             | Self::Leases { user, .. }
+            | Self::Cursors { user }
             | Self::Metrics { user } => user.take(),
             _ => None,
         }
@@ -232,6 +264,8 @@ impl KvRequest {
             Self::KeepAlive { .. } => KvResponse::KeepAlive(KeepAliveReply::Refused(why)),
             Self::Leases { .. } => KvResponse::Leases(LeasesReply::Refused(why)),
             Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
+            Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
+            Self::Rights { .. } => KvResponse::Rights(Err(why)),
             Self::Committed {} => KvResponse::Committed(Err(why)),
             Self::Coordinator {} | Self::Status {} | Self::Metrics { .. } => return None,
         })
@@ -249,6 +283,8 @@ impl KvResponse {
             | Self::KeepAlive(KeepAliveReply::Refused(why))
             | Self::Leases(LeasesReply::Refused(why))
             | Self::RevisionAt(Err(why))
+            | Self::Cursors(Err(why))
+            | Self::Rights(Err(why))
             | Self::Committed(Err(why)) => Some(why),
             _ => None,
         }
@@ -389,11 +425,54 @@ pub struct NodeStatus {
     pub revoked: Vec<Serial>,
     /// The port of its etcd API, if it serves one.
     pub etcd_port: Option<u16>,
+    /// The port of its MQTT gateway, if it has one.
+    pub mqtt_port: Option<u16>,
+    /// What that gateway knows. `None` before the first device of the cluster, and while it cannot serve.
+    pub devices: Option<DeviceCounts>,
+    pub cursors: CursorCounts,
+    /// The limit of its history.
+    pub history_bytes_max: u64,
     /// It hears no serving coordinator, so its state may be old.
     pub is_behind: bool,
-    /// The version of its program, such as `0.1.0`. Empty if that is too old to report it.
-    #[serde(with = "Since::<15>")]
+    /// The version of its program, such as `0.1.0`.
     pub version: String,
+}
+
+/// The state of an MQTT gateway. It names nobody, because a status needs no login.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeviceCounts {
+    /// The connections of this gateway.
+    pub online: u64,
+    /// The sessions of all gateways, online or not.
+    pub sessions: u64,
+    pub log_messages: u64,
+    pub log_bytes: u64,
+    pub log_bytes_max: u64,
+    /// How many messages the log has lost for its size or their age.
+    pub cut: u64,
+}
+
+/// The cursors of a state, up to a second ago. Their names need a login.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CursorCounts {
+    pub all: u32,
+    /// Those that hold more than half of what the history may take, and have lost nothing yet.
+    pub far_behind: u32,
+    /// Those that have lost changes.
+    pub lost: u32,
+}
+
+impl CursorCounts {
+    #[must_use]
+    pub fn of(cursors: &[CursorInfo], history_bytes_max: u64) -> Self {
+        let mut counts = Self::default();
+        for cursor in cursors {
+            counts.all += 1;
+            counts.far_behind += u32::from(cursor.is_far_behind(history_bytes_max));
+            counts.lost += u32::from(cursor.lost_through.is_some());
+        }
+        counts
+    }
 }
 
 /// About how many bytes each part of a state takes.

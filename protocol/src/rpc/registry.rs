@@ -10,7 +10,6 @@ use crate::ids::{ClusterId, DiskId, Epoch, Incarnation, NodeId, ProcessId};
 use crate::list;
 use crate::rpc::appoint::Announcement;
 use crate::settings::{REVOKED_MAX, Settings};
-use crate::since::Since;
 use crate::view::{Directory, Members, NODES_MAX, Registration, View, node_beside};
 
 /// The calls that the server answers.
@@ -315,16 +314,8 @@ pub struct ServerStatus {
     /// On how many of them every write is.
     pub copies: u32,
     /// Addresses of servers, with their `--zone`. A server reports only its own.
-    #[serde(serialize_with = "Since::<15>::serialize", deserialize_with = "zones")]
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")]
     pub zones: Vec<(String, String)>,
-}
-
-fn zones<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<(String, String)>, D::Error> {
-    #[derive(Default, Deserialize)]
-    struct Zones(
-        #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")] Vec<(String, String)>,
-    );
-    Since::<15>::deserialize(from).map(|Zones(zones)| zones)
 }
 
 /// One server of the registry, as another one sees it.

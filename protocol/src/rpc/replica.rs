@@ -7,7 +7,6 @@ use crate::entry_id::{EntryId, Promise};
 use crate::ids::{Epoch, Fingerprint, Incarnation, NodeId};
 use crate::rpc::ReplicaRefused;
 use crate::rpc::kv::{Agreement, Refused};
-use crate::since::Since;
 
 /// The calls that nodes answer for one another.
 #[tarpc::service(derive = [Clone, Serialize, Deserialize])]
@@ -120,7 +119,6 @@ impl Holds {
 pub struct Confirmed {
     pub applied: EntryId,
     pub fingerprint: Fingerprint,
-    #[serde(with = "Since::<15>")]
     pub agreement: Agreement,
 }
 

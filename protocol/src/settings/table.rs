@@ -4,7 +4,7 @@ use super::{ROWS, Settings};
 use crate::time::Millis;
 use crate::units::{self, SIZES, TIMES};
 
-/// The longest pattern.
+/// The longest pattern or text.
 const PATTERN_BYTES_MAX: usize = 1 << 10;
 
 /// One setting.
@@ -21,6 +21,7 @@ pub(super) enum Kind {
     Size(u64, u64, fn(&mut Settings) -> &mut u64),
     Count(u32, u32, fn(&mut Settings) -> &mut u32),
     Pattern(fn(&mut Settings) -> &mut String),
+    Text(fn(&mut Settings) -> &mut String),
     Switch(fn(&mut Settings) -> &mut bool),
 }
 
@@ -46,7 +47,7 @@ impl Row {
             Kind::Time(_, _, at) => units::format(at(&mut copy).0, TIMES),
             Kind::Size(_, _, at) => units::format(*at(&mut copy), SIZES),
             Kind::Count(_, _, at) => at(&mut copy).to_string(),
-            Kind::Pattern(at) => at(&mut copy).clone(),
+            Kind::Pattern(at) | Kind::Text(at) => at(&mut copy).clone(),
             Kind::Switch(at) => if *at(&mut copy) { "on" } else { "off" }.to_owned(),
         }
     }
@@ -63,7 +64,7 @@ impl Row {
             Kind::Count(least, most, at) => (value.parse().ok())
                 .filter(|count| (least..=most).contains(count))
                 .map(|count| *at(settings) = count),
-            Kind::Pattern(at) => {
+            Kind::Pattern(at) | Kind::Text(at) => {
                 (value.len() <= PATTERN_BYTES_MAX).then(|| value.clone_into(at(settings)))
             }
             Kind::Switch(at) => {
@@ -81,6 +82,7 @@ impl Row {
                 }
                 Kind::Count(..) => format!("write a whole number from {bounds}"),
                 Kind::Pattern(_) => format!("write a regular expression of at most {bounds}"),
+                Kind::Text(_) => format!("write at most {bounds}"),
                 Kind::Switch(_) => format!("write {bounds}"),
             };
             format!("{} cannot be '{value}': {fix}", self.name())
@@ -96,7 +98,7 @@ impl Row {
             Kind::Time(least, most, _) => range(least, most, TIMES),
             Kind::Size(least, most, _) => range(least, most, SIZES),
             Kind::Count(least, most, _) => format!("{least} to {most}"),
-            Kind::Pattern(_) => format!("{PATTERN_BYTES_MAX} bytes"),
+            Kind::Pattern(_) | Kind::Text(_) => format!("{PATTERN_BYTES_MAX} bytes"),
             Kind::Switch(_) => "on or off".to_owned(),
         }
     }
@@ -111,7 +113,8 @@ pub fn docs_table() -> String {
             empty if empty.is_empty() => "(empty)".to_owned(),
             default => format!("`{default}`"),
         };
-        let up_to = if matches!(row.kind, Kind::Pattern(_)) { "up to " } else { "" };
+        let up_to =
+            if matches!(row.kind, Kind::Pattern(_) | Kind::Text(_)) { "up to " } else { "" };
         let (name, bounds, meaning) = (row.name(), row.bounds(), row.meaning.trim_start());
         format!("| `{name}` | {default} | {up_to}{bounds} | {meaning} |\n")
     });

@@ -161,6 +161,12 @@ impl Core {
         self.election.is_some()
     }
 
+    /// Whether no timeout runs: there is no election, no proposal and no report of silence.
+    #[must_use]
+    pub fn is_at_rest(&self) -> bool {
+        self.election.is_none() && self.activation.is_none() && self.reports.is_none()
+    }
+
     /// Handles one event and appends the resulting effects. After a `Stop` effect, all events are ignored.
     pub fn step(&mut self, now: Moment, event: Event, effects: &mut Vec<Effect>) {
         if self.stopped {

@@ -84,7 +84,7 @@ pub enum Event {
     Saved(Ticket),
     /// A node answered what the core asked.
     Core(CoreEvent),
-    /// Time has passed. The shell sends one every few milliseconds.
+    /// Time has passed. The shell sends one every few milliseconds, unless the seat [rests](Seat::rests_until).
     Tick,
 }
 
@@ -263,6 +263,27 @@ impl Seat {
             effects.truncate(end + 1);
             self.stopped = true;
         }
+    }
+
+    /// Until when this seat needs no `Tick`, if all is well: it follows a leader, or leads with nothing to do. Any event
+    /// may change that. A follower that rests polls its leader less often, so the shell must end the rest when a
+    /// connection from another seat breaks.
+    #[must_use]
+    pub fn rests_until(&self) -> Option<Moment> {
+        let until = match &self.role {
+            Role::Candidate(_) => return None,
+            Role::Follower => self.last_leader?.1 + Millis(self.suspect_after().0 / 2),
+            Role::Leader(lead) => {
+                let seats = self.peers.iter().filter(|(at, _)| at.disk_id != DiskId::default());
+                let is_whole = seats.clone().all(|(at, _)| self.confirmed_lately(at.disk_id));
+                if !is_whole || !lead.is_idle() || !self.core()?.is_at_rest() {
+                    return None;
+                }
+                let latest = self.now + Millis(self.suspect_after().0 / 2);
+                seats.map(|(_, peer)| peer.next).fold(latest, Moment::min)
+            }
+        };
+        (until > self.now).then_some(until)
     }
 
     /// Continues the work of the current role, and of the next one if the role changes.

@@ -488,3 +488,17 @@ fn a_leader_that_reaches_no_nodes_lets_each_of_the_others_try() {
     }
     assert_eq!(have_led.len(), 5);
 }
+
+#[test]
+fn a_follower_stops_resting_before_it_would_miss_its_leader() {
+    let mut world = World::new(3);
+    assert_eq!(world.seats[&1].rests_until(), None, "it has no leader");
+    world.wait(Millis(1_000));
+    let [leader] = world.leaders()[..] else { panic!("one leads") };
+    let follower = leader % 3 + 1;
+    assert!(world.seats[&follower].rests_until() > Some(world.now + Millis(100)));
+    world.away.insert(leader);
+    world.wait(Millis(260));
+    assert!(world.seats[&follower].leader().is_some());
+    assert_eq!(world.seats[&follower].rests_until(), None);
+}

@@ -40,7 +40,7 @@ use quorate_transport::{
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::MissedTickBehavior;
+use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
 use self::disk_thread::Disk;
@@ -54,8 +54,11 @@ use crate::core::state::State;
 use crate::seat::record::Record;
 use crate::seat::{Effect, Event, Seat, Start};
 
-/// The interval between `Tick` events.
-const TICK_MS: u64 = 20;
+/// The interval between `Tick` events, unless the seat rests.
+const TICK: Duration = Duration::from_millis(20);
+
+/// For so long after a connection from another seat has ended, the seat does not rest. That may have been its leader.
+const ALERT_FOR: Duration = Duration::from_secs(1);
 
 /// How long a server that stops by itself goes on sending, so that the caller learns why.
 const LINGER_MS: u64 = 200;
@@ -194,8 +197,8 @@ async fn run(
         election: None,
     };
     let mut connections = JoinSet::new();
-    let mut ticks = tokio::time::interval(Duration::from_millis(TICK_MS));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut ticked_at, mut alert_until) = (shell.started, shell.started);
+    let mut tick = pin!(sleep_until(ticked_at.into()));
     let mut stop = pin!(stop);
     loop {
         tokio::select! {
@@ -209,7 +212,10 @@ async fn run(
                 let ticket = outcome.ok_or(Error::DiskThread)??;
                 shell.step(Event::Saved(ticket));
             }
-            _ = ticks.tick() => shell.step(Event::Tick),
+            () = &mut tick => {
+                ticked_at = Instant::now();
+                shell.step(Event::Tick);
+            }
             accepted = listener.accept() => match accepted {
                 Ok(accepted) if accepted.service() == Service::Seat => {
                     connections.spawn(serve(accepted, asked.clone()));
@@ -217,8 +223,13 @@ async fn run(
                 Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
                 Err(why) => debug!(%why, "turned away"),
             },
-            Some(_) = connections.join_next() => {}
+            Some(ended) = connections.join_next() => if matches!(ended, Ok(Service::Seat)) {
+                alert_until = Instant::now() + ALERT_FOR;
+            },
         }
+        let rest = shell.seat.rests_until().filter(|_| ticked_at >= alert_until);
+        let next = rest.map_or(ticked_at + TICK, |at| shell.started + Duration::from_micros(at.0));
+        tick.as_mut().reset(next.into());
         if let Some(reason) = shell.stopped.take() {
             tokio::time::sleep(Duration::from_millis(LINGER_MS)).await;
             return Err(Error::Stopped(reason));
@@ -230,8 +241,12 @@ async fn run(
 /// this queue needs no bound.
 type Inbox<Req, Resp> = mpsc::UnboundedSender<(Principal, Req, Responder<Resp>)>;
 
-async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req, Resp>) {
-    let (address, who) = (accepted.address(), accepted.peer().clone());
+/// Returns what the connection was for.
+async fn serve<Req: Message, Resp: Message>(
+    accepted: Accepted,
+    inbox: Inbox<Req, Resp>,
+) -> Service {
+    let (address, who, service) = (accepted.address(), accepted.peer().clone(), accepted.service());
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
         // Fails only when the server stops. The caller then learns that no answer will come.
@@ -240,6 +255,7 @@ async fn serve<Req: Message, Resp: Message>(accepted: Accepted, inbox: Inbox<Req
     if let Err(why) = served.await {
         debug!(%address, %why, "connection failed");
     }
+    service
 }
 
 /// A call that has no answer yet.

@@ -3,24 +3,26 @@
 use proptest::prelude::*;
 use quorate_protocol::command::{
     Answer, Command, CommandError, Compare, Delete, Get, GetResult, Item, Operation,
-    OperationResult, Put, Range, Relation, Target, Txn, TxnResult, WatchPosition,
+    OperationResult, Publish, Put, Range, Relation, Target, Txn, TxnResult, WatchPosition,
+    WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::{Millis, Timestamp};
 
 use crate::{ApplyResult, Loading, Store};
 
 const KEYS: [&str; 5] = ["a", "b", "ba", "c", "d"];
 
-/// What a key holds from a revision on.
+/// What a key holds from a revision on, or an event.
 #[derive(Clone, Debug)]
 struct Held {
     from: Revision,
     key: Key,
     item: Option<Item>,
+    is_event: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -34,8 +36,13 @@ struct Model {
 }
 
 impl Model {
+    /// The versions of a key, the newest first.
+    fn versions(&self, key: &Key) -> impl Iterator<Item = &Held> {
+        self.entry_ids.iter().rev().filter(move |it| it.key == *key && !it.is_event)
+    }
+
     fn at(&self, key: &Key, revision: Revision) -> Option<Item> {
-        let found = self.entry_ids.iter().rev().find(|it| it.key == *key && it.from <= revision);
+        let found = self.versions(key).find(|it| it.from <= revision);
         found.and_then(|it| it.item.clone())
     }
 
@@ -83,7 +90,10 @@ impl Model {
         let count = items.len();
         items.truncate(get.limit.map_or(usize::MAX, |limit| limit as usize));
         if get.keys_only {
-            items.iter_mut().for_each(|item| item.value = Value::default());
+            for item in &mut items {
+                item.value = Value::default();
+                item.headers = Headers::default();
+            }
         }
         let more = items.len() < count;
         Ok(GetResult { items, more, count: get.count.then_some(count as u64), next: None })
@@ -91,10 +101,10 @@ impl Model {
 
     fn change(&mut self, key: &Key, item: Option<Item>) -> Result<(), CommandError> {
         let from = self.revision.next();
-        if self.entry_ids.iter().any(|it| it.key == *key && it.from == from) {
+        if self.versions(key).any(|it| it.from == from) {
             return Err(CommandError::ChangedTwice { key: key.clone() });
         }
-        self.entry_ids.push(Held { from, key: key.clone(), item });
+        self.entry_ids.push(Held { from, key: key.clone(), item, is_event: false });
         Ok(())
     }
 
@@ -107,6 +117,10 @@ impl Model {
             results.push(match operation {
                 Operation::Get(get) => OperationResult::Get(self.get(get, now)?),
                 Operation::Put(put) => self.put(put)?,
+                Operation::Publish(event) => self.publish(event.clone()),
+                Operation::SetCursor(_) | Operation::RemoveCursor(_) => {
+                    unreachable!("the scripts test these")
+                }
                 Operation::Delete(Delete { range, previous }) => {
                     let items = self.range(range, now);
                     for item in &items {
@@ -127,16 +141,32 @@ impl Model {
         Ok(TxnResult { revision: Revision(0), succeeded, results })
     }
 
+    fn publish(&mut self, Publish { key, value, headers }: Publish) -> OperationResult {
+        let from = self.revision.next();
+        let item = Item {
+            key: key.clone(),
+            value,
+            headers,
+            created: from,
+            modified: from,
+            changes: 1,
+            lease: LeaseId::NONE,
+            time: self.time,
+        };
+        self.entry_ids.push(Held { from, key, item: Some(item), is_event: true });
+        OperationResult::Publish
+    }
+
     fn put(&mut self, put: &Put) -> Result<OperationResult, CommandError> {
         let (key, now) = (&put.key, self.revision.next());
-        if self.entry_ids.iter().any(|it| it.key == *key && it.from == now) {
+        if self.versions(key).any(|it| it.from == now) {
             return Err(CommandError::ChangedTwice { key: key.clone() });
         }
         let before = self.at(key, now);
         let no_key = || CommandError::NoKey { key: key.clone() };
-        let value = match &put.value {
-            Some(value) => value.clone(),
-            None => before.as_ref().ok_or_else(no_key)?.value.clone(),
+        let (value, headers) = match &put.value {
+            Some(value) => (value.clone(), put.headers.clone()),
+            None => before.clone().map(|it| (it.value, it.headers)).ok_or_else(no_key)?,
         };
         let lease = match put.lease {
             Some(lease) => lease,
@@ -148,7 +178,8 @@ impl Model {
         let created = before.as_ref().map_or(now, |it| it.created);
         let changes = before.as_ref().map_or(0, |it| it.changes) + 1;
         let time = self.time;
-        let item = Item { key: key.clone(), value, created, modified: now, changes, lease, time };
+        let item =
+            Item { key: key.clone(), value, headers, created, modified: now, changes, lease, time };
         self.change(key, Some(item))?;
         Ok(OperationResult::Put { previous: before.filter(|_| put.previous).map(Box::new) })
     }
@@ -188,12 +219,13 @@ impl Model {
                     results: vec![done],
                 })
             }
-            Command::Compact { revision } => {
+            Command::Compact { revision } | Command::Shrink { revision } => {
                 self.oldest = self.oldest.max(*revision).min(self.revision);
                 return Answer::Done;
             }
             Command::Barrier(_)
             | Command::Access(_)
+            | Command::Layer { .. }
             | Command::RaiseRules { .. }
             | Command::SkipTo { .. } => {
                 unreachable!("the scripts test these")
@@ -223,6 +255,10 @@ fn range() -> impl Strategy<Value = Range> {
 
 fn value() -> impl Strategy<Value = Value> {
     prop::sample::select(&["1", "2", "3"][..]).prop_map(Value::from)
+}
+
+fn headers() -> impl Strategy<Value = Headers> {
+    prop::sample::select(&["", "", "x", "y"][..]).prop_map(|it| it.as_bytes().to_vec().into())
 }
 
 fn lease() -> impl Strategy<Value = LeaseId> {
@@ -262,14 +298,17 @@ fn get() -> impl Strategy<Value = Get> {
 }
 
 fn operation() -> impl Strategy<Value = Operation> {
-    let put =
-        (key(), prop::option::weighted(0.9, value()), prop::option::of(lease()), any::<bool>())
-            .prop_map(|(key, value, lease, previous)| {
-                Operation::Put(Put { key, value, lease, previous })
-            });
+    let content = (prop::option::weighted(0.9, value()), headers());
+    let put = (key(), content, prop::option::of(lease()), any::<bool>()).prop_map(
+        |(key, (value, headers), lease, previous)| {
+            Operation::Put(Put { key, value, headers, lease, previous })
+        },
+    );
+    let publish = (key(), value(), headers())
+        .prop_map(|(key, value, headers)| Operation::Publish(Publish { key, value, headers }));
     let delete = (range(), any::<bool>())
         .prop_map(|(range, previous)| Operation::Delete(Delete { range, previous }));
-    prop_oneof![4 => put, 1 => delete, 2 => get().prop_map(Operation::Get)]
+    prop_oneof![4 => put, 2 => publish, 1 => delete, 2 => get().prop_map(Operation::Get)]
 }
 
 fn txn() -> impl Strategy<Value = Txn> {
@@ -352,18 +391,21 @@ proptest! {
             let OperationResult::Get(got) = &result.results[0] else { panic!("{result:?}") };
             prop_assert_eq!(&got.items, &model.range(&Range::all(), Revision(at)));
         }
-        let from = WatchPosition { revision: model.oldest, changes: 0 };
-        let (mut at, mut seen) = (from, Vec::new());
-        while at.revision < model.revision {
-            let (changes, next) = store.changes_after(at, &Range::all(), 1).unwrap();
-            prop_assert!(next > at);
-            at = next;
-            seen.extend(changes.into_iter().map(|it| (it.revision, it.key, it.item)));
+        for scope in [WatchScope::Changes, WatchScope::Events] {
+            let mut at = WatchPosition { revision: model.oldest, changes: 0 };
+            let mut seen = Vec::new();
+            while at.revision < model.revision {
+                let (changes, next) = store.changes_after(at, (&Range::all(), scope), 1).unwrap();
+                prop_assert!(next > at);
+                at = next;
+                seen.extend(changes.into_iter().map(|it| (it.revision, it.key, it.item, it.is_event)));
+            }
+            let kept = model.entry_ids.iter().filter(|it| it.from > model.oldest);
+            let expected = kept.filter(|it| scope == WatchScope::Events || !it.is_event);
+            let expected: Vec<_> =
+                expected.map(|it| (it.from, it.key.clone(), it.item.clone(), it.is_event)).collect();
+            prop_assert_eq!(seen, expected);
         }
-        let expected = model.entry_ids.iter().filter(|it| it.from > model.oldest);
-        let expected: Vec<_> =
-            expected.map(|it| (it.from, it.key.clone(), it.item.clone())).collect();
-        prop_assert_eq!(seen, expected);
         if let Some((id, mut bytes, then)) = slow {
             while let Some(part) = store.part(id, 1) {
                 part.encode(&mut bytes);

@@ -7,13 +7,13 @@ use goldenscript::{Command as Line, Context};
 use quorate_golden_scripts::{Args, ScriptResult, parse, print};
 use quorate_protocol::access::{AccessChange, Author};
 use quorate_protocol::command::{
-    Answer, Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation,
-    SCANNED_BYTES_MAX, Target, Txn, WatchPosition,
+    Answer, Barrier, Command, Compare, CursorInfo, Delete, Get, Operation, Publish, Put, Range,
+    Relation, SCANNED_BYTES_MAX, SetCursor, Target, Txn, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Epoch, Incarnation, Index, LeaseId, RequestNumber};
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::StateMemory;
 use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::View;
@@ -51,6 +51,9 @@ fn show(result: &ApplyResult) -> String {
 }
 
 fn key(text: &str) -> Key {
+    if let Some(path) = text.strip_prefix("layer/") {
+        return [Key::LAYER_PREFIX, path.as_bytes()].concat().into();
+    }
     text.strip_prefix("system/")
         .map_or_else(|| text.into(), |path| [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into())
 }
@@ -76,6 +79,19 @@ fn get(args: &mut Args<'_>) -> ScriptResult<Get> {
     })
 }
 
+fn headers(args: &mut Args<'_>) -> Headers {
+    args.text("headers").unwrap_or_default().as_bytes().to_vec().into()
+}
+
+fn show_cursor(info: &CursorInfo) -> String {
+    let CursorInfo { cursor, is_held, behind, history_bytes, lost_through, .. } = info;
+    let held = if *is_held { format!("held by {}", cursor.holder) } else { "free".to_owned() };
+    let owner = cursor.owner.as_ref().map(|owner| format!(" of {owner}")).unwrap_or_default();
+    let lost = lost_through.map(|last| format!(", lost through r{last}")).unwrap_or_default();
+    let (name, at) = (&cursor.name, cursor.revision);
+    format!("{name}{owner} at r{at}, {held}, {behind} behind, {history_bytes} bytes{lost}\n")
+}
+
 fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
     Ok(match name {
         "get" => Operation::Get(get(args)?),
@@ -88,12 +104,31 @@ fn operation(name: &str, args: &mut Args<'_>) -> ScriptResult<Operation> {
                 Some(lease) => Some(parse(lease)?),
             };
             let value = (value != "keep").then(|| Value::from(value));
-            Operation::Put(Put { key, value, lease, previous: args.flag("prev") })
+            Operation::Put(Put {
+                key,
+                value,
+                headers: headers(args),
+                lease,
+                previous: args.flag("prev"),
+            })
         }
         "delete" => {
             let range = range(args.word().ok_or("no key")?);
             Operation::Delete(Delete { range, previous: args.flag("prev") })
         }
+        "publish" => {
+            let key = key(args.word().ok_or("no key")?);
+            let value = args.word().ok_or("no value")?.repeat(args.key("times")?.unwrap_or(1));
+            Operation::Publish(Publish { key, value: value.into(), headers: headers(args) })
+        }
+        "cursor" => Operation::SetCursor(Box::new(SetCursor {
+            name: args.word().ok_or("no name")?.parse()?,
+            range: range(args.word().ok_or("no key")?),
+            holder: args.take()?,
+            from: args.key("from")?,
+            to: args.key("to")?,
+        })),
+        "remove-cursor" => Operation::RemoveCursor(args.word().ok_or("no name")?.parse()?),
         other => return Err(format!("no operation {other}").into()),
     })
 }
@@ -195,9 +230,14 @@ impl Runner {
         let position = WatchPosition { revision, changes: args.key("part")?.unwrap_or(0) };
         let bytes_max = args.key("bytes")?.unwrap_or(usize::MAX);
         let mut output = String::new();
+        let scope = match (args.flag("events"), args.flag("layers")) {
+            (_, true) => WatchScope::Layers,
+            (true, false) => WatchScope::Events,
+            (false, false) => WatchScope::Changes,
+        };
         let found = match args.flag("eager") {
-            true => self.store.unfreed_changes_after(position, &range, bytes_max),
-            false => self.store.changes_after(position, &range, bytes_max),
+            true => self.store.unfreed_changes_after(position, (&range, scope), bytes_max),
+            false => self.store.changes_after(position, (&range, scope), bytes_max),
         };
         match found {
             Ok((changes, WatchPosition { revision, changes: part })) => {
@@ -223,7 +263,7 @@ impl Runner {
     fn dispatch(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
-            "put" | "delete" | "get" => {
+            "put" | "delete" | "get" | "publish" | "cursor" | "remove-cursor" => {
                 output = self.apply(Command::Txn(Txn::of([operation(name, args)?])));
             }
             "read" => {
@@ -241,7 +281,10 @@ impl Runner {
             }
             "commit" => {
                 let txn = std::mem::take(&mut self.txn);
-                output = self.apply(Command::Txn(txn));
+                output = self.apply(match args.flag("layer") {
+                    true => Command::Layer { txn, needs_room: false },
+                    false => Command::Txn(txn),
+                });
             }
             "grant" => {
                 let (lease, ttl) = (args.take()?, Millis(args.take()?));
@@ -252,6 +295,7 @@ impl Runner {
                 output = self.apply(Command::Revoke { lease, granted_at });
             }
             "compact" => output = self.apply(Command::Compact { revision: args.take()? }),
+            "shrink" => output = self.apply(Command::Shrink { revision: args.take()? }),
             "access" => {
                 let is_last = !args.flag("more");
                 self.access.push(access::change(args, self.time)?);
@@ -286,6 +330,7 @@ impl Runner {
         Ok(match name {
             "changes" => self.changes(args)?,
             "state" => self.state(),
+            "cursors" => self.store.cursors().iter().map(show_cursor).collect(),
             "may" => {
                 let denial = match args.word().ok_or("do what?")? {
                     "inquire" => self.denial(Action::Inquire),
@@ -340,6 +385,16 @@ impl Runner {
             "grants" => {
                 for lease in (1_000..).map(LeaseId).take(args.take()?) {
                     output = self.apply(Command::Grant { lease, ttl: Millis(1_000) });
+                }
+            }
+            "many-cursors" => {
+                let (prefix, count): (String, usize) = (args.take()?, args.take()?);
+                let holder = args.take()?;
+                for at in 0..count {
+                    let (name, range) =
+                        (format!("{prefix}{at}").parse()?, range(&format!("{prefix}/")));
+                    let set = Box::new(SetCursor { name, range, holder, from: None, to: None });
+                    output = self.apply(Command::Txn(Txn::of([Operation::SetCursor(set)])));
                 }
             }
             "limits" => {

@@ -15,6 +15,7 @@
 //!   description of the hardware.
 //! * `results`: everything that a run measured; `tables`, `picture`: the same as Markdown and as SVG.
 //! * `etcd_port`: a separate command, which compares two `quorate` programs through their etcd port.
+//! * `mqtt`: another one, which measures the MQTT broker.
 //!
 //! Deliberately absent: several load generators, and real networks.
 
@@ -35,6 +36,7 @@ mod results;
 mod tables;
 mod picture;
 mod etcd_port;
+mod mqtt;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -80,6 +82,8 @@ enum Command {
     Measure(Measure),
     /// Compare two `quorate` programs through their etcd port
     EtcdPort(etcd_port::Options),
+    /// Measure the MQTT broker, against NATS and Mosquitto
+    Mqtt(mqtt::Options),
     /// Echo messages on one connection, for the row "limit". With a file, sync it before each answer; with
     /// members, wait for two of the three logs
     Peer {
@@ -136,6 +140,7 @@ fn main() -> Result<()> {
     match Cli::parse().command {
         Command::Measure(args) => runtime()?.block_on(run(args)),
         Command::EtcdPort(options) => runtime()?.block_on(etcd_port::run(options)),
+        Command::Mqtt(options) => runtime()?.block_on(mqtt::run(options)),
         Command::Peer { port, file, member, log_thread } => {
             limit::peer(port, file, &member, log_thread)
         }

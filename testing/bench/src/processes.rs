@@ -99,8 +99,12 @@ impl Processes {
 
     /// The processor time of all processes since their start, user and system.
     pub(crate) fn cpu(&self) -> Duration {
+        self.cpu_of_each().into_iter().sum()
+    }
+
+    pub(crate) fn cpu_of_each(&self) -> Vec<Duration> {
         let ticks = |process: &Process| cpu_ticks(&process.child.id().to_string()).unwrap_or(0);
-        TICK * u32::try_from(self.all.iter().map(ticks).sum::<u64>()).unwrap_or(u32::MAX)
+        self.all.iter().map(|it| TICK * u32::try_from(ticks(it)).unwrap_or(u32::MAX)).collect()
     }
 
     pub(crate) fn resident(&self) -> Resident {

@@ -21,6 +21,8 @@ fn txn_result(txn: &TxnResult) -> String {
 fn result(done: &OperationResult) -> String {
     match done {
         OperationResult::Get(it) => got(it),
+        OperationResult::Publish => "published".to_owned(),
+        OperationResult::Cursor(at) => format!("cursor at r{at}"),
         OperationResult::Put { previous: None } => "put".to_owned(),
         OperationResult::Put { previous: Some(it) } => format!("put over {}", item(it)),
         OperationResult::Delete { count, previous } if previous.is_empty() => {
@@ -47,17 +49,24 @@ fn items(list: &[Item]) -> String {
     list.iter().map(item).collect::<Vec<_>>().join(", ")
 }
 
-/// `key=value @created..modified x changes`, and its lease.
+/// `key=value @created..modified x changes`, its lease and its headers.
 fn item(item: &Item) -> String {
-    let Item { key, value, created, modified, changes, lease, .. } = item;
+    let Item { key, value, headers, created, modified, changes, lease, .. } = item;
     let lease = if lease.0 > 0 { format!(" {lease}") } else { String::new() };
-    format!("{key}={value} @{created}..{modified} x{changes}{lease}")
+    let headers = match headers.as_bytes() {
+        [] => String::new(),
+        bytes => format!(" <{}>", bytes.escape_ascii()),
+    };
+    format!("{key}={value} @{created}..{modified} x{changes}{lease}{headers}")
 }
 
 /// A change, as a watcher receives it.
 #[must_use]
 pub fn changed(changed: &KeyChange) -> String {
     let of = |it: &Option<Item>| it.as_ref().map_or("nothing".to_owned(), item);
+    if changed.is_event {
+        return format!("r{} event {}", changed.revision, of(&changed.item));
+    }
     format!(
         "r{} {}: {} -> {}",
         changed.revision,

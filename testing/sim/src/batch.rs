@@ -9,7 +9,31 @@ use quorate_protocol::mutant::{self, Mutant};
 
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::world;
+use crate::{mqtt, world};
+
+/// What is simulated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subject {
+    /// Servers, nodes and clients.
+    Cluster,
+    /// MQTT brokers and devices, over one store.
+    Mqtt,
+}
+
+impl Subject {
+    /// The simulation that must find a bug.
+    #[must_use]
+    pub fn of(bug: Mutant) -> Self {
+        if format!("{bug:?}").starts_with("Mqtt") { Self::Mqtt } else { Self::Cluster }
+    }
+
+    /// The command that replays a seed.
+    #[must_use]
+    pub fn replay(self, seed: u64) -> String {
+        let flag = if self == Self::Mqtt { " --mqtt" } else { "" };
+        format!("cargo run --release -p quorate-sim --{flag} --seed {seed} --trace -")
+    }
+}
 
 /// A seed with a violation.
 #[derive(Clone, Debug)]
@@ -31,8 +55,15 @@ pub struct Batch {
 
 /// Runs one seed. Returns its statistics, its violation if there is one, and a trace if `is_traced`.
 #[must_use]
-pub fn run_one(seed: u64, is_traced: bool) -> (Figures, Option<Violation>, Option<String>) {
-    let run = catch_unwind(AssertUnwindSafe(|| world::run(seed, is_traced)));
+pub fn run_one(
+    subject: Subject,
+    seed: u64,
+    is_traced: bool,
+) -> (Figures, Option<Violation>, Option<String>) {
+    let run = catch_unwind(AssertUnwindSafe(|| match subject {
+        Subject::Cluster => world::run(seed, is_traced),
+        Subject::Mqtt => mqtt::run(seed, is_traced),
+    }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),
         Err(why) => {
@@ -47,7 +78,13 @@ pub fn run_one(seed: u64, is_traced: bool) -> (Figures, Option<Violation>, Optio
 /// Runs seeds on `jobs` threads, with a deliberate `bug` if there is one. With `stop_early`, no seed is
 /// started after the first violation.
 #[must_use]
-pub fn run_seeds(seeds: Range<u64>, jobs: usize, bug: Option<Mutant>, stop_early: bool) -> Batch {
+pub fn run_seeds(
+    subject: Subject,
+    seeds: Range<u64>,
+    jobs: usize,
+    bug: Option<Mutant>,
+    stop_early: bool,
+) -> Batch {
     let next = AtomicU64::new(seeds.start);
     let batch = Mutex::new(Batch::default());
     std::thread::scope(|scope| {
@@ -59,7 +96,7 @@ pub fn run_seeds(seeds: Range<u64>, jobs: usize, bug: Option<Mutant>, stop_early
                     if seed >= seeds.end {
                         break;
                     }
-                    let (figures, violation, _) = run_one(seed, false);
+                    let (figures, violation, _) = run_one(subject, seed, false);
                     let mut batch = batch.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
                     batch.figures.add(&figures);
                     if let Some(violation) = violation {

@@ -4,8 +4,8 @@
 use quorate_node::driver;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
-    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Put, Range, Relation,
-    Target, Txn, TxnResult, WatchPosition,
+    Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range,
+    Relation, Target, Txn, TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
@@ -244,7 +244,9 @@ impl Client {
         if reads && (watches_on || rng.percent(15)) {
             let range = random_range(env.keys, rng);
             let (after, eager) = (self.watched, rng.percent(25));
-            return Some(Task::Watch(Watch { range, after, previous: true, eager }));
+            let wants_events = self.id.0.is_multiple_of(2);
+            let scope = if wants_events { WatchScope::Events } else { WatchScope::Changes };
+            return Some(Task::Watch(Watch { range, after, previous: true, eager, scope }));
         }
         let Some(born) = self.born else { return Some(Task::Born) };
         let request = RequestNumber(self.next);
@@ -313,6 +315,10 @@ impl Client {
                 then: vec![Operation::Put(Put { lease: Some(lease), ..Put::of(lock(), value) })],
                 otherwise: vec![Operation::Get(Get::of(Range::Key(lock())))],
             }),
+            (90..95, _) => Command::Txn(Txn::publish(key, value)),
+            (95..100, _) => {
+                Command::Txn(Txn::of([Operation::Publish(Publish::of(key, value)), put]))
+            }
             _ => Command::Txn(Txn::of([put])),
         }
     }

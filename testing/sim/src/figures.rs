@@ -18,6 +18,8 @@ pub struct Figures {
     pub reads: u64,
     /// Operations that clients gave up.
     pub given_up: u64,
+    /// MQTT messages that reached a device.
+    pub delivered: u64,
     /// Entries in the log at the end.
     pub entries: u64,
     /// Activated views.
@@ -37,6 +39,7 @@ impl Figures {
         self.acknowledged += other.acknowledged;
         self.reads += other.reads;
         self.given_up += other.given_up;
+        self.delivered += other.delivered;
         self.entries += other.entries;
         self.views += other.views;
         for (name, count) in &other.events {
@@ -59,13 +62,19 @@ impl Figures {
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { seeds, steps, operations, acknowledged, reads, given_up, .. } = self;
-        writeln!(
-            f,
-            "{seeds} seeds, {steps} steps, {operations} operations checked \
-             ({acknowledged} changes acknowledged, {reads} reads, {given_up} given up), \
-             {} entries, {} views",
-            self.entries, self.views
-        )?;
+        write!(f, "{seeds} seeds, {steps} steps, ")?;
+        if self.delivered > 0 {
+            write!(f, "{acknowledged} messages acknowledged, {} delivered, ", self.delivered)?;
+            writeln!(f, "{} entries", self.entries)?;
+        } else {
+            writeln!(
+                f,
+                "{operations} operations checked \
+                 ({acknowledged} changes acknowledged, {reads} reads, {given_up} given up), \
+                 {} entries, {} views",
+                self.entries, self.views
+            )?;
+        }
         let list = |counts: &BTreeMap<&'static str, u64>| {
             let counts = counts.iter().map(|(name, count)| format!("{name} {count}"));
             counts.collect::<Vec<_>>().join(", ")

@@ -21,6 +21,7 @@
 //! * `users`: who the clients are, and the administrator who changes their rights.
 //! * `fault`: the kinds of faults.
 //! * `check`: what must hold.
+//! * `mqtt`: a simulation of its own, of MQTT brokers and devices over one store.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! Not simulated: threads, sockets and real files, which the tests with real processes cover; operators who
@@ -35,12 +36,13 @@ mod fault;
 mod figures;
 mod host;
 mod message;
+mod mqtt;
 mod plan;
 mod server;
 mod trace;
 mod users;
 mod world;
 
-pub use batch::{Batch, Failed, run_one, run_seeds};
+pub use batch::{Batch, Failed, Subject, run_one, run_seeds};
 pub use check::Violation;
 pub use figures::Figures;

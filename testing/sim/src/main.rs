@@ -8,12 +8,15 @@ use std::time::Instant;
 
 use clap::Parser;
 use quorate_protocol::mutant::Mutant;
-use quorate_sim::{run_one, run_seeds};
+use quorate_sim::{Subject, run_one, run_seeds};
 
 /// Simulates whole clusters under faults, one seed each, and checks their guarantees.
 #[derive(Debug, Parser)]
 #[command(name = "quorate-sim", version)]
 struct Args {
+    /// Simulate MQTT brokers and devices instead of a cluster.
+    #[arg(long)]
+    mqtt: bool,
     /// How many seeds to run.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
@@ -33,7 +36,7 @@ struct Args {
     #[arg(long)]
     keep_going: bool,
     /// Turn on deliberate bugs one at a time, all or those named, and look for a seed that finds each.
-    /// Needs a build with the feature `mutants`.
+    /// With --mqtt, only those of the broker. Needs a build with the feature `mutants`.
     #[arg(long, value_name = "NAME", num_args = 0..)]
     mutants: Option<Vec<String>>,
 }
@@ -44,12 +47,16 @@ fn main() -> ExitCode {
         return find_mutants(&args, names);
     }
     match args.seed {
-        Some(seed) => run_single(seed, args.trace),
+        Some(seed) => run_single(args.subject(), seed, args.trace),
         None => run_batch(&args),
     }
 }
 
 impl Args {
+    fn subject(&self) -> Subject {
+        if self.mqtt { Subject::Mqtt } else { Subject::Cluster }
+    }
+
     fn jobs(&self) -> usize {
         let cores = || std::thread::available_parallelism().ok().map(usize::from);
         self.jobs.or_else(cores).unwrap_or(1)
@@ -72,14 +79,15 @@ fn find_mutants(args: &Args, names: &[String]) -> ExitCode {
         return ExitCode::from(2);
     }
     let named = |mutant: &&Mutant| {
-        names.is_empty() || names.iter().any(|name| *name == format!("{mutant:?}"))
+        let is_named = names.is_empty() || names.iter().any(|name| *name == format!("{mutant:?}"));
+        is_named && (!args.mqtt || Subject::of(**mutant) == Subject::Mqtt)
     };
     silence_panics();
     println!("| bug | found by | after seeds |\n| --- | --- | --- |");
     let (mut bugs, mut missed) = (0, 0);
     for mutant in Mutant::ALL.iter().filter(named) {
         bugs += 1;
-        let batch = run_seeds(args.range(), args.jobs(), Some(*mutant), true);
+        let batch = run_seeds(Subject::of(*mutant), args.range(), args.jobs(), Some(*mutant), true);
         match batch.failed.first() {
             Some(failed) => {
                 let after = failed.seed - args.start + 1;
@@ -95,8 +103,8 @@ fn find_mutants(args: &Args, names: &[String]) -> ExitCode {
     if missed == 0 && bugs > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn run_single(seed: u64, trace_file: Option<PathBuf>) -> ExitCode {
-    let (figures, violation, trace) = run_one(seed, trace_file.is_some());
+fn run_single(subject: Subject, seed: u64, trace_file: Option<PathBuf>) -> ExitCode {
+    let (figures, violation, trace) = run_one(subject, seed, trace_file.is_some());
     if let (Some(path), Some(trace)) = (trace_file, trace) {
         if path.as_os_str() == "-" {
             print!("{trace}");
@@ -122,11 +130,11 @@ fn run_batch(args: &Args) -> ExitCode {
     let (jobs, seeds) = (args.jobs(), args.range());
     let begun = Instant::now();
     silence_panics();
-    let batch = run_seeds(seeds.clone(), jobs, None, !args.keep_going);
+    let batch = run_seeds(args.subject(), seeds.clone(), jobs, None, !args.keep_going);
     let took = begun.elapsed().as_secs_f64();
     for failed in &batch.failed {
         println!("seed {}: {}: {}", failed.seed, failed.violation.checker, failed.violation.what);
-        println!("replay: cargo run --release -p quorate-sim -- --seed {} --trace -", failed.seed);
+        println!("replay: {}", args.subject().replay(failed.seed));
     }
     println!("{}", batch.figures);
     println!(

@@ -1,12 +1,12 @@
 //! The simulator is deterministic, and a few seeds run with the ordinary tests.
 
-use quorate_sim::{run_one, run_seeds};
+use quorate_sim::{Subject, run_one, run_seeds};
 
 #[test]
 fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
     for seed in [3, 17, 44, 1_587, 5_372] {
-        let (figures, violation, trace) = run_one(seed, true);
-        let again = run_one(seed, true);
+        let (figures, violation, trace) = run_one(Subject::Cluster, seed, true);
+        let again = run_one(Subject::Cluster, seed, true);
         let trace = trace.expect("it was asked for");
         assert!(trace.len() > 10_000, "the trace of seed {seed} is almost empty");
         assert_eq!(Some(&trace), again.2.as_ref(), "two runs of seed {seed} differ");
@@ -16,7 +16,7 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
 
 #[test]
 fn a_few_seeds_run_without_a_violation() {
-    let batch = run_seeds(1..121, 2, None, false);
+    let batch = run_seeds(Subject::Cluster, 1..121, 2, None, false);
     let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
     assert!(failed.is_empty(), "cargo run --release -p quorate-sim -- --seed SEED: {failed:?}");
     let figures = &batch.figures;
@@ -27,4 +27,27 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
     assert!(seen("rights of a reader checked") > 500, "{figures}");
+}
+
+#[test]
+fn the_same_mqtt_seed_gives_the_same_trace() {
+    for seed in [2, 9] {
+        let (_, _, trace) = run_one(Subject::Mqtt, seed, true);
+        assert!(trace.as_ref().is_some_and(|it| it.len() > 10_000), "seed {seed} is almost empty");
+        assert_eq!(trace, run_one(Subject::Mqtt, seed, true).2, "two runs of seed {seed} differ");
+    }
+}
+
+#[test]
+fn a_few_mqtt_seeds_run_without_a_violation() {
+    let batch = run_seeds(Subject::Mqtt, 1..31, 2, None, false);
+    if let Some(failed) = batch.failed.first() {
+        panic!("{:?}; replay: {}", failed.violation, Subject::Mqtt.replay(failed.seed));
+    }
+    let figures = &batch.figures;
+    assert!(figures.acknowledged > 1_000 && figures.delivered > 2_000, "{figures}");
+    assert!(figures.faults.len() >= 12, "{figures}");
+    let seen = |event| figures.events.get(event).copied().unwrap_or(0);
+    assert!(seen("session resumed") > 100 && seen("will delivered") > 100, "{figures}");
+    assert!(seen("revision cut") > 500 && seen("orphan removed") > 0, "{figures}");
 }

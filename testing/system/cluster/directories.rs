@@ -79,7 +79,7 @@ async fn leaves_alone(dir: &Path, args: Vec<OsString>, code: i32, words: &[&str]
 fn next_identity_format(dir: &Path, _: &Path) {
     let text = fs::read_to_string(dir.join("node")).unwrap();
     let (line, _) = text.trim_end().rsplit_once(' ').unwrap();
-    let line = line.replacen("quorate-node-2", "quorate-node-3", 1);
+    let line = line.replacen("quorate-node-3", "quorate-node-4", 1);
     let checksum = crc32c::crc32c(line.as_bytes());
     fs::write(dir.join("node"), format!("{line} {checksum:08x}\n")).unwrap();
 }
@@ -106,8 +106,8 @@ struct Case {
 }
 
 const CASES: [Case; 5] = [
-    Case { damage: next_identity_format, says: &["quorate-node-2", "empty directory"] },
-    Case { damage: next_log_format, says: &["log format 3", "run the version"] },
+    Case { damage: next_identity_format, says: &["quorate-node-4", "empty directory"] },
+    Case { damage: next_log_format, says: &["log format 4", "run the version"] },
     Case {
         damage: |dir, other| replace(&dir.join("log"), &other.join("log")),
         says: &["belongs to disk", "put the disk's own files back"],

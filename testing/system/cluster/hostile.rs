@@ -358,8 +358,7 @@ fn costly_requests_stop_no_heartbeat() {
         let mut changes = JoinSet::new();
         for _ in 0..100 {
             let client = client.clone();
-            let keep =
-                |key: String| Put { key: key.into(), value: None, lease: None, previous: false };
+            let keep = |key: String| Put::touch(key.into());
             let puts: Vec<_> = keys().take(KEYS / 2).map(keep).map(Operation::Put).collect();
             changes.spawn_local(async move { client.txn(Txn::of(puts)).await.unwrap() });
         }

@@ -25,6 +25,11 @@ impl Host {
         format!("{}:{PORT}", self.ip())
     }
 
+    /// The address of its MQTT gateway.
+    pub(crate) fn mqtt_address(self) -> String {
+        format!("{}:{}", self.ip(), quorate_mqtt::PORT)
+    }
+
     /// The address on which a process behind the proxy listens.
     pub(crate) fn hidden_ip(self) -> Ipv4Addr {
         let [a, b, c] = HIDDEN;

@@ -162,7 +162,9 @@ impl Cluster {
         if !self.has_own_server {
             let cluster: Vec<_> = self.seats.iter().map(|host| host.address()).collect();
             let cluster = cluster.join(",");
-            let args = ["serve", "--cluster", &cluster, "--data"].map(OsString::from);
+            let mqtt = host.mqtt_address();
+            let args = ["serve", "--cluster", &cluster, "--mqtt", &mqtt, "--data"];
+            let args = args.map(OsString::from);
             let args = args.into_iter().chain([dir.into()]).chain(small);
             return Process::start_command(command_on(host, args), &self.log_path(host)).await;
         }

@@ -22,6 +22,7 @@
 //! * [`sync_error`]: failing disks; `small_disk`, shared with `testing/system/cluster`: full disks.
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
 //! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
+//! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs are for people")]
@@ -31,11 +32,16 @@
 mod ask;
 mod address;
 mod cluster;
+mod devices;
 mod hosts;
 #[allow(dead_code, reason = "its unit tests run with testing/system/cluster")]
 mod linear;
 mod links;
 mod load;
+mod mqtt;
+#[allow(dead_code, reason = "shared with testing/system/mqtt, which uses all of it")]
+#[path = "../mqtt/client.rs"]
+mod mqtt_client;
 #[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
 #[path = "../cluster/process.rs"]
 mod process;
@@ -112,9 +118,11 @@ macro_rules! small_segments {
     };
 }
 
-const SHORT: [Scenario; 22] = [
+const SHORT: [Scenario; 24] = [
     scenario!(promises::the_promise_of_two_copies_holds_while_nodes_fail_in_turn),
     scenario!(promises::the_promise_of_short_pauses_holds_for_every_kind_of_request),
+    scenario!(mqtt::the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition),
+    scenario!(mqtt::devices_lose_nothing_through_fifty_faults),
     scenario!(scenarios::any_one_process_may_be_killed),
     scenario!(scenarios::all_processes_may_be_killed_at_once),
     small_segments!(processes_may_be_killed_again_and_again),

@@ -13,7 +13,7 @@ use crate::users::Users;
 const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 #[derive(Clone, Copy, Debug)]
-enum Fault {
+pub(crate) enum Fault {
     Killed,
     /// SIGTERM.
     Stopped,
@@ -38,12 +38,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
             inject(scene, fault, host).await;
             hold_fault(PAUSE_MAX).await;
             users.progress().await;
-            match fault {
-                Fault::Killed | Fault::Stopped => scene.cluster.restart(host).await,
-                Fault::Hangs => scene.cluster.process(host).signal(Signal::CONT),
-                Fault::CutFromMachines | Fault::CutFromAll => {}
-            }
-            scene.healed().await;
+            repair(scene, fault, host).await;
             users.progress().await;
             let pauses = users.pauses();
             eprintln!("  {fault:?} {host:?}: {pauses:.2?}");
@@ -54,7 +49,7 @@ pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
     Ok(())
 }
 
-async fn inject(scene: &mut Scene, fault: Fault, host: Host) {
+pub(crate) async fn inject(scene: &mut Scene, fault: Fault, host: Host) {
     match fault {
         Fault::Killed => {
             scene.cluster.kill(host);
@@ -68,6 +63,16 @@ async fn inject(scene: &mut Scene, fault: Fault, host: Host) {
             scene.cluster.network.cut(host, HUB);
         }
     }
+}
+
+/// Undoes [`inject`], and waits until the cluster is healed.
+pub(crate) async fn repair(scene: &mut Scene, fault: Fault, host: Host) {
+    match fault {
+        Fault::Killed | Fault::Stopped => scene.cluster.restart(host).await,
+        Fault::Hangs => scene.cluster.process(host).signal(Signal::CONT),
+        Fault::CutFromMachines | Fault::CutFromAll => {}
+    }
+    scene.healed().await;
 }
 
 fn isolate(scene: &Scene, host: Host) {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use crate::browser;
 use crate::common::{Detached, TIMEOUT, free_pairs, quorate, run_ok, stderr, stdout, wait_until};
+use crate::fleet::Fleet;
 use browser::Browser;
 use serde_json::{Value as Json, json};
 
@@ -362,4 +363,76 @@ fn the_dashboard_browses_and_edits_keys() {
     // The browser logs the edit that was refused.
     let problems = browser.problems().iter().filter(|it| !it.to_string().contains("(Conflict)"));
     assert_eq!(problems.collect::<Vec<_>>(), [&Json::Null; 0]);
+}
+
+/// Connects with MQTT 3.1.1 and a persistent session, and subscribes with QoS 1.
+fn device(address: &str, client_id: &str, filter: &str) -> TcpStream {
+    let text = |it: &str| [&[0, it.len() as u8], it.as_bytes()].concat();
+    let packet = |kind, body: Vec<u8>| [vec![kind, body.len() as u8], body].concat();
+    let mut stream = TcpStream::connect(address).unwrap();
+    let connect = packet(0x10, [text("MQTT"), vec![4, 0, 0, 0], text(client_id)].concat());
+    let subscribe = packet(0x82, [vec![0, 1], text(filter), vec![1]].concat());
+    stream.write_all(&[connect, subscribe].concat()).unwrap();
+    stream.read_exact(&mut [0; 9]).unwrap();
+    stream
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_dashboard_shows_devices_their_messages_and_cursors() {
+    let [http, mqtt] = free_pairs::<2>().map(|port| format!("127.0.0.1:{port}"));
+    let mut fleet = Fleet::new(1);
+    fleet.start(0, 1, &["--http", &http, "--mqtt", &mqtt]);
+    fleet.wait_whole(1);
+    let Some(mut browser) = open(&http, "devices") else { return };
+    let browser = &mut browser;
+    let _door = device(&mqtt, "front-door", "door/set");
+    drop(device(&mqtt, "<b>lamp", "lamp/#"));
+    until(browser, "document.querySelector('#messages')?.dataset.after");
+    fleet.run_ok(&["publish", "mqtt/lamp/set", "<i>on"]);
+    fleet.run_ok(&["write", "mqtt/door/state", r#"{"open":true,"battery":87}"#]);
+    see(browser, ".message", "lamp/set<i>onQoS 1");
+    see(browser, ".message", "87}QoS 1 · retained");
+    see(browser, "tr", "front-door–onlinen1");
+    see(browser, "tr", "<b>lamp–offline");
+    see(browser, "tr", "lamp/#1 message, 5 B");
+    for scheme in ["dark", "light"] {
+        set_color_scheme(browser, scheme);
+        save_picture(browser, &format!("devices-{scheme}"));
+    }
+    browser.size(390, 1100, true);
+    until(browser, "document.documentElement.scrollWidth == 390");
+    save_picture(browser, "devices-phone");
+    browser.size(1280, 1000, false);
+
+    enter(browser, "form input", "+/state");
+    press(browser, "button", "Filter");
+    until(
+        browser,
+        "(it => it.dataset.after && !it.children.length)(document.querySelector('#messages'))",
+    );
+    fleet.run_ok(&["publish", "mqtt/lamp/set", "off"]);
+    fleet.run_ok(&["delete", "mqtt/door/state"]);
+    see(browser, ".message", "door/statethe retained message was deleted");
+    assert_eq!(browser.run("document.querySelectorAll('.message').length"), 1);
+    press(browser, "nav a", "Locks");
+    see(browser, "#cursors tr", "quorate.mqtt");
+    save_picture(browser, "cursors");
+    assert!(browser.problems().is_empty(), "{:#?}", browser.problems());
+
+    let call = |args: &[&str]| {
+        let output = fleet.command(args).env("QUORATE_NEW_PASSWORD", "pw").output().unwrap();
+        assert!(output.status.success(), "{}", stderr(&output));
+    };
+    call(&["role", "allow", "lamps", "mqtt/lamp/"]);
+    call(&["user", "add", "ann"]);
+    call(&["user", "grant", "ann", "lamps"]);
+    call(&["user", "add", "root"]);
+    let get =
+        |path| request(&http, &format!("GET /api/{path}"), "Authorization: Basic YW5uOnB3\r\n", "");
+    assert!(get("devices").starts_with("HTTP/1.1 403"), "{}", get("devices"));
+    assert!(!get("messages?filter=%23&after=1").contains("battery"));
+    assert!(get("messages?filter=lamp/%2B&after=1").contains("<i>on"));
+    assert!(get("messages?filter=a%23").starts_with("HTTP/1.1 400"));
+    assert!(!get("cursors").contains("quorate.mqtt"));
 }

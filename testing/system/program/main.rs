@@ -5,6 +5,7 @@
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
+//! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`wrong_turns`]: common mistakes, and the hints for them.
 //! * [`tidy`]: rules about the source text.
@@ -26,6 +27,7 @@ mod dashboard;
 mod data;
 mod demo;
 mod etcd;
+mod events;
 mod everyday;
 mod http;
 mod import;

@@ -1,8 +1,8 @@
-//! The metrics that have the names of others: those of the process, and etcd's.
+//! The metrics that have the names of others: those of the process, and etcd's. And what an idle process costs.
 
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::time::SystemTime;
+use std::time::{Instant, SystemTime};
 
 use crate::common::{TIMEOUT, free_pair, wait_until};
 use crate::fleet::Fleet;
@@ -91,4 +91,33 @@ fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
     wait_until("it is counted", || of(others[0], "leader_changes_seen_total") > changes);
     fleet.kill(others[usize::from(others[0] == last)]);
     wait_until("it has no leader", || of(last, "has_leader") + of(last, "is_leader") == 0.0);
+}
+
+/// How often the threads of a process have gone to sleep.
+fn wake_ups(pid: u32) -> u64 {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let counts = threads.filter_map(|thread| {
+        let status = std::fs::read_to_string(thread.ok()?.path().join("status")).ok()?;
+        let count =
+            status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"))?;
+        count.trim().parse::<u64>().ok()
+    });
+    counts.sum()
+}
+
+/// Ticks alone would wake it 150 times a second.
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn idle_machines_come_to_rest() {
+    let fleet = Fleet::founded(3);
+    let all = || (0..3).map(|machine| wake_ups(fleet.pid(machine))).sum::<u64>();
+    let mut last = (Instant::now(), all());
+    wait_until("they wake rarely", || {
+        let seconds = last.0.elapsed().as_secs_f64();
+        if seconds < 1.0 {
+            return false;
+        }
+        let (_, before) = std::mem::replace(&mut last, (Instant::now(), all()));
+        (last.1.saturating_sub(before) as f64) < 3.0 * 130.0 * seconds
+    });
 }

@@ -32,7 +32,8 @@ const IMPURE: &[&str] = &[
 ];
 
 /// The core folders.
-const CORES: &[&str] = &["server/src/core", "coordinator/src", "node/src/core", "store/src"];
+const CORES: &[&str] =
+    &["server/src/core", "coordinator/src", "node/src/core", "store/src", "gateways/mqtt/src/core"];
 
 /// Room for one concept with its types, impls and unit tests. Most files are half as long.
 const FILE_LINES_MAX: usize = 640;
@@ -194,7 +195,9 @@ fn tests(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in sources(dir) {
         let text = fs::read_to_string(&file).unwrap();
-        let is_scenario = ["scenarios.rs", "promises.rs"].iter().any(|name| file.ends_with(name));
+        let is_scenario = ["scenarios.rs", "promises.rs", "network/mqtt.rs"]
+            .iter()
+            .any(|name| file.ends_with(name));
         let mut is_test = false;
         for line in text.lines().map(str::trim) {
             let function = line.trim_start_matches("pub(crate) ").trim_start_matches("async ");

@@ -23,7 +23,7 @@ pub(super) async fn users(client: &Client) -> Result<Json, Error> {
     Ok(json!({ "users": users.collect::<Json>(), "roles": roles.collect::<Json>() }))
 }
 
-fn describe(keys: &Range) -> String {
+pub(super) fn describe(keys: &Range) -> String {
     match *keys == Range::prefix(keys.first()) {
         true => format!("{}*", keys.first()),
         false => keys.to_string(),

@@ -7,10 +7,11 @@ import { ask, h, sentence } from './ui.js'
 import cluster from './sections/cluster.js'
 import keys from './sections/keys.js'
 import leases from './sections/leases.js'
+import devices from './sections/devices.js'
 import users from './sections/users.js'
 import settings from './sections/settings.js'
 
-const SECTIONS = [cluster, keys, leases, users, settings]
+const SECTIONS = [cluster, keys, leases, devices, users, settings]
 const POLL_MS = 700
 const $ = id => document.getElementById(id)
 

@@ -1,6 +1,7 @@
 //! What waiting watches cost, and that compactions do not overtake them.
 
 use quorate_protocol::access::Principal;
+use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Command, Range, Txn, WatchPosition};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
@@ -13,7 +14,13 @@ use crate::driver::{CallId, Driver, Input, Output, Response};
 
 fn watch(driver: &mut Driver, call: u64, key: &str, after: u64, eager: bool) {
     let after = WatchPosition { revision: Revision(after), changes: 0 };
-    let watch = Watch { range: Range::Key(key.into()), after, previous: false, eager };
+    let watch = Watch {
+        range: Range::Key(key.into()),
+        after,
+        previous: false,
+        eager,
+        scope: WatchScope::Changes,
+    };
     driver.watch(CallId(call), Principal::Machine, watch, driver.now + Millis(60_000));
 }
 

@@ -12,7 +12,8 @@ use std::fmt::Write as _;
 
 use quorate_protocol::access::{AccessChange, AccessError, GRANTS_MAX, ROLES_MAX, SERIALS_MAX};
 use quorate_protocol::command::{
-    ANSWER_BYTES_MAX, Answer, Command, CommandError, LEASES_OF_USER_MAX, RULES, SCANNED_BYTES_MAX,
+    ANSWER_BYTES_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command, CommandError,
+    LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
 
@@ -51,7 +52,7 @@ fn limits() -> String {
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
     format!(
         "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
-         scans {scans:?} access {access:?}"
+         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX}"
     )
 }
 
@@ -94,7 +95,7 @@ fn renew() {
 }
 
 /// How many kinds [`kinds`] tells apart.
-const KINDS: usize = 19;
+const KINDS: usize = 26;
 
 /// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -112,14 +113,24 @@ fn kinds(command: &Command) -> Vec<usize> {
         AccessChange::RevokeAll { .. } => 16,
         AccessChange::Restore { .. } => 17,
     };
+    let of_operation = |operation: &Operation| match operation {
+        Operation::Get(_) => 1,
+        Operation::Put(_) => 20,
+        Operation::Delete(_) | Operation::Txn(_) => 21,
+        Operation::Publish(_) => 22,
+        Operation::SetCursor(_) => 23,
+        Operation::RemoveCursor(_) => 24,
+    };
     match command {
         Command::Barrier(_) => vec![0],
-        Command::Txn(_) => vec![1],
+        Command::Txn(txn) => txn.then.iter().map(of_operation).collect(),
         Command::Grant { .. } => vec![2],
         Command::Revoke { .. } => vec![3],
         Command::Compact { .. } => vec![4],
         Command::RaiseRules { .. } => vec![5],
-        Command::SkipTo { .. } => vec![KINDS - 1],
+        Command::SkipTo { .. } => vec![18],
+        Command::Shrink { .. } => vec![19],
+        Command::Layer { .. } => vec![KINDS - 1],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }

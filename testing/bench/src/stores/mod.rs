@@ -17,7 +17,7 @@ use crate::processes::Processes;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls until a condition holds. Fails if a process ends before that.
-async fn wait_until(
+pub(crate) async fn wait_until(
     processes: &mut Processes,
     condition: impl AsyncFn() -> Result<bool>,
 ) -> Result<()> {
@@ -44,6 +44,6 @@ fn first_line(program: &Path, args: &[&str]) -> Result<String> {
     Ok(text.lines().next().unwrap_or("unknown").trim().to_owned())
 }
 
-fn strings<const N: usize>(args: [&str; N]) -> Vec<String> {
+pub(crate) fn strings<const N: usize>(args: [&str; N]) -> Vec<String> {
     args.map(str::to_owned).to_vec()
 }

@@ -39,12 +39,14 @@ pub(crate) struct Setup<'a> {
     pub(crate) nodes: usize,
     /// The addresses for etcd's clients, if any.
     pub(crate) etcd: &'a [String],
+    /// The same for MQTT.
+    pub(crate) mqtt: &'a [String],
     pub(crate) tls: bool,
 }
 
 impl Default for Setup<'_> {
     fn default() -> Self {
-        Self { name: Quorate::NAME, nodes: 3, etcd: &[], tls: false }
+        Self { name: Quorate::NAME, nodes: 3, etcd: &[], mqtt: &[], tls: false }
     }
 }
 
@@ -66,7 +68,7 @@ pub(crate) struct NodeStatus {
 
 impl Quorate {
     pub(crate) async fn start_with(testbed: &Testbed, setup: Setup<'_>) -> Result<Self> {
-        let Setup { name, nodes, etcd, tls } = setup;
+        let Setup { name, nodes, etcd, mqtt, tls } = setup;
         let certificates = tls.then(|| issue_certificates(testbed)).transpose()?;
         let ports = free_pairs(nodes)?;
         let address = |port: u16| format!("127.0.0.1:{port}");
@@ -79,6 +81,7 @@ impl Quorate {
             let args = ["serve", "--cluster", &cluster, "--listen", &listen, "--data", &data];
             let mut args = strings(args);
             args.extend(etcd.get(at).map(|at| format!("--etcd={at}")));
+            args.extend(mqtt.get(at).map(|at| format!("--mqtt={at}")));
             args.extend(certificates.iter().map(|dir| format!("--tls={}/machine", dir.display())));
             processes.start(testbed.quorate(), &args, &dir)?;
             dirs.push(data.into());
@@ -100,6 +103,10 @@ impl Quorate {
     /// A client for [`Quorate::node_status`], without a connection to the coordinator.
     pub(crate) fn observer(&self) -> Result<Client> {
         Ok(Client::connect_lazily(&self.servers, self.credentials.clone())?)
+    }
+
+    pub(crate) fn into_processes(self) -> Processes {
+        self.processes
     }
 
     pub(crate) fn is_writing_checkpoint(&self) -> bool {

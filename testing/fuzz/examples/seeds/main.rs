@@ -2,6 +2,7 @@
 //! always have the current formats. `testing/fuzz/run` calls this.
 
 mod messages;
+mod mqtt;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,8 @@ fn main() {
     server_states(&seeds);
     texts(&seeds);
     identities(&seeds);
+    mqtt::connections(&seeds);
+    mqtt::websockets(&seeds);
 }
 
 fn entry_id(index: u64) -> EntryId {

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 use quorate_fuzz::snapshot;
 use quorate_protocol::command::{
     Answer, CommandError, GetResult, Item, KeyChange, OperationResult, Range, Txn, TxnResult,
-    WatchPosition,
+    WatchPosition, WatchScope,
 };
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{
@@ -168,8 +168,13 @@ pub(crate) fn requests(seeds: &Seeds) {
 fn kv_requests(seeds: &Seeds) {
     let read = Read { txn: Txn::get("k"), level: Level::Nearby, at_least: Revision(3) };
     let after = WatchPosition { revision: Revision(3), changes: 1 };
-    let watch =
-        Watch { range: Range::prefix(&Key::from("k")), after, previous: true, eager: false };
+    let watch = Watch {
+        range: Range::prefix(&Key::from("k")),
+        after,
+        previous: true,
+        eager: false,
+        scope: WatchScope::Changes,
+    };
     let mut requests = vec![
         KvRequest::Read { read, user: Some(user()) },
         KvRequest::Watch { watch, user: None },
@@ -350,6 +355,7 @@ fn kv_answers(seeds: &Seeds) {
     let item = Item {
         key: Key::from("k"),
         value: Value::from("value"),
+        headers: vec![1, 2].into(),
         created: Revision(2),
         modified: Revision(3),
         time: Timestamp(1_000),
@@ -386,6 +392,7 @@ fn kv_answers(seeds: &Seeds) {
         key: Key::from("k"),
         item: Some(item),
         previous: None,
+        is_event: false,
     };
     let up_to = WatchPosition { revision: Revision(3), changes: 1 };
     let holders = vec![(NodeId(1), Some(Fingerprint(5))), (NodeId(2), None)];

@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition};
+use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition, WatchScope};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, Revision};
@@ -83,7 +83,8 @@ impl Order {
                 result = store.apply_more();
             }
             if store.revision() > before.revision
-                && let Ok((new, _)) = store.changes_after(before, &Range::all(), usize::MAX)
+                && let Ok((new, _)) =
+                    store.changes_after(before, (&Range::all(), WatchScope::Events), usize::MAX)
             {
                 changes.insert(store.revision(), new);
             }
@@ -148,7 +149,8 @@ fn expected_changes(
             _ => 0,
         };
         let covered = changes.iter().take(to).skip(from);
-        all.extend(covered.filter(|change| watch.range.contains(&change.key)).cloned());
+        let wanted = covered.filter(|change| !change.is_event || watch.scope == WatchScope::Events);
+        all.extend(wanted.filter(|change| watch.range.contains(&change.key)).cloned());
     }
     all
 }

@@ -172,6 +172,7 @@ fn needs_of(txn: &Txn) -> Vec<Need> {
             Operation::Get(get) => (get.range.clone(), true, false),
             Operation::Put(put) => (Range::Key(put.key.clone()), put.previous, true),
             Operation::Delete(delete) => (delete.range.clone(), delete.previous, true),
+            Operation::Publish(event) => (Range::Key(event.key.clone()), false, true),
             other => unreachable!("no client sends {other:?}"),
         };
         needs.extend(reads.then(|| Need::Read(range.clone())));

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use quorate_coordinator::Core as Coordinator;
 use quorate_node::driver::{Driver, Input};
+use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::DiskId;
@@ -498,7 +499,7 @@ impl World {
             let all = Range::all();
             let everything = Txn::of([Operation::Get(Get::of(all.clone()))]);
             let oldest = WatchPosition { revision: store.oldest(), changes: 0 };
-            let changes = store.changes_after(oldest, &all, usize::MAX);
+            let changes = store.changes_after(oldest, (&all, WatchScope::Events), usize::MAX);
             let leases: Vec<_> = store.leases().map(|(id, lease)| (id, lease.clone())).collect();
             let state = (store.read(&everything), changes, leases);
             // These reads may be the first to notice damage. A damaged store answers no client, so skip it.

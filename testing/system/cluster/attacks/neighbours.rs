@@ -104,12 +104,7 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
         let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
         let (lease, options) = (LeaseId(7), ChangeOptions::default());
         bob.command(Command::Grant { lease, ttl: Millis(60_000) }, options).await.unwrap();
-        let attach = Put {
-            key: "app/k".into(),
-            value: Some("v".into()),
-            lease: Some(lease),
-            previous: false,
-        };
+        let attach = Put { lease: Some(lease), ..Put::of("app/k".into(), "v".into()) };
         let attach = Txn::of([Operation::Put(attach)]);
         bob.txn(attach.clone()).await.unwrap();
 

@@ -1,6 +1,6 @@
-// Who holds each lock or leads each election, and the leases behind them.
+// Who holds each lock or leads each election, the leases behind them, and the cursors that readers hold.
 
-import { ask, card, duration, empty, fill, h, number, revisionOf, table } from '../ui.js'
+import { ask, bytes, card, duration, empty, fill, h, number, pill, revisionOf, table, time } from '../ui.js'
 
 // A lease without keys changes no revision, so look again after this time anyway.
 const REFRESH_MS = 5000
@@ -10,12 +10,15 @@ const PAUSE_MS = 2000
 const keyLink = key => h('a.mono', { href: '#keys?' + new URLSearchParams({ key }) }, key)
 
 function open(root) {
-  const locks = h('div'), leases = h('div')
+  const locks = h('div'), leases = h('div'), cursors = h('div', { id: 'cursors' })
+  const cursorsCard = h('section.card', { hidden: true }, h('h2', 'Cursors'), cursors)
   let shownRevision = null, shownAt = -Infinity
-  root.append(card('Locks and leaders', locks), card('Leases', leases))
+  root.append(card('Locks and leaders', locks), cursorsCard, card('Leases', leases))
   return async cluster => {
     if (performance.now() - shownAt < (shownRevision === revisionOf(cluster) ? REFRESH_MS : PAUSE_MS)) return
     const found = await ask('leases')
+    if (cluster.cursors) fill(cursors, listCursors(await ask('cursors'), cluster.cursors.history_bytes_max))
+    cursorsCard.hidden = !cluster.cursors
     shownRevision = revisionOf(cluster)
     shownAt = performance.now()
     fill(locks, found.locks.length
@@ -30,6 +33,17 @@ function open(root) {
     found.count > found.leases.length &&
       h('p.note', `These are ${found.leases.length} of ${number(found.count)} leases. Locks of the others are not listed.`))
   }
+}
+
+function listCursors({ cursors, count }, limit) {
+  if (!count) return empty('This user has no cursors.')
+  const history = it => [h('span', `${bytes(it.history_bytes)} of ${bytes(limit)}`),
+    it.lost ? pill('bad', 'has lost changes') : it.history_bytes > limit / 2 && pill('warn', 'far behind')]
+  return [
+    table(['Name', 'Keys', 'Reader', 'Last set', 'Revisions behind', 'History held'], cursors.map(it => [h('b', it.name),
+      h('code', it.keys), it.held ? pill('good', 'runs') : pill('info', 'away'), time(it.set_at_ms), number(it.behind), history(it)])),
+    count > cursors.length && h('p.note', `These are the ${cursors.length} of ${number(count)} cursors that are furthest behind.`),
+  ]
 }
 
 export default { id: 'leases', title: 'Locks', open }

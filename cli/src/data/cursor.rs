@@ -1,0 +1,305 @@
+//! `watch --cursor`, and `cursor list` and `remove`.
+
+use std::time::Duration;
+
+use futures::FutureExt;
+use quorate_client::command::{
+    CommandError, CursorError, CursorInfo, CursorName, KeyChange, Range,
+};
+use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, Revision, put_bytes};
+use rustix::process::Signal;
+use serde_json::{Value as Json, json};
+
+use super::lock::{RunningCommand, STOP_TIMEOUT};
+use super::time;
+use super::watch::{Run, print, watched_range};
+use crate::args::{self, CursorCommand, Format, RequestArgs};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{CommandOutput, escaped, print_data, print_message, table};
+use crate::common::signals::Signals;
+
+/// The pause before a command that failed runs again. It doubles with each failure.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+
+/// A `watch --cursor`.
+struct Watcher<'a> {
+    args: &'a args::Watch,
+    name: &'a CursorName,
+    signals: Signals,
+    /// How many more changes `--limit` allows.
+    left: u64,
+}
+
+/// Why a watcher lets go of its cursor.
+enum Stop {
+    /// At a signal, or at `--limit`.
+    Finished,
+    /// Its lease may have ended, so it takes the cursor anew.
+    Ended,
+    Failed(Failure),
+}
+
+impl From<Failure> for Stop {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+pub(crate) async fn watch(
+    client: &Client,
+    args: &args::Watch,
+    name: &CursorName,
+) -> Result<(), Failure> {
+    let range = watched_range(args);
+    let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    let mut watcher = Watcher { args, name, signals, left: args.limit.unwrap_or(u64::MAX) };
+    // Only the start fails in an outage. Taking a cursor has no timeout, so first wait for a coordinator, with ours.
+    client.committed(args.common.request.timeout).await?;
+    loop {
+        let mut reader = tokio::select! {
+            reader = take(client, name, &range, args.ttl) => reader?,
+            _ = watcher.signals.next() => return Ok(()),
+        };
+        if args.events {
+            reader = reader.with_events();
+        }
+        let stop = loop {
+            if let Err(stop) = watcher.handle_next(&mut reader).await {
+                break stop;
+            }
+        };
+        let closed = reader.close().await;
+        let outcome = match stop {
+            Stop::Finished => Ok(()),
+            Stop::Failed(failure) => Err(failure),
+            Stop::Ended => {
+                print_message(&format!("the lease of the cursor {name} ran out; taking it again"));
+                continue;
+            }
+        };
+        if let Err(error) = closed {
+            print_message(&format!(
+                "cannot release the cursor {name}, so its next reader may repeat changes: {error}"
+            ));
+        }
+        return outcome;
+    }
+}
+
+/// Takes the cursor, and says so if it has to wait.
+async fn take(
+    client: &Client,
+    name: &CursorName,
+    range: &Range,
+    ttl: Duration,
+) -> Result<CursorReader, Error> {
+    match client.try_cursor(name, range, ttl).await {
+        Ok(Some(reader)) => return Ok(reader),
+        Ok(None) => print_message(&format!("the cursor {name} has a reader; standing by")),
+        // The next attempt waits out an outage, and returns any other error.
+        Err(_) => {}
+    }
+    client.cursor(name, range, ttl).await
+}
+
+impl Watcher<'_> {
+    /// Waits for one delivery, and handles it.
+    async fn handle_next(&mut self, reader: &mut CursorReader) -> Result<(), Stop> {
+        if self.left == 0 {
+            return Err(Stop::Finished);
+        }
+        // The runtime sends keepalives and notices signals only when this task yields.
+        tokio::task::yield_now().await;
+        let delivery = tokio::select! {
+            biased;
+            _ = self.signals.next() => return Err(Stop::Finished),
+            delivery = reader.next() => delivery.map_err(Failure::from)?,
+        };
+        let (revision, changes) = match delivery {
+            Delivery::Changes { revision, changes } => (revision, changes),
+            Delivery::Lost { first, last } => {
+                self.report_loss(first, last)?;
+                reader.done();
+                return Ok(());
+            }
+            Delivery::Ended => return Err(Stop::Ended),
+        };
+        let args = self.args;
+        let mut is_interrupted = false;
+        if let Some(command) = &args.exec {
+            let per_run = if args.events { 1 } else { changes.len() };
+            for (index, changes) in changes.chunks(per_run).enumerate() {
+                if is_interrupted {
+                    return Err(Stop::Finished);
+                }
+                let run = self.prepare(command, (revision, index), changes)?;
+                is_interrupted = self.run_until_success(run, reader).await?.is_some();
+            }
+            // The reader repeats a move that failed, and notices if its lease has ended.
+            let _ = reader.commit().await;
+        } else {
+            print(&changes, args.common.request)?;
+            reader.done();
+        }
+        self.left = self.left.saturating_sub(changes.len() as u64);
+        if is_interrupted { Err(Stop::Finished) } else { Ok(()) }
+    }
+
+    fn prepare<'a>(
+        &self,
+        command: &'a str,
+        (revision, index): (Revision, usize),
+        changes: &[KeyChange],
+    ) -> Result<Run<'a>, Failure> {
+        let mut run = Run::new(command, revision, index)?;
+        for change in changes {
+            run.add(change.clone(), self.args.common.request)?;
+        }
+        Ok(run)
+    }
+
+    /// Returns the signal that came while the command ran, if it succeeded nevertheless.
+    async fn run_until_success(
+        &mut self,
+        mut run: Run<'_>,
+        reader: &mut CursorReader,
+    ) -> Result<Option<Signal>, Stop> {
+        // The command must have ended before the lease expires, when another reader gets the cursor.
+        let margin = STOP_TIMEOUT.min(self.args.ttl / 3);
+        let mut pause = PAUSE_MIN;
+        loop {
+            if reader.ends_within(margin).now_or_never().is_some() {
+                return Err(Stop::Ended);
+            }
+            let mut running = RunningCommand::start_with(&run.words(), |it| run.configure(it))?;
+            let mut signalled = None;
+            let ended = loop {
+                tokio::select! {
+                    ended = running.wait() => break ended,
+                    () = reader.ends_within(margin) => {
+                        running.stop(margin).await;
+                        return Err(Stop::Ended);
+                    }
+                    signal = self.signals.next() => {
+                        signalled = Some(signal);
+                        running.forward(signal);
+                    }
+                }
+            };
+            let Err(failure) = ended else { return Ok(signalled) };
+            if signalled.is_some() {
+                return Err(Stop::Finished);
+            }
+            let revision = run.revision();
+            if self.args.limit.is_some() {
+                let hint = format!("the cursor {} stays before revision {revision}", self.name);
+                return Err(failure.hint(hint).into());
+            }
+            print_message(&format!("revision {revision}: {failure}; trying again in {pause:?}"));
+            tokio::select! {
+                () = tokio::time::sleep(pause) => {}
+                _ = self.signals.next() => return Err(Stop::Finished),
+            }
+            pause = PAUSE_MAX.min(pause * 2);
+        }
+    }
+
+    fn report_loss(&self, first: Revision, last: Revision) -> Result<(), Failure> {
+        print_message(&format!(
+            "warning: the cursor {} has lost revisions {first} to {last}, because the history no longer \
+             has them; see the setting history_bytes",
+            self.name
+        ));
+        if self.args.exec.is_none() && self.args.common.request.format() == Format::Json {
+            let line = json!({ "change": "lost", "first": first.0, "revision": last.0 });
+            print_data(format!("{line}\n"))?;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn cursor(
+    client: &Client,
+    command: CursorCommand,
+) -> Result<Option<CommandOutput>, Failure> {
+    match command {
+        CursorCommand::List { common } => list(client, common.request).await.map(|()| None),
+        CursorCommand::Remove { name, common } => {
+            let options = ChangeOptions::default().timeout(common.request.timeout);
+            let revision = match client.remove_cursor(&name, options).await {
+                Err(error @ Error::Failed(CommandError::Cursor(_, CursorError::Missing))) => {
+                    return Err(Failure::new(Code::Missing, error));
+                }
+                removed => removed?,
+            };
+            let json = json!({ "cursor": name.as_str(), "removed": true, "revision": revision.0 });
+            Ok(Some(CommandOutput::done("removed", json)))
+        }
+    }
+}
+
+async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
+    let cursors = client.cursors(request.timeout).await?;
+    if request.format() == Format::Json {
+        return cursors.iter().try_for_each(|info| print_data(format!("{}\n", as_json(info))));
+    }
+    if cursors.is_empty() {
+        print_message("there are no cursors; `watch --cursor NAME` creates one");
+        return Ok(());
+    }
+    let heads = ["CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "SET"];
+    let rows = std::iter::once(heads.map(str::to_owned)).chain(cursors.iter().map(as_row));
+    print_data(table(&rows.collect::<Vec<_>>()))
+}
+
+fn as_row(info: &CursorInfo) -> [String; 9] {
+    let cursor = &info.cursor;
+    let first = escaped(cursor.range.first().as_bytes());
+    let keys = match &cursor.range {
+        Range::Key(_) => first,
+        range if is_prefix(range) => format!("{first}*"),
+        range => range.to_string(),
+    };
+    [
+        cursor.name.to_string(),
+        keys,
+        if info.is_held { "running" } else { "none" }.to_owned(),
+        cursor.revision.to_string(),
+        info.behind.to_string(),
+        format!("{} KiB", info.history_bytes.div_ceil(1 << 10)),
+        info.lost_through.map_or("-".to_owned(), |last| format!("up to {last}")),
+        cursor.owner.as_ref().map_or("-".to_owned(), ToString::to_string),
+        time::local(info.set_at),
+    ]
+}
+
+fn as_json(info: &CursorInfo) -> Json {
+    let cursor = &info.cursor;
+    let mut fields = json!({
+        "cursor": cursor.name.as_str(),
+        "held": info.is_held,
+        "revision": cursor.revision.0,
+        "behind": info.behind,
+        "history_bytes": info.history_bytes,
+        "lost_through": info.lost_through.map(|last| last.0),
+        "owner": cursor.owner.as_ref().map(ToString::to_string),
+        "time": time::utc(info.set_at),
+    });
+    let first = cursor.range.first().as_bytes();
+    match &cursor.range {
+        Range::Key(_) => put_bytes(&mut fields, "key", first),
+        range if is_prefix(range) => put_bytes(&mut fields, "prefix", first),
+        Range::Span(_, to) => {
+            put_bytes(&mut fields, "from", first);
+            if let Some(to) = to {
+                put_bytes(&mut fields, "to", to.as_bytes());
+            }
+        }
+    }
+    fields
+}
+
+fn is_prefix(range: &Range) -> bool {
+    *range == Range::prefix(range.first())
+}

@@ -1,0 +1,407 @@
+//! Cursors: watches whose position the cluster keeps, so that they go on where they stopped, on any machine.
+//!
+//! A reader holds its cursor with a lease, and moves it by compare-and-set. A move takes a revision. So unless the caller
+//! asks for one, a reader moves at most every [`MOVE_INTERVAL`].
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use futures::FutureExt;
+use quorate_protocol::command::{
+    CommandError, CursorError, CursorName, KeyChange, Operation, OperationResult, Range, SetCursor,
+    Txn,
+};
+use quorate_protocol::ids::Revision;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::client::Client;
+use crate::error::{Error, MISFIT};
+use crate::lease::Lease;
+use crate::options::{ChangeOptions, DEFAULT_TIMEOUT};
+use crate::transaction::Transaction;
+use crate::watch::{Changes, POLL_TIMEOUT};
+
+/// The least time between two moves that the caller has not asked for.
+const MOVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How far an idle cursor falls behind before it moves. Otherwise two of them would keep each other moving.
+const IDLE_REVISIONS_MIN: u64 = 100;
+
+/// How often a reader that stands by checks whether the cursor is free.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The only reader of a cursor: see [`Client::cursor`]. If it is dropped without [`close`](Self::close), the next reader
+/// waits until its lease has expired.
+#[derive(Debug)]
+pub struct CursorReader {
+    client: Client,
+    name: CursorName,
+    range: Range,
+    lease: Lease,
+    changes: Changes,
+    /// Fetched, and not yet delivered. The last revision may be incomplete.
+    fetched: VecDeque<KeyChange>,
+    progress: Progress,
+    moved_at: Instant,
+}
+
+/// What [`CursorReader::next`] returns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Delivery {
+    /// All changes of the range at one revision.
+    Changes { revision: Revision, changes: Vec<KeyChange> },
+    /// The history outgrew its limit and dropped these revisions. They may have had changes of the range. The reader goes
+    /// on after them.
+    Lost { first: Revision, last: Revision },
+    /// The lease has ended, or may have, so another reader may have the cursor. Close this one, and take the cursor again.
+    Ended,
+}
+
+/// How far a reader has come.
+#[derive(Clone, Copy, Debug)]
+struct Progress {
+    /// Where we last knew the cursor to be. A move with an unknown outcome may have taken it further.
+    stored: Revision,
+    /// The last delivery that the caller is done with.
+    done: Revision,
+    delivered: Revision,
+    /// The range has no changes after `delivered` up to here.
+    searched: Revision,
+}
+
+impl Client {
+    /// Takes a cursor, and stands by while another reader has it. A new cursor begins now. If this process dies, the next
+    /// reader waits for `ttl`. Goes on through outages.
+    ///
+    /// This counts each visit exactly once, however many copies of it run or crash:
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// use quorate_client::{Delivery, Error, command::Range};
+    ///
+    /// let (name, ttl) = ("counter".parse()?, std::time::Duration::from_secs(10));
+    /// let mut reader = client.cursor(&name, &Range::Key("visit".into()), ttl).await?.with_events();
+    /// loop {
+    ///     let visits = match reader.next().await? {
+    ///         Delivery::Changes { changes, .. } => changes.len(),
+    ///         Delivery::Lost { .. } => 0,
+    ///         Delivery::Ended => break,
+    ///     };
+    ///     let count = reader.transaction(|t| async move {
+    ///         let before = t.get("visits").await?.and_then(|it| it.to_string().parse().ok());
+    ///         t.put("visits", (before.unwrap_or(0) + visits).to_string());
+    ///         Ok::<_, Error>(())
+    ///     });
+    ///     count.await?;
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// `Failed` if the cursor follows another range, or there are too many. `Refused` without the right to read the range
+    /// or to use leases.
+    pub async fn cursor(
+        &self,
+        name: &CursorName,
+        range: &Range,
+        ttl: Duration,
+    ) -> Result<CursorReader, Error> {
+        loop {
+            match self.try_cursor(name, range, ttl).await {
+                Ok(Some(reader)) => return Ok(reader),
+                Ok(None) | Err(Error::Failed(CommandError::NoLease { .. })) => {}
+                Err(error) if is_outage(&error) => {}
+                Err(error) => return Err(error),
+            }
+            self.stand_by(name).await?;
+        }
+    }
+
+    /// As [`cursor`](Self::cursor), but tries once. `None` if another reader has it.
+    pub async fn try_cursor(
+        &self,
+        name: &CursorName,
+        range: &Range,
+        ttl: Duration,
+    ) -> Result<Option<CursorReader>, Error> {
+        let lease = self.lease(ttl).await?;
+        let (name, range) = (name.clone(), range.clone());
+        let holder = lease.id();
+        let take =
+            SetCursor { name: name.clone(), range: range.clone(), holder, from: None, to: None };
+        let take = Operation::SetCursor(Box::new(take));
+        match self.change_cursor(take, ChangeOptions::default()).await {
+            Ok(at) => Ok(Some(CursorReader {
+                client: self.clone(),
+                changes: self.changes(range.clone(), at),
+                name,
+                range,
+                lease,
+                fetched: VecDeque::new(),
+                progress: Progress::at(at),
+                moved_at: Instant::now(),
+            })),
+            Err(error) => {
+                // If this fails, the lease expires by itself.
+                let _ = lease.revoke().await;
+                match error {
+                    Error::Failed(CommandError::Cursor(_, CursorError::Held)) => Ok(None),
+                    error => Err(error),
+                }
+            }
+        }
+    }
+
+    /// Removes a cursor, so that it no longer holds the history back. Returns where it was.
+    ///
+    /// # Errors
+    /// `Failed` if there is no such cursor, or it has a reader.
+    pub async fn remove_cursor(
+        &self,
+        name: &CursorName,
+        options: ChangeOptions,
+    ) -> Result<Revision, Error> {
+        self.change_cursor(Operation::RemoveCursor(name.clone()), options).await
+    }
+
+    async fn change_cursor(
+        &self,
+        operation: Operation,
+        options: ChangeOptions,
+    ) -> Result<Revision, Error> {
+        match self.txn_with(Txn::of([operation]), options).await?.result.results[..] {
+            [OperationResult::Cursor(at)] => Ok(at),
+            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+        }
+    }
+
+    /// Waits until a cursor seems to be free. Only reads, so that waiting adds nothing to the log.
+    async fn stand_by(&self, name: &CursorName) -> Result<(), Error> {
+        loop {
+            sleep(STANDBY_INTERVAL).await;
+            match self.cursors(DEFAULT_TIMEOUT).await {
+                Ok(all) if all.iter().any(|it| it.cursor.name == *name && it.is_held) => {}
+                Ok(_) => return Ok(()),
+                Err(error) if is_outage(&error) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl CursorReader {
+    /// Also delivers the events of the range. Without it, the cursor moves past them.
+    #[must_use]
+    pub fn with_events(mut self) -> Self {
+        self.changes = self.changes.with_events();
+        self
+    }
+
+    /// Waits for the next revision with changes in the range. Goes on through outages that its lease survives. Cancel safe.
+    ///
+    /// After each delivery, call [`done`](Self::done), [`commit`](Self::commit) or [`transaction`](Self::transaction).
+    /// Otherwise the next reader gets it again.
+    ///
+    /// # Errors
+    /// `Refused` if the right to read the range has ended.
+    pub async fn next(&mut self) -> Result<Delivery, Error> {
+        loop {
+            // A timer fires late in a process that was paused, so also look at the clock.
+            let is_expired = self.lease.alive_until() <= Instant::now();
+            if is_expired || self.lease.ended().now_or_never().is_some() {
+                return Ok(Delivery::Ended);
+            }
+            let (wants_move, due) = (self.progress.wants_move(), self.moved_at + MOVE_INTERVAL);
+            if wants_move && Instant::now() >= due {
+                match self.move_to(self.progress.finished()).await {
+                    Ok(()) => {}
+                    Err(Error::Failed(_)) => return Ok(Delivery::Ended),
+                    Err(error) if is_outage(&error) => {}
+                    Err(error) => return Err(error),
+                }
+                continue;
+            }
+            if let Some(delivery) = self.take_revision() {
+                return Ok(delivery);
+            }
+            let searched = self.changes.position().revision;
+            let polled = tokio::select! {
+                () = self.lease.ended() => return Ok(Delivery::Ended),
+                () = sleep_until(due), if wants_move => continue,
+                polled = self.changes.poll(POLL_TIMEOUT) => polled,
+            };
+            match polled {
+                Ok(changes) => self.fetched.extend(changes),
+                Err(Error::Compacted { oldest }) => {
+                    self.fetched.clear();
+                    self.changes.skip_to(oldest);
+                    self.progress.deliver(oldest);
+                    return Ok(Delivery::Lost { first: searched.next(), last: oldest });
+                }
+                Err(error) => return Err(error),
+            }
+            self.note_searched();
+        }
+    }
+
+    /// Takes the first fetched revision, if it is complete.
+    fn take_revision(&mut self) -> Option<Delivery> {
+        let revision = self.fetched.front()?.revision;
+        if revision > self.changes.position().revision {
+            return None;
+        }
+        let count = self.fetched.partition_point(|change| change.revision == revision);
+        let changes = self.fetched.drain(..count).collect();
+        self.progress.deliver(revision);
+        self.note_searched();
+        Some(Delivery::Changes { revision, changes })
+    }
+
+    fn note_searched(&mut self) {
+        self.progress.searched = match self.fetched.front() {
+            Some(next) => Revision(next.revision.0.saturating_sub(1)),
+            None => self.changes.position().revision,
+        };
+    }
+
+    /// Marks all deliveries as done. The cursor follows within ten seconds, during [`next`](Self::next), or at
+    /// [`close`](Self::close). After a crash, the next reader repeats what came since.
+    pub fn done(&mut self) {
+        self.progress.done = self.progress.delivered;
+    }
+
+    /// As [`done`](Self::done), and moves the cursor now.
+    ///
+    /// # Errors
+    /// `Failed` if the lease has ended. After any other error it is safe to call this again.
+    pub async fn commit(&mut self) -> Result<(), Error> {
+        self.done();
+        self.move_to(self.progress.finished()).await
+    }
+
+    /// Runs code as [`Client::transaction`] does, and moves the cursor past all deliveries in the same transaction. So its
+    /// writes are applied exactly once for them.
+    ///
+    /// After an unknown outcome, call it again before [`next`](Self::next). It returns `None` if the first one was applied.
+    ///
+    /// # Errors
+    /// As [`Client::transaction`]. `Failed` if the lease has ended.
+    pub async fn transaction<T, E, Running>(
+        &mut self,
+        run: impl Fn(Transaction) -> Running,
+    ) -> Result<Option<T>, E>
+    where
+        E: From<Error>,
+        Running: Future<Output = Result<T, E>>,
+    {
+        let to = self.progress.delivered;
+        let mut result = None;
+        while self.progress.stored < to {
+            match self.client.transaction_and(&[self.move_operation(to)], &run).await? {
+                Ok(applied) => {
+                    result = Some(applied);
+                    self.progress.stored = to;
+                }
+                Err(error) => self.progress.stored = moved_to(error)?,
+            }
+            self.moved_at = Instant::now();
+        }
+        self.done();
+        Ok(result)
+    }
+
+    /// Waits until the lease has only `margin` left, because keepalives fail. Work on a delivery must end by then.
+    pub async fn ends_within(&mut self, margin: Duration) {
+        self.lease.ends_within(margin).await;
+    }
+
+    /// Moves the cursor past what is done, and lets the next reader have it.
+    ///
+    /// # Errors
+    /// Then the next reader may repeat deliveries, or wait until the lease has expired.
+    pub async fn close(mut self) -> Result<(), Error> {
+        if self.progress.wants_move() {
+            self.move_to(self.progress.finished()).await?;
+        }
+        self.lease.revoke().await
+    }
+
+    async fn move_to(&mut self, to: Revision) -> Result<(), Error> {
+        while self.progress.stored < to {
+            self.moved_at = Instant::now();
+            let (operation, options) = (self.move_operation(to), ChangeOptions::default());
+            let moved = self.client.change_cursor(operation, options).await;
+            self.progress.stored = moved.or_else(moved_to)?;
+        }
+        Ok(())
+    }
+
+    fn move_operation(&self, to: Revision) -> Operation {
+        Operation::SetCursor(Box::new(SetCursor {
+            name: self.name.clone(),
+            range: self.range.clone(),
+            holder: self.lease.id(),
+            from: Some(self.progress.stored),
+            to: Some(to),
+        }))
+    }
+}
+
+impl Progress {
+    fn at(revision: Revision) -> Self {
+        Self { stored: revision, done: revision, delivered: revision, searched: revision }
+    }
+
+    fn deliver(&mut self, revision: Revision) {
+        self.delivered = revision;
+        self.searched = revision;
+    }
+
+    /// The furthest that the cursor may move.
+    fn finished(&self) -> Revision {
+        if self.done == self.delivered { self.searched } else { self.done }
+    }
+
+    /// Whether a move is worth a revision.
+    fn wants_move(&self) -> bool {
+        let behind = self.finished().0.saturating_sub(self.stored.0);
+        self.done > self.stored || behind >= IDLE_REVISIONS_MIN
+    }
+}
+
+/// Where the cursor is, if a move failed because an earlier one of ours, with an unknown outcome, was applied.
+fn moved_to(error: Error) -> Result<Revision, Error> {
+    match error {
+        Error::Failed(CommandError::Cursor(_, CursorError::Moved(at))) => Ok(at),
+        error => Err(error),
+    }
+}
+
+fn is_outage(error: &Error) -> bool {
+    matches!(error, Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cursor_moves_for_work_or_when_far_behind_and_never_past_an_open_delivery() {
+        let table = [
+            // Stored, done, delivered and searched; where it moves.
+            ([5, 5, 5, 5], None),
+            ([5, 5, 5, 104], None),
+            ([5, 5, 5, 105], Some(105)),
+            ([5, 5, 6, 500], None),
+            ([5, 6, 6, 9], Some(9)),
+            ([5, 6, 7, 500], Some(6)),
+            ([105, 6, 6, 106], None),
+        ];
+        for (revisions, expected) in table {
+            let [stored, done, delivered, searched] = revisions.map(Revision);
+            let progress = Progress { stored, done, delivered, searched };
+            let target = progress.wants_move().then(|| progress.finished().0);
+            assert_eq!(target, expected, "{progress:?}");
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! What waits for readers that are away: the history behind cursors, and the messages for MQTT devices.
+
+use std::cmp::Reverse;
+
+use quorate_protocol::command::CursorInfo;
+use quorate_protocol::rpc::kv::DeviceCounts;
+
+use super::Health;
+use super::margin::Warning;
+
+/// The most cursors that one warning names.
+const NAMED_MAX: usize = 3;
+
+/// The warning about the message log begins at this part of its limit.
+const LOG_PERCENT_MAX: u64 = 80;
+
+impl Health {
+    /// Whether a cursor needs attention. Then its name is worth a call.
+    pub(super) fn has_late_cursors(&self) -> bool {
+        self.newest_state().is_some_and(|it| it.cursors.far_behind > 0 || it.cursors.lost > 0)
+    }
+
+    /// Warns of cursors and devices that will lose something, and of cursors that have.
+    pub fn backlog_warnings(&self) -> impl Iterator<Item = Warning> {
+        [self.lost_cursors(), self.far_cursors(), self.full_log()].into_iter().flatten()
+    }
+
+    /// The state of the MQTT broker, with the connections of all gateways that answer. `None` if it is not in use.
+    pub fn devices(&self) -> Option<DeviceCounts> {
+        let nodes = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
+        let gateways = nodes.filter_map(|status| Some((status.applied, status.devices?)));
+        let (_, newest) = gateways.clone().max_by_key(|(applied, _)| *applied)?;
+        let online = gateways.map(|(_, counts)| counts.online).fold(0, u64::saturating_add);
+        Some(DeviceCounts { online, ..newest })
+    }
+
+    /// The address of each MQTT gateway that answers: the host of its node, with its port.
+    pub fn mqtt_addresses(&self) -> Vec<String> {
+        let addresses = self.found.nodes.iter().filter_map(|node| {
+            let (host, _) = node.address.rsplit_once(':')?;
+            Some(format!("{host}:{}", node.status.as_ref().ok()?.mqtt_port?))
+        });
+        addresses.collect()
+    }
+
+    fn far_cursors(&self) -> Option<Warning> {
+        let state = self.newest_state()?;
+        let count = Some(state.cursors.far_behind).filter(|count| *count > 0)?;
+        let who = self.name_cursors(count, |it| it.is_far_behind(state.history_bytes_max));
+        let verb = if count == 1 { "holds" } else { "hold" };
+        Some(Warning {
+            what: format!(
+                "{who} {verb} back more than half of the history, and will lose changes when it reaches {} KiB",
+                state.history_bytes_max >> 10
+            ),
+            remedy: "start the reader (for quorate.mqtt: `serve --mqtt`), raise history_bytes, or see `quorate cursor list` and `quorate cursor remove`"
+                .to_owned(),
+        })
+    }
+
+    fn lost_cursors(&self) -> Option<Warning> {
+        let count = Some(self.newest_state()?.cursors.lost).filter(|count| *count > 0)?;
+        let who = self.name_cursors(count, |it| it.lost_through.is_some());
+        let verb = if count == 1 { "has" } else { "have" };
+        Some(Warning {
+            what: format!("{who} {verb} lost changes, because the history was full or was dropped"),
+            remedy: "start the reader (for quorate.mqtt: `serve --mqtt`), which is told what it lost, or see `quorate cursor list` and `quorate cursor remove`"
+                .to_owned(),
+        })
+    }
+
+    /// Words for `count` cursors, with the names that the caller may see.
+    fn name_cursors(&self, count: u32, is_meant: impl Fn(&CursorInfo) -> bool) -> String {
+        let mut meant: Vec<_> = self.cursors.iter().filter(|it| is_meant(it)).collect();
+        meant.sort_by_key(|it| Reverse(it.behind));
+        meant.truncate(NAMED_MAX.min(count as usize));
+        let names: Vec<_> = meant.iter().map(|it| it.cursor.name.as_str()).collect();
+        match (count, names.join(", ")) {
+            (1, names) if names.is_empty() => "a cursor".to_owned(),
+            (1, name) => format!("the cursor {name}"),
+            (_, names) if names.is_empty() => format!("{count} cursors"),
+            (_, names) if meant.len() == count as usize => format!("the cursors {names}"),
+            (_, names) => format!("{count} cursors ({names}, ...)"),
+        }
+    }
+
+    fn full_log(&self) -> Option<Warning> {
+        let DeviceCounts { log_bytes, log_bytes_max, .. } = self.devices()?;
+        let percent = log_bytes.saturating_mul(100).checked_div(log_bytes_max)?;
+        (percent > LOG_PERCENT_MAX).then(|| Warning {
+            what: format!(
+                "the messages that wait for devices take {percent}% of mqtt_log_bytes, and at the limit the oldest are lost"
+            ),
+            remedy: "`quorate device list` shows for whom they wait".to_owned(),
+        })
+    }
+}

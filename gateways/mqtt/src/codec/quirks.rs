@@ -1,0 +1,147 @@
+//! Where the library reads a packet differently from the standard, this corrects the packet first.
+
+use rmqtt_codec::error::DecodeError;
+
+use super::{CONNECT, Version, variable_integer};
+
+const SUBSCRIBE: u8 = 0x82;
+
+/// Flags of a CONNECT.
+const CLEAN_START: u8 = 0x02;
+const WILL: u8 = 0x04;
+const WILL_OPTIONS: u8 = 0x38;
+
+/// In a CONNECT of version 5, the flags come after the protocol's name and level.
+const FLAGS_AT: usize = 7;
+
+const MESSAGE_EXPIRY: u8 = 0x02;
+
+/// Takes one whole packet. One that is cut short is left to the library.
+///
+/// # Errors
+/// If it is malformed in a way that the library overlooks.
+pub(super) fn correct(packet: &mut [u8], version: Version) -> Result<(), DecodeError> {
+    let Some((&mut first, rest)) = packet.split_first_mut() else { return Ok(()) };
+    let Ok(Some((header, _))) = variable_integer(rest) else { return Ok(()) };
+    let body = &mut rest[header..];
+    let is_malformed = match (version, first) {
+        (Version::V3, SUBSCRIBE) => has_reserved_bits(body),
+        (Version::V5, CONNECT) => {
+            correct_connect(body);
+            body.get(FLAGS_AT).is_some_and(|flags| flags & WILL == 0 && flags & WILL_OPTIONS != 0)
+        }
+        (Version::V5, 0x30..=0x3f) => {
+            let id_bytes = if first & 0b110 == 0 { 0 } else { 2 };
+            if let Some(topic_end) = after_string(body, 0) {
+                correct_expiry(body, topic_end + id_bytes);
+            }
+            false
+        }
+        _ => false,
+    };
+    if is_malformed { Err(DecodeError::MalformedPacket) } else { Ok(()) }
+}
+
+/// Whether a SUBSCRIBE of version 3 asks for more than a QoS.
+fn has_reserved_bits(body: &[u8]) -> bool {
+    let mut at = 2;
+    while let Some(end) = after_string(body, at) {
+        if body.get(end).is_some_and(|options| options & !0b11 != 0) {
+            return true;
+        }
+        at = end + 1;
+    }
+    false
+}
+
+/// Version 5 allows an empty client id without Clean Start. The id that we assign has no session, so the flag is moot.
+fn correct_connect(body: &mut [u8]) -> Option<()> {
+    let properties_at = FLAGS_AT + 3;
+    let (header, length) = variable_integer(body.get(properties_at..)?).ok()??;
+    let id_at = properties_at + header + length;
+    let id_end = after_string(body, id_at)?;
+    if id_end == id_at + 2 {
+        body[FLAGS_AT] |= CLEAN_START;
+    }
+    if body[FLAGS_AT] & WILL != 0 {
+        correct_expiry(body, id_end);
+    }
+    Some(())
+}
+
+/// The library has no room for a message expiry of zero, so that becomes one second. The properties begin at `at`.
+fn correct_expiry(body: &mut [u8], mut at: usize) -> Option<()> {
+    let (header, length) = variable_integer(body.get(at..)?).ok()??;
+    at += header;
+    let properties = body.get_mut(..at + length)?;
+    loop {
+        at = match *properties.get(at)? {
+            MESSAGE_EXPIRY => {
+                if let [0, 0, 0, last @ 0] = properties.get_mut(at + 1..at + 5)? {
+                    *last = 1;
+                }
+                return Some(());
+            }
+            // Payload format, topic alias, and will delay.
+            0x01 => at + 2,
+            0x23 => at + 3,
+            0x18 => at + 5,
+            // Content type, response topic, and correlation data.
+            0x03 | 0x08 | 0x09 => after_string(properties, at + 1)?,
+            // A user property.
+            0x26 => after_string(properties, after_string(properties, at + 1)?)?,
+            _ => return None,
+        };
+    }
+}
+
+/// Where the string ends that begins at `at`. That may be beyond the bytes.
+fn after_string(bytes: &[u8], at: usize) -> Option<usize> {
+    let length = u16::from_be_bytes(*bytes.get(at..)?.first_chunk()?);
+    Some(at + 2 + usize::from(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::num::NonZeroU32;
+
+    use rmqtt_codec::v5::Packet;
+
+    use super::*;
+    use crate::codec::Codec;
+
+    fn packet(first: u8, body: &[u8]) -> Vec<u8> {
+        [&[first, body.len() as u8], body].concat()
+    }
+
+    #[test]
+    fn a_message_expiry_of_zero_is_one_second() {
+        let publish = packet(0x32, b"\0\x01t\0\x07\x0e\x26\0\x01a\0\x01b\x01\x01\x02\0\0\0\0!");
+        let Ok(Packet::Publish(publish)) = Codec::new(Version::V5).decode(&publish) else {
+            panic!("it is refused")
+        };
+        assert_eq!(publish.properties.unwrap().message_expiry_interval, Some(NonZeroU32::MIN));
+        let body = b"\0\x04MQTT\x05\x06\0\0\0\0\x01c\x0a\x18\0\0\0\0\x02\0\0\0\0\0\x01t\0\0";
+        let will = Codec::connect(&packet(CONNECT, body)).unwrap().1.last_will.unwrap();
+        assert_eq!(will.message_expiry_interval, Some(NonZeroU32::MIN));
+    }
+
+    #[test]
+    fn only_version_5_allows_an_empty_client_id_without_clean_start() {
+        assert!(Codec::connect(&packet(CONNECT, b"\0\x04MQTT\x05\0\0\0\0\0\0")).is_ok());
+        assert!(Codec::connect(&packet(CONNECT, b"\0\x04MQTT\x04\0\0\0\0\0")).is_err());
+        let named = Codec::connect(&packet(CONNECT, b"\0\x04MQTT\x05\0\0\0\0\0\x01c")).unwrap();
+        assert!(!named.1.clean_start);
+    }
+
+    #[test]
+    fn reserved_bits_are_refused() {
+        let subscribe = |options| {
+            let body = [0, 1, 0, 1, b'a', 1, 0, 1, b'b', options];
+            Codec::new(Version::V3).decode(&packet(SUBSCRIBE, &body))
+        };
+        assert!(subscribe(2).is_ok() && subscribe(6).is_err());
+        // The retain flag of a will, without a will.
+        assert!(Codec::connect(&packet(CONNECT, b"\0\x04MQTT\x05\x22\0\0\0\0\x01c")).is_err());
+    }
+}

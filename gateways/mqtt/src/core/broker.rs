@@ -1,0 +1,378 @@
+//! One gateway: its connections, its mirror, and its part as a router.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::command::{KeyChange, Range, Txn};
+use quorate_protocol::ids::{LeaseId, NodeId, Revision};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::kv::PRINCIPALS_MAX;
+use quorate_protocol::time::{Millis, Moment};
+use quorate_transport::budget::PerKey;
+use rmqtt_codec::v5::DisconnectReasonCode;
+
+use super::connection::{Connection, refusal};
+use super::counts::{Counts, Gauges};
+use super::filter_index::FilterIndex;
+use super::io::{
+    Caller, Clock, ConnectionId, Effect, Failure, Hello, Input, LogLimits, Reply, Request,
+};
+use super::mirror::{Mirror, Update};
+use super::records::{self, Part, SessionId};
+use super::router::Router;
+use super::shared::Shared;
+
+/// The most memory for messages that wait for slow devices, outside the log. Beyond it, the devices with most waiting
+/// lose their messages of QoS 0, or else their connection, until half of it is free.
+const QUEUED_BYTES_MAX: usize = 64 << 20;
+
+/// A device with less than this waiting is not slow.
+const SLOW_BYTES_MIN: usize = 32 << 10;
+
+/// The shortest time between two searches for slow devices.
+const SHED_INTERVAL: Millis = Millis(20);
+
+/// A gateway, for as long as its lease and its feed last.
+#[derive(Debug)]
+pub struct Broker {
+    shared: Shared,
+    router: Router,
+    connections: BTreeMap<ConnectionId, Entry>,
+    /// The connection of each session here, and the one that waits to replace it.
+    owners: BTreeMap<SessionId, Owner>,
+    timers: BTreeSet<(Moment, ConnectionId)>,
+    /// The connections that may have something to do in this step.
+    woken: BTreeSet<ConnectionId>,
+    is_fetching_rights: bool,
+    shed_at: Moment,
+}
+
+#[derive(Debug)]
+struct Entry {
+    connection: Box<Connection>,
+    /// Its place in `timers`. That may be too early.
+    timer: Option<Moment>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Owner {
+    current: ConnectionId,
+    next: Option<ConnectionId>,
+}
+
+impl Broker {
+    /// The feed must go on from the revision of `mirror`. `counts` are those of the broker before.
+    #[must_use]
+    pub fn new(
+        node: NodeId,
+        lease: LeaseId,
+        mirror: Mirror,
+        limits: LogLimits,
+        counts: Counts,
+    ) -> Self {
+        let shared = Shared {
+            node,
+            lease,
+            clock: Clock::default(),
+            mirror,
+            access_changed: Revision(0),
+            subscribers: FilterIndex::default(),
+            awaiting_feed: BTreeSet::new(),
+            awaiting_rights: BTreeSet::new(),
+            reads: 0,
+            subscription_budgets: PerKey::default(),
+            retained_budgets: PerKey::default(),
+            counts,
+            effects: Vec::new(),
+        };
+        Self {
+            shared,
+            router: Router::new(limits),
+            connections: BTreeMap::new(),
+            owners: BTreeMap::new(),
+            timers: BTreeSet::new(),
+            woken: BTreeSet::new(),
+            is_fetching_rights: false,
+            shed_at: Moment(0),
+        }
+    }
+
+    /// Takes an input. Nothing follows from it before the next [`advance`](Self::advance), so packets that arrive together
+    /// share a transaction.
+    pub fn take(&mut self, clock: Clock, input: Input) {
+        self.shared.clock = clock;
+        match input {
+            Input::Connected(id, hello) => self.connected(id, *hello),
+            Input::Packet(id, packet) => self.with(id, |it, shared| it.take_packet(packet, shared)),
+            Input::Drained(id) => self.with(id, |it, _| it.drained()),
+            Input::Closed(id, reason) => self.with(id, |it, shared| it.close(reason, shared)),
+            Input::Changes { changes, through, access_changed } => {
+                self.changes(changes, through, access_changed);
+            }
+            Input::Reply(caller, outcome) => self.reply(caller, outcome),
+            Input::Limits(limits) => self.router.limits = limits,
+        }
+    }
+
+    /// Does all that the inputs and the time call for.
+    pub fn advance(&mut self, clock: Clock) -> Vec<Effect> {
+        self.shared.clock = clock;
+        while let Some(&(at, id)) = self.timers.first()
+            && at <= clock.now
+        {
+            self.timers.pop_first();
+            self.connections.entry(id).and_modify(|entry| entry.timer = None);
+            self.woken.insert(id);
+        }
+        self.advance_woken();
+        if self.shared.mirror.queued_bytes() > QUEUED_BYTES_MAX && clock.now >= self.shed_at {
+            self.shed();
+            self.advance_woken();
+        }
+        self.fetch_rights();
+        self.router.advance(&mut self.shared);
+        std::mem::take(&mut self.shared.effects)
+    }
+
+    /// When to call [`advance`](Self::advance) even without an input.
+    #[must_use]
+    pub fn next_timer(&self) -> Option<Moment> {
+        let of_connections = self.timers.first().map(|(at, _)| *at);
+        of_connections.into_iter().chain(self.router.next_timer(&self.shared)).min()
+    }
+
+    /// The bytes of a connection's packets that wait for the store. `None` if it takes no packet before
+    /// [`Effect::Resume`].
+    #[must_use]
+    pub fn backlog(&self, id: ConnectionId) -> Option<usize> {
+        self.connections.get(&id)?.connection.backlog()
+    }
+
+    #[must_use]
+    pub fn mirror(&self) -> &Mirror {
+        &self.shared.mirror
+    }
+
+    /// See [`Mirror::skip_to`].
+    #[must_use]
+    pub fn skip_to(&mut self, oldest: Revision) -> bool {
+        self.shared.mirror.skip_to(oldest)
+    }
+
+    #[must_use]
+    pub fn counts(&self) -> Counts {
+        self.shared.counts
+    }
+
+    #[must_use]
+    pub fn gauges(&self) -> Gauges {
+        let mirror = &self.shared.mirror;
+        let head = mirror.head().copied().unwrap_or_default();
+        let (log_messages, log_bytes) = mirror.log_size();
+        Gauges {
+            connections: self.connections.len(),
+            queued_bytes: mirror.queued_bytes(),
+            is_router: self.router.is_elected(),
+            sessions: mirror.sessions().count(),
+            unrouted: mirror.unrouted().len(),
+            log_messages,
+            log_bytes,
+            log_bytes_max: self.router.limits.bytes_max,
+            cut: head.cut,
+            gaps: head.gaps,
+        }
+    }
+
+    /// Lets a connection take something, if it still exists, and wakes it.
+    fn with(&mut self, id: ConnectionId, take: impl FnOnce(&mut Connection, &mut Shared)) {
+        if let Some(entry) = self.connections.get_mut(&id) {
+            take(&mut entry.connection, &mut self.shared);
+            self.woken.insert(id);
+        }
+    }
+
+    /// An earlier connection of the session at this gateway ends first. So its last packets and its progress count.
+    fn connected(&mut self, id: ConnectionId, hello: Hello) {
+        let connection = match Connection::new(id, hello, &self.shared) {
+            Ok(connection) => Box::new(connection),
+            Err(reason) => {
+                self.shared.counts.refused += 1;
+                return self
+                    .shared
+                    .effects
+                    .extend([Effect::Send(id, refusal(reason)), Effect::Close(id)]);
+            }
+        };
+        let owner = self
+            .owners
+            .entry(connection.session().clone())
+            .or_insert(Owner { current: id, next: None });
+        self.connections.insert(id, Entry { connection, timer: None });
+        if owner.current == id {
+            return self.with(id, |it, _| it.begin());
+        }
+        for earlier in [Some(owner.current), owner.next.replace(id)].into_iter().flatten() {
+            self.with(earlier, |it, shared| {
+                it.close(Some(DisconnectReasonCode::SessionTakenOver), shared);
+            });
+        }
+    }
+
+    fn changes(&mut self, changes: Vec<KeyChange>, through: Revision, access_changed: Revision) {
+        if access_changed > self.shared.access_changed {
+            self.shared.access_changed = access_changed;
+            let open = self.connections.iter().filter(|(_, entry)| entry.connection.needs_rights());
+            self.shared.awaiting_rights.extend(open.map(|(id, _)| *id));
+        }
+        for change in changes {
+            let Some(update) = self.shared.mirror.apply(change) else { continue };
+            self.router.note(&update, &self.shared.mirror);
+            match &update {
+                Update::Message(message) | Update::Logged(_, message) => {
+                    for id in self.shared.subscribers.find(&message.content.topic) {
+                        let connection = &mut self
+                            .connections
+                            .get_mut(id)
+                            .expect("it leaves the index first")
+                            .connection;
+                        match update {
+                            Update::Logged(number, _) => connection.offer_logged(number),
+                            _ => connection.offer(message),
+                        }
+                        self.woken.insert(*id);
+                    }
+                }
+                Update::Session(session) => {
+                    if let Some(owner) = self.owners.get(session) {
+                        self.with(owner.current, Connection::check_generation);
+                    }
+                    self.remove_orphan(session);
+                }
+                Update::Progress(_) | Update::Subscriptions(_) => {}
+            }
+        }
+        self.shared.mirror.reach(through);
+        self.woken.extend(std::mem::take(&mut self.shared.awaiting_feed));
+    }
+
+    /// A CONNECT whose outcome was unknown may be applied after all. Then the session looks online, and is not.
+    fn remove_orphan(&mut self, session: &SessionId) {
+        let Some(online) = self.shared.mirror.session(session).and_then(|it| it.online.as_ref())
+        else {
+            return;
+        };
+        if online.lease != self.shared.lease
+            || mutant::is_on(Mutant::MqttKeepOrphans)
+            || self.connections.contains_key(&ConnectionId(online.record.connection))
+        {
+            return;
+        }
+        let key = session.key(&Part::Online);
+        let compares = vec![records::unchanged(key.clone(), online.revision)];
+        let txn = Txn { compares, ..Txn::of([records::delete(Range::Key(key))]) };
+        self.shared.change(Caller::Orphan(session.clone()), txn);
+    }
+
+    fn reply(&mut self, caller: Caller, outcome: Result<Reply, Failure>) {
+        match caller {
+            Caller::Connection(id) => self.with(id, |it, shared| it.take_reply(outcome, shared)),
+            Caller::Retained(id) => {
+                self.shared.reads -= 1;
+                self.with(id, |it, shared| it.take_page(outcome, shared));
+            }
+            Caller::Rights(ids) => {
+                self.is_fetching_rights = false;
+                let Ok(Reply::Rights(found)) = outcome else {
+                    return self.shared.awaiting_rights.extend(ids);
+                };
+                for (id, rights) in ids.into_iter().zip(found.rights) {
+                    if found.revision >= self.shared.access_changed {
+                        self.shared.awaiting_rights.remove(&id);
+                    }
+                    self.with(id, |it, shared| it.set_rights(rights, found.revision, shared));
+                }
+            }
+            Caller::Orphan(session) if outcome.is_err() => self.remove_orphan(&session),
+            Caller::Orphan(_) => {}
+            Caller::Router => self.router.routed(&outcome),
+            Caller::Offline { session, revision, has_will } => {
+                self.router.settled((session, revision, has_will), outcome, &mut self.shared);
+            }
+        }
+    }
+
+    fn fetch_rights(&mut self) {
+        if self.is_fetching_rights {
+            return;
+        }
+        let awaiting = std::iter::from_fn(|| self.shared.awaiting_rights.pop_first());
+        let users = awaiting
+            .filter_map(|id| Some((id, self.connections.get(&id)?.connection.who().clone())));
+        let (ids, users): (Vec<_>, Vec<_>) = users.take(PRINCIPALS_MAX).unzip();
+        if !ids.is_empty() {
+            self.is_fetching_rights = true;
+            self.shared.call(Caller::Rights(ids), Request::Rights(users));
+        }
+    }
+
+    fn advance_woken(&mut self) {
+        while let Some(id) = self.woken.pop_first() {
+            let Some(entry) = self.connections.get_mut(&id) else { continue };
+            entry.connection.advance(&mut self.shared);
+            if entry.connection.is_gone() {
+                self.remove(id);
+            } else if let Some(at) = entry.connection.next_timer()
+                && entry.timer.is_none_or(|set| at < set)
+            {
+                if let Some(set) = entry.timer.replace(at) {
+                    self.timers.remove(&(set, id));
+                }
+                self.timers.insert((at, id));
+            }
+        }
+    }
+
+    fn remove(&mut self, id: ConnectionId) {
+        let Entry { connection, timer } =
+            self.connections.remove(&id).expect("the caller has found it");
+        if let Some(at) = timer {
+            self.timers.remove(&(at, id));
+        }
+        let session = connection.session().clone();
+        connection.forget(&mut self.shared);
+        self.remove_orphan(&session);
+        let Some(owner) = self.owners.get_mut(&session) else { return };
+        if owner.next == Some(id) {
+            owner.next = None;
+        } else if owner.current == id {
+            match owner.next.take() {
+                Some(next) => {
+                    owner.current = next;
+                    self.with(next, |it, _| it.begin());
+                }
+                None => drop(self.owners.remove(&session)),
+            }
+        }
+    }
+
+    /// Frees memory, at the cost of the devices for which most waits.
+    fn shed(&mut self) {
+        self.shed_at = self.shared.clock.now + SHED_INTERVAL;
+        let sizes = self
+            .connections
+            .iter()
+            .map(|(id, entry)| (Reverse(entry.connection.queued_bytes()), *id));
+        let mut slow: Vec<_> =
+            sizes.filter(|(Reverse(bytes), _)| *bytes >= SLOW_BYTES_MIN).collect();
+        slow.sort_unstable();
+        // The shell frees what it has yet to write only after this step.
+        let mut being_freed = 0;
+        for (_, id) in slow {
+            if self.shared.mirror.queued_bytes().saturating_sub(being_freed) <= QUEUED_BYTES_MAX / 2
+            {
+                return;
+            }
+            self.with(id, |it, shared| being_freed += it.shed(shared));
+        }
+    }
+}

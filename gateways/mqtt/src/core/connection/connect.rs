@@ -1,0 +1,267 @@
+//! The first transaction of a connection, and its last.
+
+use core::net::SocketAddr;
+use std::num::{NonZeroU16, NonZeroU32};
+
+use quorate_protocol::command::{Range, Txn};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::record::HEADERS_BYTES_MAX;
+use quorate_transport::budget::Held;
+use rmqtt_codec::v5::{Connect, ConnectAck, ConnectAckReason as Reason, LastWill, Packet};
+
+use super::inbound::ALIASES_MAX;
+use super::link::Link;
+use super::{Connection, Pending, Phase};
+use crate::core::counts::Dropped;
+use crate::core::io::{Caller, Effect, Failure, PACKET_BYTES_MAX, Request};
+use crate::core::message::{Content, Meta, Properties};
+use crate::core::records::{self, End, Online, Part, Progress, SessionRecord, Will};
+use crate::core::shared::Shared;
+use crate::core::topic;
+
+/// The longest client id.
+const CLIENT_ID_BYTES_MAX: usize = 256;
+
+/// How many unacknowledged messages a device of version 5 is told that it may send. More only make it wait.
+pub const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(512).expect("it is not zero");
+
+/// What the CONNECT has asked for.
+#[derive(Debug)]
+pub(super) struct Terms {
+    address: SocketAddr,
+    has_assigned_id: bool,
+    is_clean: bool,
+    pub(super) keep_alive_s: u16,
+    pub(super) expiry_s: u32,
+    pub(super) will: Option<Box<Will>>,
+    /// The session had outlived an earlier connection.
+    is_resumed: bool,
+    /// The store has refused the will of the earlier connection.
+    skips_old_will: bool,
+    /// What its subscriptions count for its user.
+    pub(super) share: Option<Held>,
+}
+
+impl Terms {
+    /// # Errors
+    /// If the CONNECT cannot be accepted.
+    pub(super) fn of(connect: Connect, address: SocketAddr, link: &Link) -> Result<Self, Reason> {
+        if connect.client_id.len() > CLIENT_ID_BYTES_MAX || !topic::is_text(&connect.client_id) {
+            return Err(Reason::ClientIdentifierNotValid);
+        }
+        if connect.auth_method.is_some() {
+            return Err(Reason::BadAuthenticationMethod);
+        }
+        Ok(Self {
+            address,
+            has_assigned_id: connect.client_id.is_empty(),
+            is_clean: connect.clean_start,
+            keep_alive_s: connect.keep_alive,
+            expiry_s: connect.session_expiry_interval_secs,
+            will: connect.last_will.map(|will| will_of(will, link)).transpose()?,
+            is_resumed: false,
+            skips_old_will: false,
+            share: None,
+        })
+    }
+
+    /// The record of the session, if anything outlives the connection.
+    fn record(&self, is_stored: bool, end: End) -> Option<SessionRecord> {
+        (is_stored || self.will.is_some()).then(|| SessionRecord {
+            expiry_s: self.expiry_s,
+            will: self.will.clone(),
+            end,
+        })
+    }
+}
+
+fn will_of(will: LastWill, link: &Link) -> Result<Box<Will>, Reason> {
+    let properties = Properties {
+        expiry_s: will.message_expiry_interval.map(NonZeroU32::get),
+        is_utf8: will.is_utf8_payload.unwrap_or_default(),
+        content_type: will.content_type,
+        response_topic: will.response_topic,
+        correlation: will.correlation_data,
+        user: will.user_properties,
+    };
+    let meta = Meta {
+        qos: will.qos,
+        retain: will.retain,
+        publisher: link.own,
+        retained_at: None,
+        properties,
+    };
+    if !topic::is_name(&will.topic) {
+        return Err(Reason::TopicNameInvalid);
+    }
+    if !meta.properties.are_valid() {
+        return Err(Reason::MalformedPacket);
+    }
+    if meta.encode().len() > HEADERS_BYTES_MAX {
+        return Err(Reason::PacketTooLarge);
+    }
+    let content = Content { topic: will.topic, payload: will.message, meta };
+    Ok(Box::new(Will {
+        content,
+        delay_s: will.will_delay_interval_sec.unwrap_or(0),
+        who: link.who.clone(),
+    }))
+}
+
+/// The CONNACK that turns a device away.
+#[must_use]
+pub fn refusal(reason_code: Reason) -> Packet {
+    Packet::ConnectAck(Box::new(ConnectAck { reason_code, ..ConnectAck::default() }))
+}
+
+impl Connection {
+    /// Takes the session from its last connection, wherever that is, unless the mirror is before `after`.
+    pub(super) fn connect(&mut self, after: Revision, shared: &mut Shared) {
+        let (mirror, id, now) = (&shared.mirror, &self.link.session, shared.clock.time);
+        if !mirror.has_caught_up() || mirror.head().is_none() || mirror.revision() < after {
+            shared.awaiting_feed.insert(self.link.id);
+            return;
+        }
+        let old = mirror.session(id).and_then(|session| session.stored.as_ref());
+        let lives_on = old.is_some_and(|old| old.record.expires_at().is_none_or(|at| at > now));
+        let is_resumed = lives_on && !self.terms.is_clean;
+        let is_stored = is_resumed || self.terms.expiry_s > 0;
+
+        let online =
+            Online { node: shared.node, connection: self.link.id.0, address: self.terms.address };
+        let mut then = vec![records::put_leased(id.key(&Part::Online), &online, shared.lease)];
+        let is_delayed = old.is_some_and(|old| old.record.will_at().is_none_or(|at| at > now));
+        let old_will = old.and_then(|old| old.record.will.as_ref());
+        let old_will =
+            old_will.filter(|_| !(self.terms.skips_old_will || is_resumed && is_delayed));
+        if let Some(will) = old_will {
+            will.content.publish(mirror.prefix(), now, &mut then);
+        }
+        let first_stale = match self.terms.record(is_stored, End::NotYet) {
+            None => Part::Record,
+            Some(record) => {
+                then.push(records::put(id.key(&Part::Record), &record));
+                if is_stored { Part::Subscription("") } else { Part::Progress }
+            }
+        };
+        if old.is_some() && !is_resumed {
+            then.push(records::delete(id.keys_from(&first_stale)));
+        }
+        if is_stored && !is_resumed {
+            let progress = Progress { position: mirror.log.last(), ..Progress::default() };
+            then.push(records::put(id.key(&Part::Progress), &progress));
+        }
+
+        let seen = old.map_or(Revision(0), |old| old.revision);
+        let txn = Txn {
+            compares: vec![records::unchanged(id.key(&Part::Record), seen)],
+            ..Txn::of(then)
+        };
+        let request = Request::Change {
+            who: self.link.who.clone(),
+            txn,
+            needs_room: is_stored && old.is_none(),
+        };
+        self.pending = Some(Pending::Connect { is_resumed, has_old_will: old_will.is_some() });
+        shared.call(Caller::Connection(self.link.id), request);
+    }
+
+    /// The outcome of that: the revision, and whether the session was as the mirror had it.
+    pub(super) fn connected(
+        &mut self,
+        is_resumed: bool,
+        has_old_will: bool,
+        outcome: &Result<(Revision, bool), Failure>,
+        shared: &mut Shared,
+    ) {
+        let dropped = match *outcome {
+            Ok((revision, true)) => {
+                shared.counts.wills += u64::from(has_old_will);
+                self.terms.is_resumed = is_resumed;
+                (self.phase, self.generation) = (Phase::Committed, revision);
+                return;
+            }
+            _ if !self.link.is_open() => return self.phase = Phase::Gone,
+            Ok((revision, false)) => return self.phase = Phase::Connecting(revision),
+            Err(Failure::Denied) if has_old_will => Dropped::Denied,
+            Err(Failure::Invalid(_)) if has_old_will => Dropped::Invalid,
+            Err(Failure::Full) if has_old_will => Dropped::Full,
+            Err(Failure::Full) => return self.refuse(Reason::QuotaExceeded, shared),
+            Err(Failure::Denied | Failure::LoginEnded) => {
+                return self.refuse(Reason::NotAuthorized, shared);
+            }
+            Err(_) => return self.refuse(Reason::ServerUnavailable, shared),
+        };
+        shared.counts.note_dropped(dropped, 1);
+        self.terms.skips_old_will = true;
+    }
+
+    fn refuse(&mut self, reason: Reason, shared: &mut Shared) {
+        shared.counts.refused += 1;
+        self.link.send(refusal(reason), shared);
+        self.link.close(None, shared);
+        self.phase = Phase::Gone;
+    }
+
+    /// Sends CONNACK, once the mirror shows the session as the CONNECT has left it.
+    pub(super) fn open(&mut self, shared: &mut Shared) {
+        if shared.mirror.revision() < self.generation {
+            shared.awaiting_feed.insert(self.link.id);
+            return;
+        }
+        let session = shared.mirror.session(&self.link.session);
+        let Some(session) = session
+            .filter(|it| it.online.as_ref().is_some_and(|it| it.revision == self.generation))
+        else {
+            // Another connection has taken the session already.
+            return self.refuse(Reason::ServerUnavailable, shared);
+        };
+        let mut releases = Vec::new();
+        if let Some(progress) = &session.progress {
+            self.inbound.received = progress.received.iter().copied().collect();
+            releases = self.outbound.resume(session, self.generation, shared);
+        }
+        for (filter, _) in self.outbound.subscriptions.iter() {
+            shared.subscribers.insert(filter, self.link.id);
+        }
+        let ack = ConnectAck {
+            session_present: self.terms.is_resumed,
+            receive_max: RECEIVE_MAX,
+            max_packet_size: Some(PACKET_BYTES_MAX as u32),
+            assigned_client_id: self
+                .terms
+                .has_assigned_id
+                .then(|| self.link.session.client_id().into()),
+            topic_alias_max: ALIASES_MAX,
+            shared_subscription_available: false,
+            ..ConnectAck::default()
+        };
+        (self.phase, self.heard_at) = (Phase::Open, shared.clock.now);
+        shared.counts.connected += 1;
+        for packet in [Packet::ConnectAck(Box::new(ack))].into_iter().chain(releases) {
+            self.link.send(packet, shared);
+        }
+        // Asking for them also finds a login that has ended since.
+        shared.awaiting_rights.insert(self.link.id);
+        shared.effects.push(Effect::Resume(self.link.id));
+    }
+
+    /// Notes that the connection has ended. The router does the rest. It needs no rights: the login may have ended.
+    pub(super) fn end(&mut self, shared: &mut Shared) {
+        let id = self.link.session.clone();
+        let mut then = vec![records::delete(Range::Key(id.key(&Part::Online)))];
+        let is_kept = self.outbound.is_stored() && self.terms.expiry_s > 0;
+        match self.terms.record(is_kept, End::Now) {
+            Some(record) => then.push(records::put(id.key(&Part::Record), &record)),
+            None if self.outbound.is_stored() => {
+                then.push(records::delete(id.keys_from(&Part::Record)));
+            }
+            None => then.push(records::delete(Range::Key(id.key(&Part::Record)))),
+        }
+        if is_kept && !self.is_in_doubt {
+            then.push(self.put_progress(self.inbound.received.iter().copied().collect(), shared));
+        }
+        self.pending = Some(Pending::End);
+        shared.change(Caller::Connection(self.link.id), self.fenced(then));
+    }
+}

@@ -1,0 +1,166 @@
+//! The packets of a device that need the store. They are checked when they arrive, and then wait their turn.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::{NonZeroU16, NonZeroU32};
+
+use bytestring::ByteString;
+use rmqtt_codec::types::Publish;
+use rmqtt_codec::v5::{DisconnectReasonCode as Reason, Packet, Subscribe, Unsubscribe};
+
+use super::link::Link;
+use crate::core::message::{Content, Meta, Properties};
+use crate::core::topic;
+
+/// With this much waiting, a connection is not read from. A small packet counts about 400 bytes.
+const BACKLOG_BYTES_MAX: usize = 256 << 10;
+
+/// The greatest topic alias of a device.
+pub(super) const ALIASES_MAX: u16 = 16;
+
+/// About how much memory a waiting packet takes, and each of its filters.
+const PACKET_BYTES: usize = 400;
+const FILTER_BYTES: usize = 48;
+
+#[derive(Debug)]
+pub(super) enum Waiting {
+    /// With its packet id, unless it has QoS 0.
+    Publish(Content, Option<NonZeroU16>),
+    Release(NonZeroU16),
+    Subscribe(Subscribe),
+    Unsubscribe(Unsubscribe),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Inbound {
+    /// A packet stays here until its transaction has ended. Each is with the bytes that it counts.
+    waiting: VecDeque<(Waiting, usize)>,
+    bytes: usize,
+    aliases: BTreeMap<NonZeroU16, ByteString>,
+    /// The messages of QoS 2 that are published and not released.
+    pub(super) received: BTreeSet<NonZeroU16>,
+    /// So many of the first packets get a transaction each, because one of them was refused.
+    pub(super) singly: usize,
+}
+
+impl Inbound {
+    /// # Errors
+    /// If a device must not send this.
+    pub(super) fn push(&mut self, packet: Packet, link: &Link) -> Result<(), Reason> {
+        let (waiting, bytes) = match packet {
+            Packet::Publish(publish) => {
+                let id = publish.packet_id;
+                let content = self.content_of(*publish, link)?;
+                let bytes = content.bytes();
+                (Waiting::Publish(content, id), bytes)
+            }
+            Packet::PublishRelease(release) => (Waiting::Release(release.packet_id), PACKET_BYTES),
+            Packet::Subscribe(mut subscribe) => {
+                subscribe.user_properties = Vec::new();
+                let bytes = filter_bytes(subscribe.topic_filters.iter().map(|(filter, _)| filter))?;
+                (Waiting::Subscribe(subscribe), bytes)
+            }
+            Packet::Unsubscribe(mut unsubscribe) => {
+                unsubscribe.user_properties = Vec::new();
+                let bytes = filter_bytes(unsubscribe.topic_filters.iter())?;
+                (Waiting::Unsubscribe(unsubscribe), bytes)
+            }
+            _ => return Err(Reason::ProtocolError),
+        };
+        self.bytes += bytes;
+        self.waiting.push_back((waiting, bytes));
+        Ok(())
+    }
+
+    fn content_of(&mut self, publish: Publish, link: &Link) -> Result<Content, Reason> {
+        let Publish { dup, retain, qos, mut topic, packet_id, payload, properties } = publish;
+        let given = properties.unwrap_or_default();
+        if dup && packet_id.is_none() {
+            return Err(Reason::MalformedPacket);
+        }
+        if !given.subscription_ids.is_empty() {
+            return Err(Reason::ProtocolError);
+        }
+        if let Some(alias) = given.topic_alias {
+            if alias.get() > ALIASES_MAX {
+                return Err(Reason::TopicAliasInvalid);
+            }
+            if topic.is_empty() {
+                topic = self.aliases.get(&alias).cloned().ok_or(Reason::ProtocolError)?;
+            } else {
+                // A copy, or it would keep the whole packet alive.
+                self.aliases.insert(alias, (*topic).into());
+            }
+        }
+        if !topic::is_name(&topic) {
+            return Err(Reason::TopicNameInvalid);
+        }
+        let properties = Properties {
+            expiry_s: given.message_expiry_interval.map(NonZeroU32::get),
+            is_utf8: given.is_utf8_payload,
+            content_type: given.content_type,
+            response_topic: given.response_topic,
+            correlation: given.correlation_data,
+            user: given.user_properties,
+        };
+        if !properties.are_valid() {
+            return Err(Reason::MalformedPacket);
+        }
+        Ok(Content {
+            topic,
+            payload,
+            meta: Meta { qos, retain, publisher: link.own, retained_at: None, properties },
+        })
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.bytes >= BACKLOG_BYTES_MAX
+    }
+
+    pub(super) fn front(&self) -> Option<&Waiting> {
+        self.iter().next()
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Waiting> {
+        self.waiting.iter().map(|(waiting, _)| waiting)
+    }
+
+    /// The first packets are done.
+    pub(super) fn pop(&mut self, count: usize) {
+        self.bytes -= self.waiting.drain(..count).map(|(_, bytes)| bytes).sum::<usize>();
+        self.singly = self.singly.saturating_sub(count);
+        if self.waiting.is_empty() {
+            self.waiting.shrink_to(4);
+        }
+    }
+
+    /// Drops all packets. Returns how many were messages.
+    pub(super) fn clear(&mut self) -> usize {
+        let messages = self.iter().filter(|it| matches!(it, Waiting::Publish(..))).count();
+        self.pop(self.waiting.len());
+        messages
+    }
+}
+
+/// How much a packet with these filters counts.
+///
+/// # Errors
+/// If there is none, or one is invalid.
+fn filter_bytes<'a>(
+    filters: impl ExactSizeIterator<Item = &'a ByteString>,
+) -> Result<usize, Reason> {
+    if filters.len() == 0 {
+        return Err(Reason::ProtocolError);
+    }
+    let mut bytes = PACKET_BYTES;
+    for filter in filters {
+        if !topic::is_filter(filter) {
+            return Err(Reason::TopicFilterInvalid);
+        }
+        bytes += FILTER_BYTES + filter.len();
+    }
+    Ok(bytes)
+}

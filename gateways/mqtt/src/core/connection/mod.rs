@@ -1,0 +1,435 @@
+//! One device, from its CONNECT until the store has noted its end.
+//!
+//! A connection has one transaction under way at a time. Each has the condition that its generation is unchanged.
+//!
+//! * `link`: who is at the other end, and what was sent there.
+//! * `window`: the messages that wait for the device's acknowledgement.
+//! * `retained`: the retained messages that a SUBSCRIBE has asked for.
+//! * `outbound`: what the device gets next.
+//! * `inbound`: what it has sent.
+//! * `connect`, `publish`, `subscribe`: the transactions.
+
+mod link;
+mod window;
+mod retained;
+mod outbound;
+mod inbound;
+mod connect;
+mod publish;
+mod subscribe;
+
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use quorate_protocol::access::{Denial, Principal, Rights};
+use quorate_protocol::command::{Operation, Txn};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::time::{Millis, Moment};
+use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode as Reason, Packet};
+
+use self::connect::Terms;
+pub use self::connect::{RECEIVE_MAX, refusal};
+use self::inbound::{Inbound, Waiting};
+use self::link::Link;
+use self::outbound::Outbound;
+use self::publish::Batch;
+use self::subscribe::{Subscribing, Unsubscribing};
+use super::counts::Dropped;
+use super::io::{Caller, ConnectionId, Failure, Hello, Reply, Request};
+use super::message::Message;
+use super::records::{self, Part, Progress, SessionId};
+use super::shared::Shared;
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    link: Link,
+    terms: Terms,
+    phase: Phase,
+    /// The revision of its CONNECT.
+    generation: Revision,
+    /// The transaction under way.
+    pending: Option<Pending>,
+    /// A transaction had an unknown outcome, so the store may know of ids that we do not.
+    is_in_doubt: bool,
+    /// The revisions of its last two batches. The next waits until the mirror has the older one. So a publisher cannot
+    /// be faster than its gateway delivers.
+    published_at: [Revision; 2],
+    heard_at: Moment,
+    inbound: Inbound,
+    outbound: Outbound,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    /// An earlier connection of the session is ending at this gateway.
+    Queued,
+    /// CONNECT is sent once the mirror has reached this revision.
+    Connecting(Revision),
+    /// CONNECT is committed, and the mirror does not show it yet.
+    Committed,
+    Open,
+    /// Its end is committed, and the mirror does not show it yet.
+    Ended,
+    /// The broker can forget it.
+    Gone,
+}
+
+/// What a transaction is for.
+#[derive(Debug)]
+enum Pending {
+    Connect {
+        is_resumed: bool,
+        has_old_will: bool,
+    },
+    /// Publishes, releases, and the progress.
+    Batch(Batch),
+    Subscribe(Subscribing),
+    Unsubscribe(Unsubscribing),
+    End,
+}
+
+impl Connection {
+    /// # Errors
+    /// If the CONNECT cannot be accepted.
+    pub(crate) fn new(
+        id: ConnectionId,
+        hello: Hello,
+        shared: &Shared,
+    ) -> Result<Self, ConnectAckReason> {
+        let Hello { who, address, version, connect } = hello;
+        let assigned = || format!("auto-{:x}-{}", shared.lease.0, id.0);
+        let client_id =
+            if connect.client_id.is_empty() { assigned() } else { connect.client_id.to_string() };
+        let session = SessionId::new(who.account().as_ref(), &client_id);
+        let link = Link::new(id, session, who, version, connect.max_packet_size);
+        Ok(Self {
+            outbound: Outbound::new(&link, connect.receive_max, shared),
+            terms: Terms::of(connect, address, &link)?,
+            link,
+            phase: Phase::Queued,
+            generation: Revision(0),
+            pending: None,
+            is_in_doubt: false,
+            published_at: [Revision(0); 2],
+            heard_at: shared.clock.now,
+            inbound: Inbound::default(),
+        })
+    }
+
+    pub(crate) fn session(&self) -> &SessionId {
+        &self.link.session
+    }
+
+    pub(crate) fn who(&self) -> &Principal {
+        &self.link.who
+    }
+
+    pub(crate) fn is_gone(&self) -> bool {
+        self.phase == Phase::Gone
+    }
+
+    /// No other connection of its session is left at this gateway.
+    pub(crate) fn begin(&mut self) {
+        if self.phase == Phase::Queued {
+            self.phase = Phase::Connecting(Revision(0));
+        }
+    }
+
+    /// The bytes of its packets that wait for the store; `None` if it takes no packet now.
+    pub(crate) fn backlog(&self) -> Option<usize> {
+        let takes_more =
+            self.phase == Phase::Open && self.link.is_open() && !self.inbound.is_full();
+        takes_more.then(|| self.inbound.bytes())
+    }
+
+    /// About how much memory waits for the device to read or to acknowledge.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.outbound.queued_bytes() + self.link.unsent_bytes()
+    }
+
+    pub(crate) fn take_packet(&mut self, packet: Packet, shared: &mut Shared) {
+        if self.phase != Phase::Open || !self.link.is_open() {
+            return;
+        }
+        self.heard_at = shared.clock.now;
+        let taken = match packet {
+            Packet::PingRequest => return self.link.send(Packet::PingResponse, shared),
+            Packet::Disconnect(disconnect) => self.disconnect(&disconnect, shared),
+            Packet::PublishAck(_) | Packet::PublishReceived(_) | Packet::PublishComplete(_) => {
+                return self.outbound.acknowledged(&packet, &mut self.link, shared);
+            }
+            packet => self.inbound.push(packet, &self.link),
+        };
+        if let Err(reason) = taken {
+            shared.counts.malformed += 1;
+            self.close(Some(reason), shared);
+        }
+    }
+
+    fn disconnect(&mut self, disconnect: &Disconnect, shared: &mut Shared) -> Result<(), Reason> {
+        match disconnect.session_expiry_interval_secs {
+            Some(1..) if self.terms.expiry_s == 0 => return Err(Reason::ProtocolError),
+            Some(expiry_s) => self.terms.expiry_s = expiry_s,
+            None => {}
+        }
+        if disconnect.reason_code == Reason::NormalDisconnection {
+            self.terms.will = None;
+        }
+        self.close(None, shared);
+        Ok(())
+    }
+
+    pub(crate) fn drained(&mut self) {
+        self.link.drained();
+    }
+
+    /// Closes the socket. What the device has sent is still written to the store, and then the connection ends.
+    pub(crate) fn close(&mut self, reason: Option<Reason>, shared: &mut Shared) {
+        let is_accepted = self.phase == Phase::Open;
+        self.link.close(reason.filter(|_| is_accepted), shared);
+        let has_begun =
+            self.pending.is_some() || !matches!(self.phase, Phase::Queued | Phase::Connecting(_));
+        if !has_begun {
+            self.phase = Phase::Gone;
+        }
+    }
+
+    /// Closes the socket, and drops what the device has sent. It will send again what was not acknowledged.
+    fn fail(&mut self, reason: Reason, shared: &mut Shared) {
+        shared.counts.note_dropped(Dropped::Unacknowledged, self.inbound.clear());
+        self.close(Some(reason), shared);
+    }
+
+    /// Drops what waits for a device that is too slow. It keeps its connection only if all that was of QoS 0. Returns how
+    /// many more bytes the shell will free.
+    pub(crate) fn shed(&mut self, shared: &mut Shared) -> usize {
+        let may_go_on = self.outbound.waits_with_qos_0();
+        shared.counts.note_dropped(Dropped::Slow, self.outbound.clear_queue());
+        if may_go_on {
+            return 0;
+        }
+        let unsent = self.link.unsent_bytes();
+        self.link.abort(shared);
+        unsent
+    }
+
+    /// The mirror shows a change of its session. If the generation is another one, this connection is over.
+    pub(crate) fn check_generation(&mut self, shared: &mut Shared) {
+        let online = shared.mirror.session(&self.link.session).and_then(|it| it.online.as_ref());
+        let is_ours = online.is_some_and(|online| online.revision == self.generation);
+        if !is_ours && matches!(self.phase, Phase::Open | Phase::Ended) {
+            let reason =
+                if online.is_some() { Reason::SessionTakenOver } else { Reason::UnspecifiedError };
+            self.fail(reason, shared);
+            self.phase = Phase::Gone;
+        }
+    }
+
+    /// The feed has a message for one of its filters.
+    pub(crate) fn offer(&mut self, message: &Arc<Message>) {
+        if self.link.is_open() {
+            self.outbound.offer(message, self.is_subscribing());
+        }
+    }
+
+    /// The log has one.
+    pub(crate) fn offer_logged(&mut self, number: u64) {
+        self.outbound.offer_logged(number);
+    }
+
+    fn is_subscribing(&self) -> bool {
+        matches!(self.pending, Some(Pending::Subscribe(_)))
+    }
+
+    /// Users or roles have changed, so its rights are fetched again even if nothing is delivered.
+    pub(crate) fn needs_rights(&self) -> bool {
+        self.phase == Phase::Open && self.link.is_open()
+    }
+
+    pub(crate) fn set_rights(
+        &mut self,
+        rights: Result<Rights, Denial>,
+        at: Revision,
+        shared: &mut Shared,
+    ) {
+        match rights {
+            Ok(rights) => self.link.set_rights(rights, at),
+            Err(_) => self.close(Some(Reason::NotAuthorized), shared),
+        }
+    }
+
+    pub(crate) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &mut Shared) {
+        self.outbound.take_page(outcome, shared);
+    }
+
+    /// Does all that can be done now.
+    pub(crate) fn advance(&mut self, shared: &mut Shared) {
+        if self.pending.is_none() {
+            match self.phase {
+                Phase::Connecting(after) => self.connect(after, shared),
+                Phase::Committed => self.open(shared),
+                _ => {}
+            }
+        }
+        if self.phase != Phase::Open {
+            return;
+        }
+        if self.inbound.is_full() {
+            // We do not read, so the device cannot be heard.
+            self.heard_at = shared.clock.now;
+        }
+        if self.silence_ends_at().is_some_and(|at| at <= shared.clock.now) {
+            self.close(Some(Reason::KeepAliveTimeout), shared);
+        }
+        while self.pending.is_none() && self.begin_request(shared) {}
+        if !self.link.is_open() {
+            self.outbound.discard();
+        } else if !self.is_subscribing() {
+            self.outbound.pump(&mut self.link, shared);
+        }
+        if self.pending.is_some() {
+            return;
+        }
+        if !self.link.is_open() && self.inbound.front().is_none() {
+            self.end(shared);
+        } else if self.outbound.store_at().is_some_and(|at| at <= shared.clock.now) {
+            self.send_batch(Batch::default(), Vec::new(), shared);
+        }
+    }
+
+    /// Begins with the next packet of the device. Returns whether there was one that could begin.
+    fn begin_request(&mut self, shared: &mut Shared) -> bool {
+        let is_ahead = self.published_at[0] > shared.mirror.revision();
+        match self.inbound.front() {
+            None => return false,
+            Some(Waiting::Publish(..)) if is_ahead || shared.mirror.is_router_behind() => {
+                shared.awaiting_feed.insert(self.link.id);
+                return false;
+            }
+            Some(Waiting::Publish(..) | Waiting::Release(_)) => self.publish(shared),
+            Some(Waiting::Subscribe(_))
+                if self.link.is_open() && self.link.rights(shared).is_none() =>
+            {
+                return false;
+            }
+            Some(Waiting::Subscribe(_)) => self.subscribe(shared),
+            Some(Waiting::Unsubscribe(_)) => self.unsubscribe(shared),
+        }
+        true
+    }
+
+    /// When it has work again, unless an input comes first.
+    pub(crate) fn next_timer(&self) -> Option<Moment> {
+        if self.phase != Phase::Open {
+            return None;
+        }
+        let store_at = self.outbound.store_at().filter(|_| self.pending.is_none());
+        let retry_at = self.outbound.retry_at().filter(|_| !self.is_subscribing());
+        [self.silence_ends_at(), store_at, retry_at].into_iter().flatten().min()
+    }
+
+    /// One and a half keep-alive periods after the last packet.
+    fn silence_ends_at(&self) -> Option<Moment> {
+        let is_watched = self.terms.keep_alive_s > 0 && self.link.is_open();
+        is_watched.then(|| self.heard_at + Millis(u64::from(self.terms.keep_alive_s) * 1_500))
+    }
+
+    /// The outcome of its transaction.
+    pub(crate) fn take_reply(&mut self, outcome: Result<Reply, Failure>, shared: &mut Shared) {
+        if self.is_gone() {
+            return;
+        }
+        let pending = self.pending.take().expect("each reply has its transaction");
+        let outcome = outcome.map(|reply| match reply {
+            Reply::Done { revision, succeeded } => (revision, succeeded),
+            Reply::Page(_) | Reply::Rights(_) => {
+                unreachable!("a transaction is answered with Done")
+            }
+        });
+        self.outbound.stored(matches!(outcome, Ok((_, true))), &mut self.link, shared);
+        match (pending, outcome) {
+            (Pending::Connect { is_resumed, has_old_will }, outcome) => {
+                self.connected(is_resumed, has_old_will, &outcome, shared);
+            }
+            // It is tried again.
+            (Pending::End, Err(_)) => {}
+            (Pending::End, Ok(_)) => {
+                self.phase = Phase::Ended;
+                self.check_generation(shared);
+            }
+            (Pending::Batch(batch), Ok((revision, true))) => {
+                self.published_at = [self.published_at[1], revision];
+                self.published(batch, shared);
+            }
+            (
+                Pending::Batch(batch),
+                Err(why @ (Failure::Denied | Failure::Invalid(_) | Failure::Full)),
+            ) => {
+                self.refused(&batch, why, shared);
+            }
+            (Pending::Subscribe(it), Ok((revision, true))) => {
+                self.subscribed(it, Some(revision), shared);
+            }
+            (Pending::Subscribe(it), Err(Failure::Full)) => self.subscribed(it, None, shared),
+            (Pending::Unsubscribe(it), Ok((_, true))) => self.unsubscribed(it, shared),
+            (pending, outcome) => {
+                if let Pending::Subscribe(subscribing) = pending {
+                    self.forget_filters(&subscribing, shared);
+                }
+                self.is_in_doubt |= outcome == Err(Failure::Unknown);
+                let reason = match outcome {
+                    Ok(_) => Reason::SessionTakenOver,
+                    Err(Failure::LoginEnded) => Reason::NotAuthorized,
+                    Err(_) => Reason::ServerBusy,
+                };
+                self.fail(reason, shared);
+            }
+        }
+    }
+
+    /// Sends a transaction on behalf of the user, with the condition on the generation.
+    fn change(
+        &mut self,
+        pending: Pending,
+        operations: Vec<Operation>,
+        needs_room: bool,
+        shared: &mut Shared,
+    ) {
+        let request = Request::Change {
+            who: self.link.who.clone(),
+            txn: self.fenced(operations),
+            needs_room,
+        };
+        self.pending = Some(pending);
+        shared.call(Caller::Connection(self.link.id), request);
+    }
+
+    fn fenced(&self, operations: Vec<Operation>) -> Txn {
+        if mutant::is_on(Mutant::MqttWithoutGeneration) {
+            return Txn::of(operations);
+        }
+        let compares =
+            vec![records::unchanged(self.link.session.key(&Part::Online), self.generation)];
+        Txn { compares, ..Txn::of(operations) }
+    }
+
+    /// The operation that stores the progress. The transaction with it must be the next one.
+    fn put_progress(&mut self, mut received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
+        if mutant::is_on(Mutant::MqttForgetReceived) {
+            received.clear();
+        }
+        let progress = Progress { received, ..self.outbound.begin_storing(shared) };
+        records::put(self.link.session.key(&Part::Progress), &progress)
+    }
+
+    /// Takes its filters out of the index.
+    pub(crate) fn forget(&self, shared: &mut Shared) {
+        if let Some(Pending::Subscribe(subscribing)) = &self.pending {
+            self.forget_filters(subscribing, shared);
+        }
+        for (filter, _) in self.outbound.subscriptions.iter() {
+            shared.subscribers.remove(filter, &self.link.id);
+        }
+    }
+}

@@ -1,0 +1,512 @@
+//! Decides what a device gets next.
+//!
+//! Messages come from three sources: the queue that the feed fills, the message log, and the retained messages. Each
+//! keeps its order. Retained messages are sent when the other two have reached the revision of their SUBSCRIBE.
+
+use std::collections::VecDeque;
+use std::num::{NonZeroU16, NonZeroU32};
+use std::sync::Arc;
+
+use quorate_protocol::command::Range;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_transport::budget::{Budget, Held};
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::{Packet, PublishAck2, PublishAck2Reason, PublishProperties};
+
+use super::link::{Link, UNSENT_BYTES_MAX, packet_bytes};
+use super::retained::{self, Retained};
+use super::window::{Awaits, IN_FLIGHT_MAX, Window};
+use crate::codec;
+use crate::core::counts::Dropped;
+use crate::core::io::{Failure, Reply, Version};
+use crate::core::message::{Message, Properties};
+use crate::core::mirror::Session;
+use crate::core::records::{Progress, Sent};
+use crate::core::shared::Shared;
+use crate::core::subscriptions::{Subscription, Subscriptions, Terms};
+use crate::core::topic;
+
+/// How long a new position waits to be stored. What was acknowledged in that time comes again if the gateway dies.
+const STORE_DELAY: Millis = Millis(250);
+
+/// The most bytes of packets that wait for the progress to be stored.
+const HELD_BYTES_MAX: usize = 256 << 10;
+
+/// About how much memory a place in the queue takes.
+const QUEUED_BYTES: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Outbound {
+    pub(super) subscriptions: Subscriptions,
+    pub(super) retained: Retained,
+    own: u64,
+    /// Messages from the feed that may be for this session. That is decided when their turn comes.
+    queue: VecDeque<Arc<Message>>,
+    queue_bytes: usize,
+    queue_held: Held,
+    window: Window,
+    /// `None` if the session ends with its connection.
+    log: Option<Box<Reader>>,
+}
+
+/// What only a stored session has.
+#[derive(Debug, Default)]
+struct Reader {
+    /// All messages up to this number are sent, or are not for this session.
+    scanned: u64,
+    /// The same holds for all that the log has now.
+    is_drained: bool,
+    /// So many more messages up to this number get DUP: an earlier connection may have sent them.
+    dups_left: usize,
+    dups_through: u64,
+    /// The last SUBSCRIBE, and the last one of which the device has all retained messages.
+    subscribed_at: Revision,
+    retained_through: Revision,
+    /// When the progress should be stored next.
+    store_at: Option<Moment>,
+    /// The packets that wait for that: a PUBLISH of QoS 2, a PUBREL, and all that follow.
+    held: VecDeque<Packet>,
+    held_bytes: usize,
+    /// The position in the transaction under way, and how many of those packets it is for.
+    storing: Option<(u64, usize)>,
+}
+
+/// Whether a source could go on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Step {
+    Done,
+    /// It has a message, which must wait.
+    Blocked,
+    /// It has nothing before the barrier.
+    Empty,
+}
+
+impl Outbound {
+    pub(super) fn new(link: &Link, receive_max: Option<NonZeroU16>, shared: &Shared) -> Self {
+        let budget = shared
+            .retained_budgets
+            .get(link.who.account(), || Budget::new(retained::USER_BYTES_MAX));
+        Self {
+            subscriptions: Subscriptions::default(),
+            retained: Retained::new(budget),
+            own: link.own,
+            queue: VecDeque::new(),
+            queue_bytes: 0,
+            queue_held: shared.mirror.memory().hold(0),
+            window: Window::new(receive_max),
+            log: None,
+        }
+    }
+
+    /// Goes on with a stored session, as the CONNECT of revision `generation` has found it. Returns the packets to send.
+    pub(super) fn resume(
+        &mut self,
+        session: &Session,
+        generation: Revision,
+        shared: &Shared,
+    ) -> Vec<Packet> {
+        let Progress { position, retained_through, sent, .. } =
+            session.progress.clone().unwrap_or_default();
+        self.subscriptions = session.subscriptions.clone();
+        for (filter, subscription) in session.subscriptions.iter() {
+            if subscription.sends_retained && subscription.made_at > retained_through {
+                self.retained.push(
+                    filter.clone(),
+                    *subscription,
+                    generation,
+                    shared.mirror.prefix(),
+                );
+            }
+        }
+        self.log = Some(Box::new(Reader {
+            scanned: position,
+            dups_left: IN_FLIGHT_MAX,
+            dups_through: shared.mirror.log.last(),
+            subscribed_at: generation,
+            retained_through,
+            ..Reader::default()
+        }));
+        self.window.resume(&sent).into_iter().map(release).collect()
+    }
+
+    pub(super) fn is_stored(&self) -> bool {
+        self.log.is_some()
+    }
+
+    pub(super) fn queued_bytes(&self) -> usize {
+        self.queue_bytes + self.log.as_ref().map_or(0, |log| log.held_bytes)
+    }
+
+    pub(super) fn store_at(&self) -> Option<Moment> {
+        self.log.as_ref()?.store_at
+    }
+
+    pub(super) fn retry_at(&self) -> Option<Moment> {
+        self.retained.retry_at
+    }
+
+    pub(super) fn subscribe(&mut self, filter: Arc<str>, subscription: Subscription, prefix: &str) {
+        if subscription.sends_retained {
+            self.retained.push(filter.clone(), subscription, subscription.made_at, prefix);
+        }
+        if let Some(log) = &mut self.log {
+            log.subscribed_at = subscription.made_at;
+        }
+        self.subscriptions.insert(filter, subscription);
+    }
+
+    /// While a SUBSCRIBE is under way, nobody knows yet which messages are for it.
+    pub(super) fn offer(&mut self, message: &Arc<Message>, is_subscribing: bool) {
+        if self.is_stored() && !is_subscribing && self.terms_from_feed(message).is_none() {
+            return;
+        }
+        self.queue_bytes += message.content.bytes();
+        self.queue.push_back(message.clone());
+        let _ = self.queue_held.grow_to(self.queue.len() * QUEUED_BYTES);
+    }
+
+    pub(super) fn offer_logged(&mut self, number: u64) {
+        if let Some(log) = self.log.as_mut().filter(|log| log.is_drained) {
+            (log.scanned, log.is_drained) = (number - 1, false);
+        }
+    }
+
+    pub(super) fn take_page(&mut self, outcome: Result<Reply, Failure>, shared: &Shared) {
+        self.retained.take_page(outcome, shared.mirror.prefix());
+    }
+
+    /// `None` if the message is not for this session, or comes through the log.
+    fn terms_from_feed(&self, message: &Message) -> Option<Terms> {
+        let terms = self.subscriptions.terms(message, self.own)?;
+        (!self.is_stored() || terms.qos == QoS::AtMostOnce).then_some(terms)
+    }
+
+    /// Whether messages from the feed wait, and all may be lost.
+    pub(super) fn waits_with_qos_0(&self) -> bool {
+        let may_be_lost = |message: &Arc<Message>| {
+            self.terms_from_feed(message).is_none_or(|it| it.qos == QoS::AtMostOnce)
+        };
+        !self.queue.is_empty() && self.queue.iter().all(may_be_lost)
+    }
+
+    /// The socket is closed, so nothing more is sent.
+    pub(super) fn discard(&mut self) {
+        self.clear_queue();
+        self.retained.discard();
+        if let Some(log) = &mut self.log {
+            (log.held, log.held_bytes) = (VecDeque::new(), 0);
+        }
+    }
+
+    /// Returns how many messages it has dropped.
+    pub(super) fn clear_queue(&mut self) -> usize {
+        self.queue_bytes = 0;
+        self.queue_held.release();
+        std::mem::take(&mut self.queue).len()
+    }
+
+    /// Sends what the window and the socket have room for.
+    pub(super) fn pump(&mut self, link: &mut Link, shared: &mut Shared) {
+        self.retained.retry_at = None;
+        let has_log_work = self.log.as_ref().is_some_and(|log| !log.is_drained);
+        let has_work = has_log_work || !self.queue.is_empty() || self.retained.barrier().is_some();
+        if !has_work || link.rights(shared).is_none() {
+            return;
+        }
+        while link.is_open() && link.unsent_bytes() < UNSENT_BYTES_MAX && self.has_room_to_hold() {
+            let barrier = self.retained.barrier();
+            let from_feed = self.step_feed(barrier, link, shared);
+            let from_log = self.step_log(barrier, link, shared);
+            let step = match (from_feed, from_log, barrier) {
+                (Step::Done, _, _) | (_, Step::Done, _) => Step::Done,
+                (Step::Empty, Step::Empty, Some(barrier)) => {
+                    self.step_retained(barrier, link, shared)
+                }
+                _ => Step::Blocked,
+            };
+            if step != Step::Done {
+                return;
+            }
+        }
+    }
+
+    fn has_room_to_hold(&self) -> bool {
+        self.log
+            .as_ref()
+            .is_none_or(|log| log.held_bytes < HELD_BYTES_MAX && log.held.len() < 4 * IN_FLIGHT_MAX)
+    }
+
+    fn step_feed(
+        &mut self,
+        barrier: Option<Revision>,
+        link: &mut Link,
+        shared: &mut Shared,
+    ) -> Step {
+        let Some(message) = self.queue.front().filter(|it| is_before(it, barrier)).cloned() else {
+            return Step::Empty;
+        };
+        if let Some(terms) = self.terms_from_feed(&message) {
+            if terms.qos != QoS::AtMostOnce && !self.window.has_room() {
+                return Step::Blocked;
+            }
+            if let Some(publish) = packet_of(&message, terms, link, shared) {
+                self.send(publish, None, link, shared);
+            }
+        }
+        self.queue.pop_front();
+        self.queue_bytes -= message.content.bytes();
+        if self.queue.is_empty() {
+            self.queue_held.release();
+            self.queue.shrink_to(64);
+        }
+        Step::Done
+    }
+
+    fn step_log(
+        &mut self,
+        barrier: Option<Revision>,
+        link: &mut Link,
+        shared: &mut Shared,
+    ) -> Step {
+        let Some(log) = self.log.as_mut().filter(|log| !log.is_drained) else { return Step::Empty };
+        let resumed = self.window.first_resumed();
+        let next = shared.mirror.log.next_for(&self.subscriptions, self.own, log.scanned);
+        let Some(number) = next.into_iter().chain(resumed.map(|(number, _)| number)).min() else {
+            log.is_drained = true;
+            return Step::Empty;
+        };
+        log.scanned = number - 1;
+        let message = shared.mirror.log.get(number).cloned();
+        if message.as_ref().is_some_and(|message| !is_before(message, barrier)) {
+            return Step::Empty;
+        }
+        if !self.window.has_room() || !self.window.is_id_free(number) {
+            return Step::Blocked;
+        }
+        log.scanned = number;
+        let resumed = resumed.filter(|(first, _)| *first == number).map(|(_, sent)| sent);
+        let publish = message.and_then(|message| {
+            let terms = self
+                .subscriptions
+                .terms(&message, self.own)
+                .filter(|it| it.qos != QoS::AtMostOnce)?;
+            match resumed {
+                Some(Sent { is_received: true, .. }) => None,
+                Some(_) => {
+                    packet_of(&message, Terms { qos: QoS::ExactlyOnce, ..terms }, link, shared)
+                }
+                None => packet_of(&message, terms, link, shared),
+            }
+        });
+        match (publish, resumed) {
+            (Some(mut publish), _) => {
+                publish.dup =
+                    resumed.is_some() || (log.dups_left > 0 && number <= log.dups_through);
+                log.dups_left = log.dups_left.saturating_sub(1);
+                self.send(publish, Some(number), link, shared);
+            }
+            // The device may have it. Unless it is released, the next message with this id would count as a duplicate.
+            (None, Some(_)) => {
+                let id = self.window.release(number);
+                self.send_after_storing(release(id), link, shared);
+            }
+            (None, None) => self.store_soon(shared),
+        }
+        Step::Done
+    }
+
+    fn step_retained(&mut self, barrier: Revision, link: &mut Link, shared: &mut Shared) -> Step {
+        let mirror = &shared.mirror;
+        let is_due = if self.is_stored() {
+            mirror.is_routed_through(barrier)
+        } else {
+            mirror.revision() >= barrier
+        };
+        if !is_due {
+            shared.awaiting_feed.insert(link.id);
+            return Step::Blocked;
+        }
+        if self.retained.finish().is_some() {
+            self.store_soon(shared);
+            return Step::Done;
+        }
+        let Some((message, subscription)) = self.retained.front() else {
+            self.retained.read(link.id, shared);
+            return Step::Blocked;
+        };
+        // After a compaction it may be newer than the mirror, and so newer than the rights that we know.
+        if message.place.revision > shared.mirror.revision() {
+            shared.awaiting_feed.insert(link.id);
+            return Step::Blocked;
+        }
+        let qos = subscription.qos.min(message.content.meta.qos);
+        if qos != QoS::AtMostOnce && !self.window.has_room() {
+            return Step::Blocked;
+        }
+        let terms = Terms { qos, retain: true, ids: subscription.id.into_iter().collect() };
+        if let Some(publish) = packet_of(message, terms, link, shared) {
+            self.send(publish, None, link, shared);
+        }
+        self.retained.pop();
+        Step::Done
+    }
+
+    fn send(
+        &mut self,
+        mut publish: Publish,
+        number: Option<u64>,
+        link: &mut Link,
+        shared: &mut Shared,
+    ) {
+        let qos = publish.qos;
+        publish.packet_id = (qos != QoS::AtMostOnce).then(|| self.window.send(number, qos));
+        let packet = Packet::Publish(Box::new(publish));
+        let is_behind_others = self.log.as_ref().is_some_and(|log| !log.held.is_empty());
+        if qos == QoS::ExactlyOnce || is_behind_others {
+            self.send_after_storing(packet, link, shared);
+        } else {
+            link.send(packet, shared);
+        }
+    }
+
+    /// Sends a packet once the store has the progress as it is now. Only a stored session has to wait.
+    fn send_after_storing(&mut self, packet: Packet, link: &mut Link, shared: &mut Shared) {
+        let Some(log) = &mut self.log else { return link.send(packet, shared) };
+        log.held_bytes += packet_bytes(&packet);
+        log.held.push_back(packet);
+        log.store_at = Some(shared.clock.now);
+    }
+
+    fn store_soon(&mut self, shared: &Shared) {
+        if let Some(log) = &mut self.log {
+            log.store_at.get_or_insert(shared.clock.now + STORE_DELAY);
+        }
+    }
+
+    /// Takes a PUBACK, PUBREC or PUBCOMP. One that does not fit its message is ignored.
+    pub(super) fn acknowledged(&mut self, packet: &Packet, link: &mut Link, shared: &mut Shared) {
+        let (id, kind, is_refusal) = match packet {
+            Packet::PublishAck(ack) => (ack.packet_id, Awaits::Ack, false),
+            Packet::PublishReceived(ack) => {
+                (ack.packet_id, Awaits::Received, ack.reason_code as u8 >= 0x80)
+            }
+            Packet::PublishComplete(ack) => (ack.packet_id, Awaits::Complete, false),
+            _ => return,
+        };
+        let wants_release = kind == Awaits::Received && !is_refusal;
+        match self.window.awaits(id) {
+            Some(awaits) if awaits != kind => {}
+            Some(_) if wants_release => {
+                self.window.advance(id, Awaits::Complete);
+                if mutant::is_on(Mutant::MqttReleaseBeforeStoring) {
+                    return link.send(release(id), shared);
+                }
+                self.send_after_storing(release(id), link, shared);
+            }
+            Some(_) => {
+                self.window.advance(id, Awaits::Nothing);
+                self.store_soon(shared);
+            }
+            None if wants_release => {
+                let reason_code = PublishAck2Reason::PacketIdNotFound;
+                link.send(
+                    Packet::PublishRelease(PublishAck2 {
+                        packet_id: id,
+                        reason_code,
+                        ..PublishAck2::default()
+                    }),
+                    shared,
+                );
+            }
+            None => {}
+        }
+    }
+
+    /// The progress, without the ids of the other direction. The next transaction has it.
+    pub(super) fn begin_storing(&mut self, shared: &Shared) -> Progress {
+        let log = self.log.as_mut().expect("only a stored session has a progress");
+        let scanned =
+            if log.is_drained { log.scanned.max(shared.mirror.log.last()) } else { log.scanned };
+        let position = self.window.first_open().map_or(scanned, |first| first - 1);
+        if self.retained.barrier().is_none() && !self.window.has_own() {
+            log.retained_through = log.subscribed_at;
+        }
+        (log.store_at, log.storing) = (None, Some((position, log.held.len())));
+        let sent = self.window.sent(position);
+        Progress { position, retained_through: log.retained_through, sent, received: Vec::new() }
+    }
+
+    /// A transaction has ended. It may have had the progress.
+    pub(super) fn stored(&mut self, is_committed: bool, link: &mut Link, shared: &mut Shared) {
+        let Some(log) = &mut self.log else { return };
+        let Some((position, count)) = log.storing.take() else { return };
+        if !is_committed {
+            log.store_at = Some(shared.clock.now);
+            return;
+        }
+        self.window.stored(position);
+        for packet in log.held.drain(..count.min(log.held.len())) {
+            log.held_bytes -= packet_bytes(&packet);
+            link.send(packet, shared);
+        }
+    }
+}
+
+fn is_before(message: &Message, barrier: Option<Revision>) -> bool {
+    barrier.is_none_or(|barrier| message.place.revision <= barrier)
+        || mutant::is_on(Mutant::MqttRetainedOutOfOrder)
+}
+
+fn release(id: NonZeroU16) -> Packet {
+    Packet::PublishRelease(PublishAck2 { packet_id: id, ..PublishAck2::default() })
+}
+
+/// The packet for a message, without its id. `None` if the user may not read it, it has expired, or it is too long.
+fn packet_of(
+    message: &Arc<Message>,
+    terms: Terms,
+    link: &Link,
+    shared: &mut Shared,
+) -> Option<Publish> {
+    let content = &message.content;
+    let key = || Range::Key(topic::key(shared.mirror.prefix(), &content.topic));
+    if !link.is_allowed(|rights| rights.may_read(&key())) {
+        return None;
+    }
+    let seconds_left = message.seconds_left(shared.clock.time);
+    if seconds_left == Some(0) {
+        shared.counts.note_dropped(Dropped::Expired, 1);
+        return None;
+    }
+    let properties = (link.version == Version::V5).then(|| {
+        let Properties { is_utf8, content_type, response_topic, correlation, user, .. } =
+            content.meta.properties.clone();
+        PublishProperties {
+            topic_alias: None,
+            correlation_data: correlation,
+            message_expiry_interval: seconds_left.and_then(NonZeroU32::new),
+            content_type,
+            user_properties: user,
+            is_utf8_payload: is_utf8,
+            response_topic,
+            subscription_ids: terms.ids,
+        }
+    });
+    let publish = Publish {
+        dup: false,
+        retain: terms.retain,
+        qos: terms.qos,
+        topic: content.topic.clone(),
+        packet_id: None,
+        payload: message.shared_payload(),
+        properties,
+    };
+    if link.packet_bytes_max.is_some_and(|max| codec::publish_bytes(&publish) > max.get() as usize)
+    {
+        shared.counts.note_dropped(Dropped::TooLarge, 1);
+        return None;
+    }
+    Some(publish)
+}

@@ -1,0 +1,216 @@
+//! SUBSCRIBE and UNSUBSCRIBE.
+//!
+//! A subscription begins at a revision: that of its transaction, or, if the session is not stored, that of a linearizable
+//! read. So a device gets no retained message that was replaced before it subscribed, however far its gateway lags.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_protocol::command::Range;
+use quorate_protocol::ids::Revision;
+use quorate_transport::budget::Budget;
+use rmqtt_codec::types::QoS;
+use rmqtt_codec::v5::{
+    Packet, RetainHandling, SubscribeAck, SubscribeAckReason as Reason, SubscriptionOptions,
+    UnsubscribeAck, UnsubscribeAckReason,
+};
+
+use super::inbound::Waiting;
+use super::{Connection, Pending};
+use crate::core::io::{Caller, Request};
+use crate::core::records::{self, Part};
+use crate::core::shared::Shared;
+use crate::core::subscriptions::{Shape, Subscription, Subscriptions, shape_of};
+use crate::core::topic;
+
+/// The most subscriptions of a stored session. One transaction can remove them all.
+const STORED_MAX: usize = 4_000;
+
+/// The most memory for the subscriptions of one session, with the retained messages that they have yet to read: about
+/// 18,000 short ones. And the same for all sessions of a limited user at one gateway.
+const SESSION_BYTES_MAX: usize = 16 << 20;
+const USER_BYTES_MAX: usize = 64 << 20;
+
+/// The most [shapes](Shape) among the filters of a session.
+const SHAPES_MAX: usize = 32;
+
+#[derive(Debug)]
+pub(super) struct Subscribing {
+    ack: SubscribeAck,
+    granted: BTreeMap<Arc<str>, Subscription>,
+}
+
+#[derive(Debug)]
+pub(super) struct Unsubscribing {
+    ack: UnsubscribeAck,
+    removed: BTreeSet<Arc<str>>,
+}
+
+impl Connection {
+    /// Begins with the SUBSCRIBE at the front.
+    pub(super) fn subscribe(&mut self, shared: &mut Shared) {
+        let Some(Waiting::Subscribe(subscribe)) = self.inbound.front() else { return };
+        let subscribe = subscribe.clone();
+        let ack = SubscribeAck {
+            packet_id: subscribe.packet_id,
+            properties: Vec::new(),
+            reason_string: None,
+            status: Vec::new(),
+        };
+        let mut subscribing = Subscribing { ack, granted: BTreeMap::new() };
+        let (mut count, mut bytes) = (self.outbound.subscriptions.len(), self.subscription_bytes());
+        let mut shapes: BTreeSet<Shape> = self.outbound.subscriptions.shapes().cloned().collect();
+        for (filter, options) in &subscribe.topic_filters {
+            let new_shape =
+                Some(shape_of(filter)).filter(|it| !it.is_empty() && !shapes.contains(it));
+            let has_shape_too_many = new_shape.is_some() && shapes.len() >= SHAPES_MAX;
+            let is_new = self.outbound.subscriptions.get(filter).is_none();
+            // Its retained messages count as much again, until they are read.
+            let more_bytes = Subscriptions::bytes_of(filter) * (1 + usize::from(is_new));
+            let keys = topic::keys(shared.mirror.prefix(), filter);
+            let status = if filter.starts_with("$share/") {
+                Reason::SharedSubscriptionNotSupported
+            } else if !self
+                .link
+                .is_allowed(|it| it.any(|grant| grant.read && grant.keys.overlaps(&keys)))
+            {
+                Reason::NotAuthorized
+            } else if has_shape_too_many
+                || !self.has_room_for(count + usize::from(is_new), bytes + more_bytes, shared)
+            {
+                Reason::QuotaExceeded
+            } else {
+                shapes.extend(new_shape);
+                (count, bytes) = (count + usize::from(is_new), bytes + more_bytes);
+                let subscription =
+                    Subscription { id: subscribe.id, ..self.subscription_of(filter, *options) };
+                subscribing.granted.insert(Arc::from(&**filter), subscription);
+                [Reason::GrantedQos0, Reason::GrantedQos1, Reason::GrantedQos2]
+                    [usize::from(options.qos.value())]
+            };
+            subscribing.ack.status.push(status);
+        }
+        if subscribing.granted.is_empty() {
+            return self.finish(1, [Packet::SubscribeAck(subscribing.ack)], shared);
+        }
+        for filter in subscribing.granted.keys() {
+            shared.subscribers.insert(filter, self.link.id);
+        }
+        if !self.outbound.is_stored() {
+            self.pending = Some(Pending::Subscribe(subscribing));
+            return shared.call(Caller::Connection(self.link.id), Request::Revision);
+        }
+        let put = |(filter, it): (&Arc<str>, _)| {
+            records::put(self.link.session.key(&Part::Subscription(filter)), it)
+        };
+        let operations = subscribing.granted.iter().map(put).collect();
+        let needs_room = count > self.outbound.subscriptions.len();
+        self.change(Pending::Subscribe(subscribing), operations, needs_room, shared);
+    }
+
+    fn subscription_bytes(&self) -> usize {
+        self.outbound.subscriptions.bytes() + self.outbound.retained.bytes()
+    }
+
+    /// Whether the session may have so many subscriptions of this size. Takes that from the user's budget.
+    fn has_room_for(&mut self, count: usize, bytes: usize, shared: &Shared) -> bool {
+        if bytes > SESSION_BYTES_MAX || (self.outbound.is_stored() && count > STORED_MAX) {
+            return false;
+        }
+        let who = &self.link.who;
+        let budget = || {
+            shared.subscription_budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)).hold(0)
+        };
+        !who.is_limited() || self.terms.share.get_or_insert_with(budget).grow_to(bytes)
+    }
+
+    fn subscription_of(&self, filter: &str, options: SubscriptionOptions) -> Subscription {
+        let SubscriptionOptions { qos, no_local, retain_as_published, retain_handling } = options;
+        let old = self.outbound.subscriptions.get(filter);
+        // A stored session gets QoS 0 from the feed, and the rest from the log. Switching begins anew.
+        let has_same_source = |old: &&Subscription| {
+            !self.outbound.is_stored() || (old.qos == QoS::AtMostOnce) == (qos == QoS::AtMostOnce)
+        };
+        Subscription {
+            qos,
+            no_local,
+            retain_as_published,
+            id: None,
+            sends_retained: match retain_handling {
+                RetainHandling::AtSubscribe => true,
+                RetainHandling::AtSubscribeNew => old.is_none(),
+                RetainHandling::NoAtSubscribe => false,
+            },
+            continues: old.filter(has_same_source).map(Subscription::since),
+            made_at: Revision(0),
+        }
+    }
+
+    /// The subscriptions begin at this revision; `None` if the store is full.
+    pub(super) fn subscribed(
+        &mut self,
+        mut subscribing: Subscribing,
+        at: Option<Revision>,
+        shared: &mut Shared,
+    ) {
+        if let Some(made_at) = at {
+            for (filter, subscription) in subscribing.granted {
+                self.outbound.subscribe(
+                    filter,
+                    Subscription { made_at, ..subscription },
+                    shared.mirror.prefix(),
+                );
+            }
+        } else {
+            self.forget_filters(&subscribing, shared);
+            subscribing.ack.status.fill(Reason::QuotaExceeded);
+        }
+        self.finish(1, [Packet::SubscribeAck(subscribing.ack)], shared);
+    }
+
+    /// Takes the new filters of a failed SUBSCRIBE out of the index.
+    pub(super) fn forget_filters(&self, subscribing: &Subscribing, shared: &mut Shared) {
+        for filter in
+            subscribing.granted.keys().filter(|it| self.outbound.subscriptions.get(it).is_none())
+        {
+            shared.subscribers.remove(filter, &self.link.id);
+        }
+    }
+
+    /// Begins with the UNSUBSCRIBE at the front.
+    pub(super) fn unsubscribe(&mut self, shared: &mut Shared) {
+        let Some(Waiting::Unsubscribe(unsubscribe)) = self.inbound.front() else { return };
+        let mut removed = BTreeSet::new();
+        let status = unsubscribe.topic_filters.iter().map(|filter| {
+            match self.outbound.subscriptions.get(filter).is_some()
+                && removed.insert(Arc::from(&**filter))
+            {
+                true => UnsubscribeAckReason::Success,
+                false => UnsubscribeAckReason::NoSubscriptionExisted,
+            }
+        });
+        let status = status.collect();
+        let ack = UnsubscribeAck {
+            packet_id: unsubscribe.packet_id,
+            properties: Vec::new(),
+            reason_string: None,
+            status,
+        };
+        let unsubscribing = Unsubscribing { ack, removed };
+        if !self.outbound.is_stored() || unsubscribing.removed.is_empty() {
+            return self.unsubscribed(unsubscribing, shared);
+        }
+        let key =
+            |filter: &Arc<str>| Range::Key(self.link.session.key(&Part::Subscription(filter)));
+        let operations = unsubscribing.removed.iter().map(key).map(records::delete).collect();
+        self.change(Pending::Unsubscribe(unsubscribing), operations, false, shared);
+    }
+
+    pub(super) fn unsubscribed(&mut self, unsubscribing: Unsubscribing, shared: &mut Shared) {
+        for filter in &unsubscribing.removed {
+            self.outbound.subscriptions.remove(filter);
+            shared.subscribers.remove(filter, &self.link.id);
+        }
+        self.finish(1, [Packet::UnsubscribeAck(unsubscribing.ack)], shared);
+    }
+}

@@ -1,0 +1,194 @@
+//! The messages to a device that are not acknowledged yet, and their packet ids.
+//!
+//! The id of a message of the log follows from its number, so every gateway sends it with the same one. All other
+//! messages of a stored session have ids of their own range.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU16;
+
+use rmqtt_codec::types::QoS;
+
+use crate::core::records::Sent;
+
+/// The most messages that wait for a device's acknowledgement. The device may ask for fewer.
+pub(super) const IN_FLIGHT_MAX: usize = 128;
+
+/// The most messages from the oldest unacknowledged one on.
+const FLIGHTS_MAX: usize = 2 * IN_FLIGHT_MAX;
+
+/// Messages of the log have the ids from 1 to this.
+const LOGGED_IDS: u16 = 1 << 15;
+
+/// The packet that a flight waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Awaits {
+    Ack,
+    Received,
+    Complete,
+    Nothing,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Flight {
+    id: NonZeroU16,
+    /// `None` if the message is not from the log.
+    number: Option<u64>,
+    qos: QoS,
+    awaits: Awaits,
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// In the order in which they were sent. The first is not acknowledged.
+    flights: VecDeque<Flight>,
+    unacknowledged: usize,
+    unacknowledged_max: usize,
+    /// The messages of QoS 2 from the log that an earlier connection has left open, and this one has not reached.
+    resumed: BTreeMap<u64, Sent>,
+    /// The ids for messages that are not from the log begin here.
+    first_own_id: u16,
+    last_own_id: u16,
+    /// No message before this number was sent and lies beyond the stored position.
+    first_unstored: Option<u64>,
+    last_sent: u64,
+}
+
+impl Window {
+    pub(super) fn new(receive_max: Option<NonZeroU16>) -> Self {
+        Self {
+            flights: VecDeque::new(),
+            unacknowledged: 0,
+            unacknowledged_max: receive_max
+                .map_or(IN_FLIGHT_MAX, |max| IN_FLIGHT_MAX.min(max.get().into())),
+            resumed: BTreeMap::new(),
+            first_own_id: 1,
+            last_own_id: u16::MAX,
+            first_unstored: None,
+            last_sent: 0,
+        }
+    }
+
+    /// Makes it that of a stored session. Returns the ids to release: those of retained messages, which cannot be sent
+    /// again.
+    pub(super) fn resume(&mut self, sent: &[Sent]) -> Vec<NonZeroU16> {
+        self.first_own_id = LOGGED_IDS + 1;
+        self.resumed = sent.iter().filter_map(|it| Some((it.number?, *it))).collect();
+        let retained: Vec<_> =
+            sent.iter().filter(|it| it.number.is_none()).map(|it| it.id).collect();
+        for id in &retained {
+            self.push(Flight {
+                id: *id,
+                number: None,
+                qos: QoS::ExactlyOnce,
+                awaits: Awaits::Complete,
+            });
+        }
+        retained
+    }
+
+    /// The first message that an earlier connection has left open.
+    pub(super) fn first_resumed(&self) -> Option<(u64, Sent)> {
+        self.resumed.first_key_value().map(|(number, sent)| (*number, *sent))
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.unacknowledged < self.unacknowledged_max && self.flights.len() < FLIGHTS_MAX
+    }
+
+    /// An id is used again only when the stored position has passed its last use.
+    pub(super) fn is_id_free(&self, number: u64) -> bool {
+        self.first_unstored.is_none_or(|first| number - first < LOGGED_IDS.into())
+    }
+
+    /// Notes that a message is sent, and returns its id.
+    pub(super) fn send(&mut self, number: Option<u64>, qos: QoS) -> NonZeroU16 {
+        let awaits = if qos == QoS::ExactlyOnce { Awaits::Received } else { Awaits::Ack };
+        self.open(number, qos, awaits)
+    }
+
+    /// Notes that a resumed message is released, and returns its id.
+    pub(super) fn release(&mut self, number: u64) -> NonZeroU16 {
+        self.open(Some(number), QoS::ExactlyOnce, Awaits::Complete)
+    }
+
+    fn open(&mut self, number: Option<u64>, qos: QoS, awaits: Awaits) -> NonZeroU16 {
+        let id = match number {
+            Some(number) => {
+                self.resumed.remove(&number);
+                self.first_unstored.get_or_insert(number);
+                self.last_sent = number;
+                (number.wrapping_sub(1) % u64::from(LOGGED_IDS)) as u16 + 1
+            }
+            None => self.next_own_id(),
+        };
+        let id = NonZeroU16::new(id).expect("both ranges begin above zero");
+        self.push(Flight { id, number, qos, awaits });
+        id
+    }
+
+    fn next_own_id(&mut self) -> u16 {
+        loop {
+            self.last_own_id = self.last_own_id.checked_add(1).unwrap_or(self.first_own_id);
+            if self.flights.iter().all(|flight| flight.id.get() != self.last_own_id) {
+                return self.last_own_id;
+            }
+        }
+    }
+
+    fn push(&mut self, flight: Flight) {
+        self.flights.push_back(flight);
+        self.unacknowledged += 1;
+    }
+
+    /// What the message with this id waits for. One that is not sent again yet counts as done.
+    pub(super) fn awaits(&self, id: NonZeroU16) -> Option<Awaits> {
+        let sent = self.flights.iter().find(|flight| flight.id == id).map(|flight| flight.awaits);
+        sent.or_else(|| self.resumed.values().any(|it| it.id == id).then_some(Awaits::Nothing))
+    }
+
+    /// The message with this id, which is in flight, waits for something else now.
+    pub(super) fn advance(&mut self, id: NonZeroU16, awaits: Awaits) {
+        let flight = self.flights.iter_mut().find(|flight| flight.id == id);
+        flight.expect("the caller has looked").awaits = awaits;
+        if awaits == Awaits::Nothing {
+            self.unacknowledged -= 1;
+            while self.flights.pop_front_if(|first| first.awaits == Awaits::Nothing).is_some() {}
+        }
+    }
+
+    /// The first message of the log that the position must not pass.
+    pub(super) fn first_open(&self) -> Option<u64> {
+        let open = self.flights.iter().filter(|flight| flight.awaits != Awaits::Nothing);
+        open.filter_map(|flight| flight.number).next()
+    }
+
+    /// Whether a message that is not from the log waits for its acknowledgement.
+    pub(super) fn has_own(&self) -> bool {
+        self.flights
+            .iter()
+            .any(|flight| flight.number.is_none() && flight.awaits != Awaits::Nothing)
+    }
+
+    /// The messages of QoS 2 that a stored session with this position must remember.
+    pub(super) fn sent(&self, position: u64) -> Vec<Sent> {
+        let is_needed = |flight: &&Flight| match flight.number {
+            Some(number) => number > position,
+            None => flight.awaits != Awaits::Nothing,
+        };
+        let flights =
+            self.flights.iter().filter(|flight| flight.qos == QoS::ExactlyOnce).filter(is_needed);
+        let sent = flights.map(|it| Sent {
+            id: it.id,
+            number: it.number,
+            is_received: it.awaits != Awaits::Received,
+        });
+        sent.chain(self.resumed.values().copied()).collect()
+    }
+
+    /// The store has this position.
+    pub(super) fn stored(&mut self, position: u64) {
+        if self.first_unstored.is_some_and(|first| first <= position) {
+            self.first_unstored = (self.last_sent > position).then_some(position + 1);
+        }
+    }
+}

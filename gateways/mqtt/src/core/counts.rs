@@ -1,0 +1,96 @@
+//! What a gateway counts, for its metrics.
+
+/// Totals since the process began.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    /// Connections that were accepted.
+    pub connected: u64,
+    /// Connections that were refused in CONNACK.
+    pub refused: u64,
+    /// Connections that ended because of a malformed packet, or one that is not allowed.
+    pub malformed: u64,
+    /// Messages from devices that were committed.
+    pub published: u64,
+    /// Messages that were sent to devices.
+    pub delivered: u64,
+    /// Wills that were published.
+    pub wills: u64,
+    dropped: [u64; Dropped::ALL.len()],
+}
+
+/// Why a message was dropped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dropped {
+    /// Its publisher lacks the right.
+    Denied,
+    /// The store does not allow its key, its value or the size of its properties.
+    Invalid,
+    /// The store is full.
+    Full,
+    /// Its publisher's connection ended before it was acknowledged.
+    Unacknowledged,
+    /// It expired before it could be sent.
+    Expired,
+    /// It is longer than its subscriber allows.
+    TooLarge,
+    /// Its subscriber is too slow, and gets it straight from the feed.
+    Slow,
+}
+
+impl Dropped {
+    pub const ALL: [Self; 7] = [
+        Self::Denied,
+        Self::Invalid,
+        Self::Full,
+        Self::Unacknowledged,
+        Self::Expired,
+        Self::TooLarge,
+        Self::Slow,
+    ];
+
+    /// The label in metrics.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Denied => "denied",
+            Self::Invalid => "invalid",
+            Self::Full => "full",
+            Self::Unacknowledged => "unacknowledged",
+            Self::Expired => "expired",
+            Self::TooLarge => "too_large",
+            Self::Slow => "slow",
+        }
+    }
+}
+
+impl Counts {
+    /// How many messages were dropped for this reason.
+    #[must_use]
+    pub fn dropped(&self, why: Dropped) -> u64 {
+        self.dropped[why as usize]
+    }
+
+    pub(crate) fn note_dropped(&mut self, why: Dropped, count: usize) {
+        self.dropped[why as usize] += count as u64;
+    }
+}
+
+/// The state of a gateway that runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Gauges {
+    /// Its own connections.
+    pub connections: usize,
+    /// The memory of the messages that wait for them, outside the log.
+    pub queued_bytes: usize,
+    pub is_router: bool,
+    /// The sessions of all gateways, online or not.
+    pub sessions: usize,
+    /// Messages that wait for the router.
+    pub unrouted: usize,
+    pub log_messages: usize,
+    pub log_bytes: usize,
+    pub log_bytes_max: u64,
+    /// See [`Head`](super::records::Head).
+    pub cut: u64,
+    pub gaps: u64,
+}

@@ -1,0 +1,216 @@
+//! Messages: how one is written to the store, and what a gateway reads back.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use bytestring::ByteString;
+use quorate_protocol::command::{Delete, Operation, Publish, Put, Range};
+use quorate_protocol::exact;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::record::Headers;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::budget::{Budget, Held};
+use rmqtt_codec::types::QoS;
+use serde::{Deserialize, Serialize};
+
+use super::topic;
+
+/// The first byte of our headers. Other programs may write headers of their own.
+const HEADERS_TAG: u8 = b'M';
+
+/// About how much memory a message takes besides its topic, payload and properties. In the log, that includes its record.
+const MESSAGE_BYTES: usize = 400;
+
+/// The place of a message in the one order of all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Place {
+    pub revision: Revision,
+    /// Counts the changes of topics within the revision.
+    pub index: u64,
+}
+
+impl Place {
+    /// The place after all messages of a revision.
+    #[must_use]
+    pub fn end_of(revision: Revision) -> Self {
+        Self { revision, index: u64::MAX }
+    }
+
+    /// The newest revision that has no message after this place.
+    #[must_use]
+    pub fn complete(self) -> Revision {
+        if self.index == u64::MAX {
+            self.revision
+        } else {
+            Revision(self.revision.0.saturating_sub(1))
+        }
+    }
+}
+
+/// All that a message has besides topic and payload. The store keeps it in headers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Meta {
+    pub qos: QoS,
+    pub retain: bool,
+    /// A hash of the session that published it, for No Local.
+    pub publisher: u64,
+    /// When a retained message with an expiry was published. The time of its record changes in a restore.
+    pub retained_at: Option<Timestamp>,
+    pub properties: Properties,
+}
+
+/// The properties of version 5 that subscribers get.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Properties {
+    pub expiry_s: Option<u32>,
+    pub is_utf8: bool,
+    pub content_type: Option<ByteString>,
+    pub response_topic: Option<ByteString>,
+    pub correlation: Option<Bytes>,
+    pub user: Vec<(ByteString, ByteString)>,
+}
+
+impl Properties {
+    /// Whether every subscriber can take them.
+    #[must_use]
+    pub fn are_valid(&self) -> bool {
+        self.texts().all(|text| topic::is_text(text))
+            && self.response_topic.as_deref().is_none_or(topic::is_name)
+    }
+
+    /// About how much memory they take.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        let texts = self.texts().map(|text| size_of::<ByteString>() + text.len());
+        texts.sum::<usize>() + self.correlation.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn texts(&self) -> impl Iterator<Item = &ByteString> {
+        let user = self.user.iter().flat_map(|(name, value)| [name, value]);
+        self.content_type.iter().chain(&self.response_topic).chain(user)
+    }
+}
+
+impl Meta {
+    /// That of a change which did not come through MQTT.
+    #[must_use]
+    pub fn plain(retain: bool) -> Self {
+        Self {
+            qos: QoS::AtLeastOnce,
+            retain,
+            publisher: 0,
+            retained_at: None,
+            properties: Properties::default(),
+        }
+    }
+
+    /// `None` if the headers are not ours.
+    #[must_use]
+    pub fn decode(headers: &Headers) -> Option<Self> {
+        let meta: Self = exact::decode(headers.as_bytes().strip_prefix(&[HEADERS_TAG])?)?;
+        meta.properties.are_valid().then_some(meta)
+    }
+
+    #[must_use]
+    pub fn encode(&self) -> Headers {
+        let mut bytes = Vec::with_capacity(24);
+        bytes.push(HEADERS_TAG);
+        postcard::to_extend(self, bytes).expect("encoding into memory cannot fail").into()
+    }
+}
+
+/// What a device publishes, now or as its will.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Content {
+    pub topic: ByteString,
+    pub payload: Bytes,
+    pub meta: Meta,
+}
+
+impl Content {
+    /// Adds the operations that publish it.
+    pub fn publish(&self, prefix: &str, now: Timestamp, operations: &mut Vec<Operation>) {
+        let key = topic::key(prefix, &self.topic);
+        let headers = match self.meta.retain && self.meta.properties.expiry_s.is_some() {
+            true => Meta { retained_at: Some(now), ..self.meta.clone() }.encode(),
+            false => self.meta.encode(),
+        };
+        let value = self.payload.clone().into();
+        if !self.meta.retain {
+            operations.push(Operation::Publish(Publish { key, value, headers }));
+        } else if self.payload.is_empty() {
+            // Subscribers get it even if there was nothing to delete. The event comes first: see `Mirror::message_of`.
+            operations.push(Operation::Publish(Publish { key: key.clone(), value, headers }));
+            operations.push(Operation::Delete(Delete::of(Range::Key(key))));
+        } else {
+            operations.push(Operation::Put(Put { headers, ..Put::of(key, value) }));
+        }
+    }
+
+    /// About how much memory it takes in a gateway.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        MESSAGE_BYTES + self.topic.len() + self.payload.len() + self.meta.properties.bytes()
+    }
+}
+
+/// A message that is committed. All who wait for it share it.
+#[derive(Debug)]
+pub struct Message {
+    pub place: Place,
+    /// When it was published, by the clock of the coordinator.
+    pub time: Timestamp,
+    pub content: Content,
+    _held: Held,
+}
+
+impl Message {
+    /// It counts in `budget` for as long as it lives.
+    pub(crate) fn new(
+        place: Place,
+        time: Timestamp,
+        content: Content,
+        budget: &Arc<Budget>,
+    ) -> Arc<Self> {
+        let _held = budget.hold(content.bytes());
+        Arc::new(Self { place, time, content, _held })
+    }
+
+    /// For how many more seconds it is valid; `None` for ever.
+    pub(crate) fn seconds_left(&self, now: Timestamp) -> Option<u32> {
+        let published_at = self.content.meta.retained_at.map_or(self.time, |at| at.min(self.time));
+        let age_s = u32::try_from(now.since(published_at).0 / 1_000).unwrap_or(u32::MAX);
+        Some(self.content.meta.properties.expiry_s?.saturating_sub(age_s))
+    }
+
+    /// The payload. It keeps the message alive, and so counts until it is written.
+    pub(crate) fn shared_payload(self: &Arc<Self>) -> Bytes {
+        struct Owner(Arc<Message>);
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0.content.payload
+            }
+        }
+        Bytes::from_owner(Owner(self.clone()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restore_does_not_renew_the_expiry_of_a_retained_message() {
+        let mut meta = Meta::plain(true);
+        meta.properties.expiry_s = Some(10);
+        let content = Content { topic: "a".into(), payload: "1".into(), meta };
+        let mut operations = Vec::new();
+        content.publish("", Timestamp(1_000), &mut operations);
+        let [Operation::Put(put)] = &operations[..] else { panic!("{operations:?}") };
+        let content = Content { meta: Meta::decode(&put.headers).unwrap(), ..content };
+        let restored_at = Timestamp(8_000);
+        let message =
+            Message::new(Place::default(), restored_at, content, &Arc::new(Budget::new(0)));
+        assert_eq!(message.seconds_left(restored_at), Some(3));
+    }
+}

@@ -1,0 +1,389 @@
+//! A gateway's copy of all sessions and of the message log, kept current by the feed.
+//!
+//! It is loaded at one revision. The feed then begins where the router is, which is earlier: until it has caught up, only
+//! its messages count.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::command::{Item, KeyChange};
+use quorate_protocol::exact;
+use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::record::Key;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::budget::Budget;
+use rmqtt_codec::types::QoS;
+use serde::de::DeserializeOwned;
+
+use super::filter_index::FilterIndex;
+use super::log::Log;
+use super::message::{Content, Message, Meta, Place};
+use super::records::{self, End, Head, Meaning, Online, Part, Progress, SessionId, SessionRecord};
+use super::subscriptions::{Subscription, Subscriptions};
+use super::topic;
+
+/// While more than this waits for the router, gateways take no publishes.
+const UNROUTED_BYTES_MAX: usize = 8 << 20;
+
+/// A record, with what the store knows about it.
+#[derive(Clone, Debug)]
+pub struct Stored<T> {
+    pub record: T,
+    pub revision: Revision,
+    pub time: Timestamp,
+    pub lease: LeaseId,
+}
+
+/// All keys of one session.
+#[derive(Debug, Default)]
+pub struct Session {
+    pub online: Option<Stored<Online>>,
+    /// Its `end` is never [`End::Now`].
+    pub stored: Option<Stored<SessionRecord>>,
+    pub progress: Option<Progress>,
+    pub subscriptions: Subscriptions,
+}
+
+impl Session {
+    /// It is done with the log up to this number.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.progress.as_ref().map_or(0, |progress| progress.position)
+    }
+
+    fn is_empty(&self) -> bool {
+        let has_record = self.online.is_some() || self.stored.is_some() || self.progress.is_some();
+        !has_record && self.subscriptions.is_empty()
+    }
+}
+
+/// What a change has meant.
+#[derive(Debug)]
+pub(crate) enum Update {
+    Message(Arc<Message>),
+    /// A message has entered the log.
+    Logged(u64, Arc<Message>),
+    /// The connection of a session has changed, or its record.
+    Session(SessionId),
+    /// A session has stored its progress.
+    Progress(SessionId),
+    /// A subscription of a session was written or removed.
+    Subscriptions(SessionId),
+}
+
+/// The broker's state as of one revision.
+#[derive(Debug)]
+pub struct Mirror {
+    prefix: String,
+    /// The first router has chosen another prefix since the mirror was loaded.
+    is_outdated: bool,
+    loaded_at: Revision,
+    /// It has seen all changes up to here.
+    revision: Revision,
+    /// The feed began after this revision.
+    began_after: Revision,
+    /// The place of the last change of a topic.
+    place: Place,
+    /// The keys with an empty event in that revision.
+    emptied: BTreeSet<Key>,
+    sessions: BTreeMap<SessionId, Session>,
+    subscribers: FilterIndex<SessionId>,
+    pub(crate) log: Log,
+    head: Option<Stored<Head>>,
+    /// The lease of the router.
+    router: Option<LeaseId>,
+    /// The messages that belong in the log, after the place that the head names.
+    unrouted: VecDeque<Arc<Message>>,
+    unrouted_bytes: usize,
+    /// All messages of the log and the feed count here, for as long as anybody has them.
+    memory: Arc<Budget>,
+}
+
+impl Mirror {
+    /// `items` are [all keys of the broker](records::all_keys), read at `revision`. `prefix` is that of the topics' keys,
+    /// unless the first router has stored one.
+    #[must_use]
+    pub fn load(prefix: String, items: &[Item], revision: Revision) -> Self {
+        let prefix_key = records::prefix_key();
+        let fixed = items.iter().find(|item| item.key == prefix_key).and_then(stored);
+        let mut mirror = Self {
+            prefix: fixed.map_or(prefix, |fixed| fixed.record),
+            is_outdated: false,
+            loaded_at: revision,
+            revision,
+            began_after: revision,
+            place: Place::default(),
+            emptied: BTreeSet::new(),
+            sessions: BTreeMap::new(),
+            subscribers: FilterIndex::default(),
+            log: Log::default(),
+            head: None,
+            router: None,
+            unrouted: VecDeque::new(),
+            unrouted_bytes: 0,
+            memory: Arc::new(Budget::new(usize::MAX)),
+        };
+        for item in items {
+            mirror.set(&item.key, Some(item));
+        }
+        mirror.revision =
+            mirror.head().map_or(revision, |head| head.routed.complete().min(revision));
+        mirror.began_after = mirror.revision;
+        mirror
+    }
+
+    /// The history before `oldest` is gone. Returns whether the feed can go on from there: it can if the mirror was loaded
+    /// later. Then only messages are lost, and the router notes that.
+    #[must_use]
+    pub fn skip_to(&mut self, oldest: Revision) -> bool {
+        if oldest <= self.revision || oldest > self.loaded_at {
+            return false;
+        }
+        (self.revision, self.began_after) = (oldest, oldest);
+        true
+    }
+
+    /// It has seen all changes up to this revision. The feed goes on from here.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    #[must_use]
+    pub fn prefix(&self) -> &str {
+        &self.prefix
+    }
+
+    /// `None` until there has been a router.
+    #[must_use]
+    pub fn head(&self) -> Option<&Head> {
+        self.head.as_ref().map(|head| &head.record)
+    }
+
+    pub fn sessions(&self) -> impl Iterator<Item = (&SessionId, &Session)> {
+        self.sessions.iter()
+    }
+
+    #[must_use]
+    pub fn session(&self, id: &SessionId) -> Option<&Session> {
+        self.sessions.get(id)
+    }
+
+    /// The messages in the log that a session has not acknowledged, as far as it has stored that.
+    pub fn waiting_for<'a>(
+        &'a self,
+        id: &SessionId,
+    ) -> impl Iterator<Item = &'a Message> + use<'a> {
+        let (session, own) = (self.sessions.get(id), id.hash());
+        let mut after = session.map_or(0, Session::position);
+        std::iter::from_fn(move || {
+            let subscriptions = &session?.subscriptions;
+            loop {
+                after = self.log.next_for(subscriptions, own, after)?;
+                let message = self.log.get(after)?;
+                if subscriptions.need_logged(message, own) {
+                    return Some(&**message);
+                }
+            }
+        })
+    }
+
+    /// How many messages the log has, and how many bytes they count.
+    #[must_use]
+    pub fn log_size(&self) -> (usize, usize) {
+        (self.log.len(), self.log.bytes())
+    }
+
+    /// Whether the feed has reached the revision at which the mirror was loaded.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        self.revision >= self.loaded_at && !self.is_outdated
+    }
+
+    /// Whether it follows the wrong keys, and must be loaded again.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.is_outdated
+    }
+
+    /// Whether the router has messages left that this mirror has never seen.
+    pub(crate) fn has_gap(&self) -> bool {
+        self.head().is_some_and(|head| head.routed.complete() < self.began_after)
+    }
+
+    /// Whether a session may have lost a message in that gap. None has if all subscribed later.
+    pub(crate) fn has_loss(&self) -> bool {
+        let is_hit = |it: &Subscription| it.qos != QoS::AtMostOnce && it.since() < self.began_after;
+        let mut all = self.sessions.values().flat_map(|session| session.subscriptions.iter());
+        self.has_gap() && all.any(|(_, subscription)| is_hit(subscription))
+    }
+
+    /// The revision that wrote the head; zero if there is none.
+    pub(crate) fn head_revision(&self) -> Revision {
+        self.head.as_ref().map_or(Revision(0), |head| head.revision)
+    }
+
+    /// The lease of the router, if there is one.
+    #[must_use]
+    pub fn router(&self) -> Option<LeaseId> {
+        self.router
+    }
+
+    pub(crate) fn unrouted(&self) -> &VecDeque<Arc<Message>> {
+        &self.unrouted
+    }
+
+    pub(crate) fn is_router_behind(&self) -> bool {
+        self.unrouted_bytes > UNROUTED_BYTES_MAX
+    }
+
+    /// Whether the log has all its messages up to a revision.
+    pub(crate) fn is_routed_through(&self, revision: Revision) -> bool {
+        self.revision >= revision
+            && self.unrouted.front().is_none_or(|it| it.place.revision > revision)
+    }
+
+    pub(crate) fn memory(&self) -> &Arc<Budget> {
+        &self.memory
+    }
+
+    /// About how much memory only connections keep alive.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.memory.held().saturating_sub(self.log.bytes() + self.unrouted_bytes)
+    }
+
+    /// The stored sessions that get a message through the log. One may come several times.
+    pub(crate) fn recipients<'a>(
+        &'a self,
+        message: &'a Message,
+    ) -> impl Iterator<Item = (&'a SessionId, &'a Session)> {
+        let subscribed = self
+            .subscribers
+            .find(&message.content.topic)
+            .into_iter()
+            .map(|id| (id, &self.sessions[id]));
+        subscribed.filter(|(id, session)| session.subscriptions.need_logged(message, id.hash()))
+    }
+
+    /// The feed has delivered all changes up to this revision.
+    pub(crate) fn reach(&mut self, revision: Revision) {
+        self.revision = self.revision.max(revision);
+    }
+
+    /// Takes the next change of the feed.
+    pub(crate) fn apply(&mut self, change: KeyChange) -> Option<Update> {
+        if change.key.is_layer() {
+            let is_new = change.revision > self.loaded_at;
+            return if is_new { self.set(&change.key, change.item.as_ref()) } else { None };
+        }
+        let message = self.message_of(change)?;
+        let is_due = message.content.meta.qos != QoS::AtMostOnce
+            && self.head().is_some_and(|head| message.place > head.routed);
+        if is_due && self.recipients(&message).next().is_some() {
+            self.unrouted_bytes += message.content.bytes();
+            self.unrouted.push_back(message.clone());
+        }
+        Some(Update::Message(message))
+    }
+
+    /// The message that a change of a topic's key stands for. A delete is an empty message, unless an event of the same
+    /// revision has been that already.
+    fn message_of(&mut self, change: KeyChange) -> Option<Arc<Message>> {
+        let KeyChange { revision, time, key, item, is_event, .. } = change;
+        if revision > self.place.revision {
+            self.place = Place { revision, index: 0 };
+            self.emptied.clear();
+        }
+        self.place.index += 1;
+        let topic = topic::of_key(&self.prefix, &key)?.into();
+        let content = match item {
+            Some(item) => {
+                if is_event && item.value.is_empty() {
+                    self.emptied.insert(key);
+                }
+                let meta = Meta::decode(&item.headers).unwrap_or_else(|| Meta::plain(!is_event));
+                Content { topic, payload: item.value.into(), meta }
+            }
+            None if self.emptied.contains(&key) => return None,
+            None => Content { topic, payload: Bytes::new(), meta: Meta::plain(true) },
+        };
+        Some(Message::new(self.place, time, content, &self.memory))
+    }
+
+    /// A record that cannot be decoded counts as missing.
+    fn set(&mut self, key: &Key, item: Option<&Item>) -> Option<Update> {
+        match Meaning::of(key)? {
+            Meaning::Head => self.set_head(item.and_then(stored)),
+            Meaning::Prefix => {
+                self.is_outdated |=
+                    item.and_then(stored::<String>).is_some_and(|it| it.record != self.prefix);
+            }
+            Meaning::Router => self.router = item.map(|item| item.lease),
+            Meaning::Logged(number) => {
+                match item.and_then(|item| records::decode_logged(&item.value)) {
+                    Some((place, time, content)) => {
+                        let message = Message::new(place, time, content, &self.memory);
+                        self.log.insert(number, message.clone());
+                        return Some(Update::Logged(number, message));
+                    }
+                    None => self.log.remove(number),
+                }
+            }
+            Meaning::Session(id, part) => return Some(self.set_session(id, &part, item)),
+        }
+        None
+    }
+
+    fn set_head(&mut self, head: Option<Stored<Head>>) {
+        self.head = head;
+        let Some(&Head { last, routed, .. }) = self.head() else { return };
+        self.log.note_last(last);
+        while let Some(message) = self.unrouted.pop_front_if(|first| first.place <= routed) {
+            self.unrouted_bytes -= message.content.bytes();
+        }
+    }
+
+    fn set_session(&mut self, id: SessionId, part: &Part<'_>, item: Option<&Item>) -> Update {
+        let session = self.sessions.entry(id.clone()).or_default();
+        let update = match *part {
+            Part::Online => {
+                session.online = item.and_then(stored);
+                Update::Session
+            }
+            Part::Record => {
+                session.stored = item.and_then(stored);
+                if let Some(stored) = session.stored.as_mut().filter(|it| it.record.end == End::Now)
+                {
+                    stored.record.end = End::At(stored.time);
+                }
+                Update::Session
+            }
+            Part::Progress => {
+                session.progress = item.and_then(stored).map(|stored| stored.record);
+                Update::Progress
+            }
+            Part::Subscription(filter) => {
+                if let Some(Stored { record, revision, .. }) = item.and_then(stored) {
+                    let filter = Arc::from(filter);
+                    self.subscribers.insert(&filter, id.clone());
+                    session
+                        .subscriptions
+                        .insert(filter, Subscription { made_at: revision, ..record });
+                } else {
+                    self.subscribers.remove(filter, &id);
+                    session.subscriptions.remove(filter);
+                }
+                Update::Subscriptions
+            }
+        };
+        if session.is_empty() {
+            self.sessions.remove(&id);
+        }
+        update(id)
+    }
+}
+
+fn stored<T: DeserializeOwned>(item: &Item) -> Option<Stored<T>> {
+    let record = exact::decode(item.value.as_bytes())?;
+    Some(Stored { record, revision: item.modified, time: item.time, lease: item.lease })
+}

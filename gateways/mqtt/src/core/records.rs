@@ -1,0 +1,306 @@
+//! The broker's keys in the store, and what they hold. All are keys of a layer.
+//!
+//! ```text
+//! mqtt/head                          Head
+//! mqtt/log/NUMBER                    a message
+//! mqtt/prefix                        what comes before a topic in its key; it never changes
+//! mqtt/router                        nothing; attached to the router's lease
+//! mqtt/session/USER\0CLIENT\0a       Online; attached to the gateway's lease
+//!                          \0b       SessionRecord
+//!                          \0c       Progress
+//!                          \0dFILTER Subscription
+//! ```
+
+use core::net::SocketAddr;
+use std::fmt;
+use std::num::NonZeroU16;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use bytestring::ByteString;
+use quorate_protocol::access::{Name, Principal, encode};
+use quorate_protocol::command::{Compare, Delete, Operation, Put, Range, Relation, Target};
+use quorate_protocol::ids::{LeaseId, NodeId, Revision};
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::message::{Content, Message, Meta, Place};
+pub use crate::codec::NEVER;
+
+const FOLDER: &[u8] = b"mqtt/";
+
+/// Names a session: the user and the client id. So no user can take over another's session.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SessionId(Arc<str>);
+
+impl SessionId {
+    /// The client id must not have a zero byte.
+    #[must_use]
+    pub fn new(user: Option<&Name>, client_id: &str) -> Self {
+        Self(format!("{}\0{client_id}", user.map_or("", Name::as_str)).into())
+    }
+
+    /// `None` for a client without a user.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.0.split('\0').next().filter(|user| !user.is_empty())
+    }
+
+    #[must_use]
+    pub fn client_id(&self) -> &str {
+        self.0.split_once('\0').map_or("", |(_, client_id)| client_id)
+    }
+
+    /// Stands for it in the messages that it publishes.
+    pub(crate) fn hash(&self) -> u64 {
+        xxh3_64(self.0.as_bytes())
+    }
+
+    #[must_use]
+    pub fn key(&self, part: &Part<'_>) -> Key {
+        match part {
+            Part::Online => self.key_with(b"a", ""),
+            Part::Record => self.key_with(b"b", ""),
+            Part::Progress => self.key_with(b"c", ""),
+            Part::Subscription(filter) => self.key_with(b"d", filter),
+        }
+    }
+
+    /// The keys of this part and all later ones.
+    #[must_use]
+    pub fn keys_from(&self, part: &Part<'_>) -> Range {
+        Range::Span(self.key(part), Some(self.key_with(b"e", "")))
+    }
+
+    fn key_with(&self, letter: &[u8], rest: &str) -> Key {
+        key(&[b"session/", self.0.as_bytes(), b"\0", letter, rest.as_bytes()])
+    }
+}
+
+impl fmt::Debug for SessionId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.user().unwrap_or_default(), self.client_id())
+    }
+}
+
+/// The keys of a session, in their order.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Part<'a> {
+    Online,
+    Record,
+    Progress,
+    Subscription(&'a str),
+}
+
+/// What one of our keys stands for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Meaning<'a> {
+    Head,
+    Logged(u64),
+    Prefix,
+    Router,
+    Session(SessionId, Part<'a>),
+}
+
+impl<'a> Meaning<'a> {
+    /// `None` if the key is not ours.
+    #[must_use]
+    pub fn of(key: &'a Key) -> Option<Self> {
+        let path = key.as_bytes().strip_prefix(Key::LAYER_PREFIX)?.strip_prefix(FOLDER)?;
+        if let Some(number) = path.strip_prefix(b"log/") {
+            return Some(Self::Logged(u64::from_be_bytes(number.try_into().ok()?)));
+        }
+        let path = match std::str::from_utf8(path).ok()? {
+            "head" => return Some(Self::Head),
+            "prefix" => return Some(Self::Prefix),
+            "router" => return Some(Self::Router),
+            path => path.strip_prefix("session/")?,
+        };
+        let (session, part) = path.rsplit_once('\0')?;
+        let part = match part.split_at_checked(1)? {
+            ("a", "") => Part::Online,
+            ("b", "") => Part::Record,
+            ("c", "") => Part::Progress,
+            ("d", filter) => Part::Subscription(filter),
+            _ => return None,
+        };
+        Some(Self::Session(SessionId(session.into()), part))
+    }
+}
+
+fn key(parts: &[&[u8]]) -> Key {
+    let mut bytes = Vec::with_capacity(96);
+    for part in [Key::LAYER_PREFIX, FOLDER].iter().chain(parts) {
+        bytes.extend_from_slice(part);
+    }
+    bytes.into()
+}
+
+/// All keys of the broker.
+#[must_use]
+pub fn all_keys() -> Range {
+    Range::prefix(&key(&[]))
+}
+
+/// The keys of all sessions of a user.
+#[must_use]
+pub fn keys_of_user(user: &Name) -> Range {
+    Range::prefix(&key(&[b"session/", user.as_str().as_bytes(), b"\0"]))
+}
+
+#[must_use]
+pub fn head_key() -> Key {
+    key(&[b"head"])
+}
+
+pub(crate) fn prefix_key() -> Key {
+    key(&[b"prefix"])
+}
+
+pub(crate) fn router_key() -> Key {
+    key(&[b"router"])
+}
+
+pub(crate) fn log_key(number: u64) -> Key {
+    key(&[b"log/", &number.to_be_bytes()])
+}
+
+/// Writes a record.
+pub(crate) fn put(key: Key, record: &impl Serialize) -> Operation {
+    put_leased(key, record, LeaseId::NONE)
+}
+
+pub(crate) fn put_leased(key: Key, record: &impl Serialize, lease: LeaseId) -> Operation {
+    Operation::Put(Put { lease: Some(lease), ..Put::of(key, encode(record)) })
+}
+
+pub(crate) fn delete(range: Range) -> Operation {
+    Operation::Delete(Delete::of(range))
+}
+
+/// The condition that a key was last written at this revision; with zero, that it does not exist.
+#[must_use]
+pub fn unchanged(key: Key, revision: Revision) -> Compare {
+    Compare {
+        range: Range::Key(key),
+        relation: Relation::Equal,
+        target: Target::Modified(revision),
+    }
+}
+
+/// The state of the message log.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Head {
+    /// The number of the newest message that was ever in the log.
+    pub last: u64,
+    /// The router is done with the messages up to here.
+    pub routed: Place,
+    /// The newest message that was deleted for the log's size or age while a session needed it. A gap takes a number too.
+    pub cut_through: u64,
+    /// How many messages that has happened to.
+    pub cut: u64,
+    /// How often the history was compacted before a router had read it, while a session had a subscription.
+    pub gaps: u64,
+}
+
+/// A connection. The revision of this record is its generation.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Online {
+    /// The machine of its gateway.
+    pub node: NodeId,
+    /// Its number at that gateway.
+    pub connection: u64,
+    /// Where the device connects from.
+    pub address: SocketAddr,
+}
+
+/// What outlives a connection. A session that has neither an expiry nor a will has no such record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SessionRecord {
+    /// How long the session lasts without a connection.
+    pub expiry_s: u32,
+    pub will: Option<Box<Will>>,
+    pub end: End,
+}
+
+/// When the last connection of a session ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum End {
+    /// It is open, or nobody has noted its end yet.
+    NotYet,
+    /// At the time of this record. The writer does not know that time: it is the coordinator's.
+    Now,
+    At(Timestamp),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Will {
+    pub content: Content,
+    pub delay_s: u32,
+    /// It is published with this user's rights.
+    pub who: Principal,
+}
+
+impl SessionRecord {
+    /// When the session expires if it has no connection; `None` if it does not, or its end is not noted.
+    #[must_use]
+    pub fn expires_at(&self) -> Option<Timestamp> {
+        self.after_end(self.expiry_s).filter(|_| self.expiry_s != NEVER)
+    }
+
+    /// When its will is due: after the delay, or when the session ends.
+    pub(crate) fn will_at(&self) -> Option<Timestamp> {
+        self.after_end(self.will.as_ref()?.delay_s.min(self.expiry_s))
+    }
+
+    fn after_end(&self, seconds: u32) -> Option<Timestamp> {
+        match self.end {
+            // What has no delay is due whatever the clocks say.
+            _ if seconds == 0 => Some(Timestamp(0)),
+            End::At(ended) => Some(Timestamp(ended.0.saturating_add(u64::from(seconds) * 1_000))),
+            End::NotYet | End::Now => None,
+        }
+    }
+}
+
+/// How far a stored session has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// It is done with the log up to this number.
+    pub position: u64,
+    /// It has the retained messages of the subscriptions that were made up to this revision.
+    pub retained_through: Revision,
+    /// The messages of QoS 2 to the device that the position does not cover. Each is here before it is sent.
+    pub sent: Vec<Sent>,
+    /// The ids of the messages of QoS 2 from the device that are published and not released.
+    pub received: Vec<NonZeroU16>,
+}
+
+/// A message of QoS 2 to a device.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sent {
+    pub id: NonZeroU16,
+    /// Its number in the log; `None` for a retained message.
+    pub number: Option<u64>,
+    /// The device has answered with PUBREC, so the message must never be sent again.
+    pub is_received: bool,
+}
+
+/// The value of a message in the log. The payload comes last, so that a mirror can share it with its node.
+pub(crate) fn encode_logged(message: &Message) -> Value {
+    let Content { topic, payload, meta } = &message.content;
+    let bytes = Vec::with_capacity(topic.len() + payload.len() + 48);
+    let encoded = postcard::to_extend(&(message.place, message.time, topic, meta), bytes);
+    let mut bytes = encoded.expect("encoding into memory cannot fail");
+    bytes.extend_from_slice(payload);
+    bytes.into()
+}
+
+pub(crate) fn decode_logged(value: &Value) -> Option<(Place, Timestamp, Content)> {
+    let bytes = Bytes::from(value.clone());
+    let ((place, time, topic, meta), payload): ((_, _, ByteString, Meta), _) =
+        postcard::take_from_bytes(&bytes).ok()?;
+    Some((place, time, Content { topic, payload: bytes.slice_ref(payload), meta }))
+}

@@ -1,0 +1,382 @@
+//! The router: the work that one gateway does for all.
+//!
+//! Each of its transactions has the condition that the record it goes by is unchanged. So nothing happens twice, even
+//! with two routers or an unknown outcome. The election only saves work.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Operation, Put, Range, SetCursor, Txn};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::time::{Millis, Moment, Timestamp};
+
+use super::counts::Dropped;
+use super::io::{Caller, Failure, LogLimits, Reply, Request};
+use super::message::Place;
+use super::mirror::{Mirror, Update};
+use super::records::{self, End, Head, Part, SessionId, SessionRecord};
+use super::shared::Shared;
+use super::sweeper::{self, Sweeper};
+
+/// Keeps the history for the next router while no gateway runs.
+const CURSOR: &str = "quorate.mqtt";
+
+/// The most messages that one transaction writes to the log, and about how many bytes.
+const ROUTED_MAX: usize = 2_048;
+const ROUTED_BYTES_MAX: usize = 4 << 20;
+
+/// The most messages that one transaction deletes, and in how many ranges.
+const DELETED_MAX: usize = 8_192;
+const RANGES_MAX: usize = 1_024;
+
+const SWEEP_INTERVAL: Millis = Millis(250);
+
+/// Without messages, the cursor moves after this time, if it is so many revisions behind. Moving takes a revision, so
+/// without a minimum an idle cluster would never rest.
+const IDLE_MOVES: [(Millis, u64); 2] = [(Millis(10_000), 100), (Millis(1_000), 10_000)];
+
+/// The most transactions for wills and expired sessions under way.
+const OFFLINE_CALLS_MAX: usize = 128;
+
+/// The pause before such a transaction is tried again.
+const RETRY: Millis = Millis(1_000);
+
+#[derive(Debug)]
+pub(crate) struct Router {
+    pub(crate) limits: LogLimits,
+    /// Its transaction for the log is under way.
+    is_calling: bool,
+    /// The mirror must show this revision before the next one.
+    awaited: Revision,
+    called_at: Moment,
+    offline_calls: usize,
+    /// `None` while another gateway is the router.
+    office: Option<Office>,
+}
+
+/// What only the elected router has.
+#[derive(Debug, Default)]
+struct Office {
+    sweeper: Sweeper,
+    sweep_at: Moment,
+    /// When to look at each offline session; `by_time` has the same.
+    due: BTreeMap<SessionId, Timestamp>,
+    by_time: BTreeSet<(Timestamp, SessionId)>,
+}
+
+impl Router {
+    pub(crate) fn new(limits: LogLimits) -> Self {
+        let (awaited, called_at) = (Revision(0), Moment(0));
+        Self { limits, is_calling: false, awaited, called_at, offline_calls: 0, office: None }
+    }
+
+    pub(crate) fn is_elected(&self) -> bool {
+        self.office.is_some()
+    }
+
+    /// The mirror has changed.
+    pub(crate) fn note(&mut self, update: &Update, mirror: &Mirror) {
+        let Some(office) = &mut self.office else { return };
+        match update {
+            Update::Session(id) => office.schedule(id, due_at(mirror, id)),
+            Update::Progress(id) => office.sweeper.moved(id, mirror),
+            Update::Subscriptions(id) => office.sweeper.resubscribed(id),
+            Update::Message(_) | Update::Logged(..) => {}
+        }
+    }
+
+    /// Does what is due.
+    pub(crate) fn advance(&mut self, shared: &mut Shared) {
+        let mirror = &shared.mirror;
+        if !mirror.has_caught_up() {
+            return;
+        }
+        if mirror.router() != Some(shared.lease) {
+            self.office = None;
+        } else if self.office.is_none() {
+            let office = self.office.insert(Office::default());
+            for (id, _) in mirror.sessions() {
+                office.schedule(id, due_at(mirror, id));
+            }
+        }
+        if self.may_call(mirror) {
+            let txn = match mirror.router() {
+                None => Some(campaign(shared)),
+                Some(_) => self.route(shared),
+            };
+            if let Some(txn) = txn {
+                (self.is_calling, self.called_at) = (true, shared.clock.now);
+                shared.change(Caller::Router, txn);
+            }
+        }
+        while self.offline_calls < OFFLINE_CALLS_MAX
+            && let Some(id) = self.office.as_mut().and_then(|it| it.pop_due(shared.clock.time))
+        {
+            self.settle(id, shared, WithWill::IfDue);
+        }
+    }
+
+    fn may_call(&self, mirror: &Mirror) -> bool {
+        !self.is_calling && mirror.revision() >= self.awaited
+    }
+
+    /// When it has work again, unless an input comes first.
+    pub(crate) fn next_timer(&self, shared: &Shared) -> Option<Moment> {
+        let (office, mirror, clock) = (self.office.as_ref()?, &shared.mirror, shared.clock);
+        let moment_of = |time: Timestamp| clock.now + time.since(clock.time);
+        let offline = office.by_time.first().filter(|_| self.offline_calls < OFFLINE_CALLS_MAX);
+        let offline = offline.map(|(time, _)| moment_of(*time));
+        if !self.may_call(mirror) {
+            return offline;
+        }
+        let sweep = office.sweeper.has_work(mirror).then_some(office.sweep_at);
+        [offline, sweep, self.idle_move_at(mirror), self.too_old_at(mirror).map(moment_of)]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    pub(crate) fn routed(&mut self, outcome: &Result<Reply, Failure>) {
+        self.is_calling = false;
+        if let Ok(Reply::Done { revision, .. }) = outcome {
+            self.awaited = *revision;
+        }
+    }
+
+    fn idle_move_at(&self, mirror: &Mirror) -> Option<Moment> {
+        let behind = mirror.revision().0.saturating_sub(mirror.head()?.routed.revision.0);
+        let pauses = IDLE_MOVES.iter().filter(|(_, revisions)| behind >= *revisions);
+        pauses.map(|(pause, _)| self.called_at + *pause).min()
+    }
+
+    /// When the oldest message of the log must go. It gets a little longer, so that many go together.
+    fn too_old_at(&self, mirror: &Mirror) -> Option<Timestamp> {
+        let (_, oldest) = mirror.log.after(0).next()?;
+        let keep = self.limits.keep.0;
+        Some(Timestamp(oldest.time.0.saturating_add(keep + keep / 16)))
+    }
+
+    /// The next transaction for the log, if one is needed.
+    fn route(&mut self, shared: &Shared) -> Option<Txn> {
+        let (mirror, clock) = (&shared.mirror, shared.clock);
+        let must_move = self.idle_move_at(mirror).is_some_and(|at| at <= clock.now);
+        let is_too_old = self.too_old_at(mirror).is_some_and(|at| at <= clock.time);
+        let office = self.office.as_mut()?;
+        let bytes_max = usize::try_from(self.limits.bytes_max).unwrap_or(usize::MAX);
+        let is_sweep_due = office.sweep_at <= clock.now || mirror.log.bytes() > bytes_max;
+        if is_sweep_due && office.sweeper.has_work(mirror) {
+            office.sweeper.sweep(mirror);
+            if !office.sweeper.has_work(mirror) {
+                office.sweep_at = clock.now + SWEEP_INTERVAL;
+            }
+        }
+        let mut head = mirror.head().copied().unwrap_or_default();
+        let mut operations = Vec::new();
+        let garbage = office.sweeper.garbage(mirror, DELETED_MAX);
+        let left = mirror.log.bytes() - delete_garbage(mirror, &garbage, &mut operations);
+        if left > bytes_max || is_too_old {
+            // Somewhat more than needed, so that cuts are rare.
+            let surplus = if left > bytes_max { left - bytes_max / 16 * 15 } else { 0 };
+            let before = Timestamp(clock.time.0.saturating_sub(self.limits.keep.0));
+            let through = cut(mirror, surplus, before, &mut head);
+            office.sweeper.cut(through);
+            operations.push(delete_logged(0, through));
+        }
+        if mirror.has_loss() {
+            head.gaps += 1;
+            head.last += 1;
+            head.cut_through = head.last;
+        }
+        append(mirror, &mut head, &mut operations);
+        if operations.is_empty() && !must_move && !mirror.has_gap() {
+            return None;
+        }
+        Some(with_head(shared, &head, operations))
+    }
+
+    /// Publishes the will of an offline session, removes it if it has expired, or notes when it went offline.
+    fn settle(&mut self, id: SessionId, shared: &mut Shared, with_will: WithWill) {
+        let offline = shared.mirror.session(&id).filter(|session| session.online.is_none());
+        let Some(stored) = offline.and_then(|session| session.stored.as_ref()) else { return };
+        let (revision, now) = (stored.revision, shared.clock.time);
+        let mut record = stored.record.clone();
+        let is_will_due = record.will_at().is_some_and(|at| at <= now);
+        let will = record.will.take_if(|_| is_will_due).filter(|_| with_will == WithWill::IfDue);
+        let mut then = Vec::new();
+        if let Some(will) = &will {
+            will.content.publish(shared.mirror.prefix(), now, &mut then);
+        }
+        if record.expires_at().is_some_and(|at| at <= now) {
+            then.push(records::delete(id.keys_from(&Part::Record)));
+        } else {
+            let end = if record.end == End::NotYet { End::Now } else { record.end };
+            then.push(records::put(id.key(&Part::Record), &SessionRecord { end, ..record }));
+        }
+        let mut compares = vec![records::unchanged(id.key(&Part::Record), revision)];
+        if mutant::is_on(Mutant::MqttSettleBlindly) {
+            compares.clear();
+        }
+        let caller = Caller::Offline { session: id, revision, has_will: will.is_some() };
+        let who = will.map_or(Principal::Machine, |will| will.who);
+        self.offline_calls += 1;
+        shared.call(
+            caller,
+            Request::Change { who, txn: Txn { compares, ..Txn::of(then) }, needs_room: false },
+        );
+    }
+
+    /// The outcome of [`settle`](Self::settle). After a success, the mirror brings the session up again.
+    pub(crate) fn settled(
+        &mut self,
+        (id, revision, has_will): (SessionId, Revision, bool),
+        outcome: Result<Reply, Failure>,
+        shared: &mut Shared,
+    ) {
+        self.offline_calls -= 1;
+        let failure = match outcome {
+            Ok(Reply::Done { succeeded: true, .. }) => {
+                return shared.counts.wills += u64::from(has_will);
+            }
+            Ok(_) => return,
+            Err(failure) => failure,
+        };
+        let stored = shared.mirror.session(&id).and_then(|session| session.stored.as_ref());
+        if stored.is_none_or(|stored| stored.revision != revision) {
+            return;
+        }
+        let why = match failure {
+            Failure::Denied | Failure::LoginEnded if has_will => Dropped::Denied,
+            Failure::Invalid(_) if has_will => Dropped::Invalid,
+            _ => {
+                let again = Timestamp(shared.clock.time.0 + RETRY.0);
+                return self.office.iter_mut().for_each(|office| office.schedule(&id, Some(again)));
+            }
+        };
+        shared.counts.note_dropped(why, 1);
+        self.settle(id, shared, WithWill::Never);
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum WithWill {
+    IfDue,
+    /// The store has refused it.
+    Never,
+}
+
+impl Office {
+    fn schedule(&mut self, id: &SessionId, at: Option<Timestamp>) {
+        if let Some(before) = self.due.remove(id) {
+            self.by_time.remove(&(before, id.clone()));
+        }
+        if let Some(at) = at {
+            self.due.insert(id.clone(), at);
+            self.by_time.insert((at, id.clone()));
+        }
+    }
+
+    fn pop_due(&mut self, now: Timestamp) -> Option<SessionId> {
+        let (_, id) = self.by_time.first().filter(|(at, _)| *at <= now)?.clone();
+        self.schedule(&id, None);
+        Some(id)
+    }
+}
+
+/// When the router has something to do for a session.
+fn due_at(mirror: &Mirror, id: &SessionId) -> Option<Timestamp> {
+    let session = mirror.session(id).filter(|session| session.online.is_none())?;
+    let record = &session.stored.as_ref()?.record;
+    if record.end == End::NotYet {
+        return Some(Timestamp(0));
+    }
+    record.will_at().or(record.expires_at())
+}
+
+/// Makes this gateway the router, unless another is faster.
+fn campaign(shared: &Shared) -> Txn {
+    let mirror = &shared.mirror;
+    let first = Head {
+        routed: Place::end_of(mirror.revision()),
+        last: mirror.log.last(),
+        ..Head::default()
+    };
+    let elect = records::put_leased(records::router_key(), &(), shared.lease);
+    let mut operations = vec![elect];
+    if mirror.head().is_none() {
+        // For good: with another one, the messages that wait in the history would never be found.
+        operations.push(records::put(records::prefix_key(), &mirror.prefix()));
+    }
+    let mut txn = with_head(shared, mirror.head().unwrap_or(&first), operations);
+    txn.compares.push(records::unchanged(records::router_key(), Revision(0)));
+    txn
+}
+
+/// Completes a transaction: it replaces the head that the mirror has, and moves the cursor along.
+fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Txn {
+    operations.push(records::put(records::head_key(), head));
+    operations.push(Operation::SetCursor(Box::new(SetCursor {
+        name: CURSOR.parse().expect("the name is valid"),
+        range: Range::all(),
+        holder: shared.lease,
+        from: None,
+        to: Some(head.routed.complete()),
+    })));
+    if mutant::is_on(Mutant::MqttRouteBlindly) {
+        return Txn::of(operations);
+    }
+    let compares = vec![records::unchanged(records::head_key(), shared.mirror.head_revision())];
+    Txn { compares, ..Txn::of(operations) }
+}
+
+/// Copies the next messages into the log.
+fn append(mirror: &Mirror, head: &mut Head, operations: &mut Vec<Operation>) {
+    let mut bytes = 0;
+    for (count, message) in mirror.unrouted().iter().enumerate() {
+        bytes += message.content.bytes();
+        // The longest value fills most of a command, so it goes alone.
+        if count >= ROUTED_MAX || (count > 0 && bytes > ROUTED_BYTES_MAX) {
+            return;
+        }
+        (head.last, head.routed) = (head.last + 1, message.place);
+        operations.push(Operation::Put(Put::of(
+            records::log_key(head.last),
+            records::encode_logged(message),
+        )));
+    }
+    head.routed = head.routed.max(Place::end_of(mirror.revision()));
+}
+
+/// Deletes these messages, or the first of them. Returns how many bytes that frees.
+fn delete_garbage(mirror: &Mirror, garbage: &[u64], operations: &mut Vec<Operation>) -> usize {
+    let are_neighbours =
+        |a: &u64, b: &u64| mirror.log.after(*a).next().is_some_and(|(next, _)| next == *b);
+    let mut bytes = 0;
+    for run in garbage.chunk_by(are_neighbours).take(RANGES_MAX) {
+        let messages = run.iter().filter_map(|number| mirror.log.get(*number));
+        bytes += messages.map(|message| message.content.bytes()).sum::<usize>();
+        operations.push(delete_logged(run[0], run[run.len() - 1]));
+    }
+    bytes
+}
+
+/// Chooses the oldest messages, until they free `surplus` bytes and none is from `before` or earlier. Notes the loss in
+/// the head, and returns the last number.
+fn cut(mirror: &Mirror, mut surplus: usize, before: Timestamp, head: &mut Head) -> u64 {
+    let mut through = 0;
+    for (number, message) in mirror.log.after(0).take(DELETED_MAX) {
+        if surplus == 0 && message.time > before {
+            break;
+        }
+        surplus = surplus.saturating_sub(message.content.bytes());
+        through = number;
+        if sweeper::needed_by(mirror, number, message).next().is_some() {
+            (head.cut, head.cut_through) = (head.cut + 1, number);
+        }
+    }
+    through
+}
+
+fn delete_logged(first: u64, last: u64) -> Operation {
+    records::delete(Range::Span(records::log_key(first), Some(records::log_key(last).successor())))
+}

@@ -1,0 +1,48 @@
+//! Golden scripts: real brokers over a real store. A file's name is its claim.
+//!
+//! After each command, calls and feeds run until nothing is left to do. The output is what the store commits, a revision a
+//! line, and what the devices get. `script` has the commands.
+
+mod print;
+mod rig;
+mod script;
+
+use quorate_protocol::time::{Millis, Moment};
+
+#[test]
+fn scripts() {
+    let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/core/testscripts");
+    quorate_golden_scripts::run_all(folder, rig::Rig::default);
+}
+
+/// With a timer that is overdue, the shell would spin until the store answers.
+#[test]
+fn a_connection_that_waits_to_read_has_no_timer_while_it_subscribes() {
+    let mut script = "start g1\nhold g1 reads\n".to_owned();
+    for device in 0..=64 {
+        script += &format!("connect d{device} g1\nsubscribe d{device} a\n");
+    }
+    let mut rig = rig::Rig::default();
+    let mut timer_after = |commands: &str| {
+        goldenscript::generate(&mut rig, &format!("{commands}---\n")).unwrap();
+        rig.gateways["g1"].broker.next_timer()
+    };
+    assert!(
+        timer_after(&script).is_some_and(|at| at < Moment(0) + Millis(10)),
+        "the last connection waits for its turn to read"
+    );
+    assert_eq!(timer_after("hold g1 calls\nsubscribe d64 b\nwait 10\n"), None);
+}
+
+/// Thousands of filters that all match one topic once stalled every gateway, until their leases ended.
+#[test]
+fn a_session_has_a_bounded_number_of_shapes() {
+    let mut script = "start g1\nconnect d g1\n".to_owned();
+    for pluses in (0..40).chain([1]) {
+        let level = |at: u32| if pluses >> at & 1 == 1 { "+" } else { "a" };
+        script += &format!("subscribe d \"{}\"\n", (0..6).map(level).collect::<Vec<_>>().join("/"));
+    }
+    let output = goldenscript::generate(&mut rig::Rig::default(), &(script + "---\n")).unwrap();
+    let count = |answer| output.matches(answer).count();
+    assert_eq!((count("Granted"), count("QuotaExceeded")), (34, 7), "{output}");
+}

@@ -1,0 +1,76 @@
+//! Makes the core's calls to the store.
+
+use std::time::Duration;
+
+use quorate_client::command::{Answer, Command, CommandError, Operation, OperationResult, Txn};
+use quorate_client::{ChangeOptions, Client, Denial, Error, Level, ReadOptions, Refused};
+use quorate_protocol::access::Principal;
+use quorate_transport::audit;
+
+use crate::core::{Failure, Reply, Request};
+
+/// The timeout of a call. Longer than a failover takes.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The delay of a failure that may pass. The core may call again at once.
+const PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) async fn call(client: &Client, request: Request) -> Result<Reply, Failure> {
+    let is_own = !matches!(&request, Request::Change { who, .. } if *who != Principal::Machine);
+    let outcome = attempt(client, request).await;
+    let may_pass =
+        |failure: &Failure| is_own || matches!(failure, Failure::Unavailable | Failure::Unknown);
+    if outcome.as_ref().is_err_and(may_pass) {
+        tokio::time::sleep(PAUSE).await;
+    }
+    outcome
+}
+
+async fn attempt(client: &Client, request: Request) -> Result<Reply, Failure> {
+    let options = ReadOptions::default().timeout(TIMEOUT);
+    match request {
+        Request::Change { who, txn, needs_room } => {
+            let (user, options) =
+                (client.on_behalf_of(who.clone()), ChangeOptions::default().timeout(TIMEOUT));
+            match user.command(Command::Layer { txn, needs_room }, options).await {
+                Ok((_, Answer::Txn(result), _)) => {
+                    Ok(Reply::Done { revision: result.revision, succeeded: result.succeeded })
+                }
+                Ok(_) => Err(Failure::Unknown),
+                Err(Error::Refused(Refused::Invalid { why })) => {
+                    // A device of version 3 is not told.
+                    audit::refusal(&who, format_args!("refused an MQTT message: {why}"));
+                    Err(Failure::Invalid(why))
+                }
+                Err(error) => Err(failure_of(error)),
+            }
+        }
+        Request::Revision => {
+            let found = client.query(Txn::default(), options).await.map_err(failure_of)?;
+            Ok(Reply::Done { revision: found.result.revision, succeeded: true })
+        }
+        Request::Read(get) => {
+            let found =
+                client.query(Txn::of([Operation::Get(get)]), options.level(Level::Weak)).await;
+            match found.map_err(failure_of)?.result.results.pop() {
+                Some(OperationResult::Get(page)) => Ok(Reply::Page(page)),
+                _ => Err(Failure::Unavailable),
+            }
+        }
+        Request::Rights(users) => {
+            client.rights(users, TIMEOUT).await.map(Reply::Rights).map_err(failure_of)
+        }
+    }
+}
+
+fn failure_of(error: Error) -> Failure {
+    match error {
+        Error::Refused(Refused::Denied(Denial::NoRight { .. })) => Failure::Denied,
+        Error::Refused(Refused::Denied(_)) => Failure::LoginEnded,
+        Error::Refused(Refused::Invalid { why }) => Failure::Invalid(why),
+        Error::Refused(Refused::Full { .. }) => Failure::Full,
+        Error::Failed(CommandError::Compacted { .. }) => Failure::Compacted,
+        Error::Unknown { .. } | Error::Expired { .. } => Failure::Unknown,
+        _ => Failure::Unavailable,
+    }
+}

@@ -1,0 +1,316 @@
+//! The task of one connection: the CONNECT and the login, and then packets in and bytes out.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf as _, BytesMut};
+use quorate_protocol::access::Principal;
+use quorate_transport::budget::{Budget, Held};
+use quorate_transport::port::Visitor;
+use quorate_transport::tls::Socket;
+use rmqtt_codec::v5::{Connect, ConnectAckReason, DisconnectReasonCode};
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::hub::{Gateway, Hub};
+use super::login::log_in;
+use super::outbox::{Outbox, State};
+use super::websocket;
+use super::wire::{Event, Wire};
+use crate::codec::{self, BadConnect, Codec};
+use crate::core::{ConnectionId, Hello, Input, PACKET_BYTES_MAX, refusal};
+
+/// The longest CONNECT, with its will. Anybody can send one.
+const CONNECT_BYTES_MAX: usize = 16 << 10;
+
+/// How long a device has for its CONNECT.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a device waits for this gateway to be ready, and how long its login may take. Then it should try another.
+const READY_TIMEOUT: Duration = Duration::from_secs(3);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The most memory for the packets of one user that are arriving, or wait for the store. Beyond it, each of the user's
+/// connections is read only up to [`OWN_BYTES`].
+const USER_BYTES_MAX: usize = 64 << 20;
+const OWN_BYTES: usize = 4 << 10;
+
+/// How much of a busy connection is read ahead.
+const READ_AHEAD_BYTES: usize = 32 << 10;
+
+/// How often a connection looks whether its user has room again.
+const BUDGET_INTERVAL: Duration = Duration::from_millis(20);
+
+/// What the connections of one port share.
+#[derive(Debug)]
+pub(super) struct Port {
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) is_loopback: bool,
+    /// Who a device is that has neither a certificate nor a password.
+    pub(super) nobody: Principal,
+}
+
+pub(super) async fn serve(port: Arc<Port>, socket: Socket, visitor: Arc<Visitor>) {
+    let mut wire = Wire::new(socket);
+    // In a box: it is large, and this task may live for months.
+    if let Some(mut device) = Box::pin(admit(&port, &mut wire, &visitor)).await
+        && device.run(&mut wire).await == State::Aborted
+    {
+        return;
+    }
+    Box::pin(wire.close()).await;
+}
+
+/// Reads the CONNECT, logs the device in, and gives it to the broker. `None` if it is turned away.
+async fn admit(port: &Port, wire: &mut Wire, visitor: &Visitor) -> Option<Device> {
+    let gateway = &port.gateway;
+    let mut peer = Some(visitor.principal.clone())
+        .filter(|it| *it != Principal::Unknown)
+        .unwrap_or(port.nobody.clone());
+    let first =
+        timeout(CONNECT_TIMEOUT, read_connect(wire, port.is_loopback, &mut peer)).await.ok()??;
+    let (mut codec, reason) = match first {
+        Ok((codec, connect)) => match wait_and_log_in(gateway, &connect, peer, visitor).await {
+            Ok(who) => {
+                visitor.acts_as(&who);
+                let hello =
+                    Hello { who, address: visitor.address, version: codec.version(), connect };
+                return Some(Device::new(gateway.clone(), codec, hello));
+            }
+            Err(reason) => (codec, reason),
+        },
+        Err(BadConnect::Refused(codec, reason)) => (codec, reason),
+        Err(BadConnect::Malformed) => {
+            gateway.lock().malformed += 1;
+            return None;
+        }
+    };
+    gateway.lock().refused += 1;
+    let mut bytes = BytesMut::new();
+    let _ = codec.encode(refusal(reason), &mut bytes);
+    wire.queue([bytes.freeze()]);
+    None
+}
+
+async fn wait_and_log_in(
+    gateway: &Gateway,
+    connect: &Connect,
+    peer: Principal,
+    visitor: &Visitor,
+) -> Result<Principal, ConnectAckReason> {
+    let unavailable = |_| ConnectAckReason::ServerUnavailable;
+    if gateway.is_leaving() {
+        return Err(ConnectAckReason::ServerUnavailable);
+    }
+    let mut standing = gateway.node.standing();
+    drop(timeout(READY_TIMEOUT, standing.wait_for(|it| it.is_current)).await.map_err(unavailable)?);
+    let login = log_in(&gateway.client, connect, peer, visitor.address.ip());
+    let who = timeout(LOGIN_TIMEOUT, login).await.map_err(unavailable)??;
+    gateway.wanted.notify_one();
+    let mut is_running = gateway.is_running.subscribe();
+    drop(timeout(READY_TIMEOUT, is_running.wait_for(|it| *it)).await.map_err(unavailable)?);
+    Ok(who)
+}
+
+/// `None` if the other end hangs up before it has sent a packet.
+async fn read_connect(
+    wire: &mut Wire,
+    is_loopback: bool,
+    peer: &mut Principal,
+) -> Option<Result<(Codec, Connect), BadConnect>> {
+    while wire.input.is_empty() {
+        read_more(wire, CONNECT_BYTES_MAX).await?;
+    }
+    if wire.input[0] == b'G' {
+        let upgrade = loop {
+            match websocket::upgrade(&wire.input, is_loopback) {
+                Ok(Some(upgrade)) => break upgrade,
+                Ok(None) => read_more(wire, websocket::REQUEST_BYTES_MAX).await?,
+                Err(websocket::Ended) => {
+                    wire.queue([websocket::NOT_HTTP.into()]);
+                    return None;
+                }
+            }
+        };
+        if upgrade.is_foreign {
+            *peer = Principal::Stranger;
+        }
+        wire.input.advance(upgrade.request_bytes);
+        wire.queue([upgrade.response.into()]);
+        wire.use_frames();
+    }
+    loop {
+        match codec::packet_length(&wire.input, CONNECT_BYTES_MAX) {
+            _ if wire.input.first().is_some_and(|first| *first != codec::CONNECT) => {
+                return Some(Err(BadConnect::Malformed));
+            }
+            Err(_) => return Some(Err(BadConnect::Malformed)),
+            Ok(Some(length)) if length <= wire.input.len() => {
+                return Some(Codec::connect(&wire.input.split_to(length)));
+            }
+            Ok(_) => read_more(wire, CONNECT_BYTES_MAX).await?,
+        }
+    }
+}
+
+/// `None` if there will be no more, or no room for it.
+async fn read_more(wire: &mut Wire, input_max: usize) -> Option<()> {
+    if wire.is_at_end || wire.input.len() >= input_max {
+        return None;
+    }
+    wire.next(input_max).await;
+    Some(())
+}
+
+/// A connection that the broker knows. Dropping it tells the broker.
+#[derive(Debug)]
+struct Device {
+    gateway: Arc<Gateway>,
+    id: ConnectionId,
+    wake: Arc<Notify>,
+    /// What it counts for its user.
+    held: Held,
+    /// The broker was told that no packet will come.
+    is_closed: bool,
+}
+
+/// How much input a connection may have.
+#[derive(Clone, Copy, Debug)]
+struct Allowance {
+    bytes: usize,
+    /// It would be more if its user had room.
+    is_short: bool,
+}
+
+impl Device {
+    fn new(gateway: Arc<Gateway>, codec: Codec, hello: Hello) -> Self {
+        let wake = Arc::new(Notify::new());
+        let held = gateway.budgets.get(hello.who.account(), || Budget::new(USER_BYTES_MAX)).hold(0);
+        let mut hub = gateway.lock();
+        hub.last_connection += 1;
+        let id = ConnectionId(hub.last_connection);
+        let mut outbox = Outbox::new(codec, wake.clone());
+        if hub.broker.is_none() {
+            outbox.give_up();
+        }
+        hub.outboxes.insert(id, outbox);
+        gateway.give(&mut hub, gateway.clock(), Input::Connected(id, Box::new(hello)));
+        drop(hub);
+        Self { gateway, id, wake, held, is_closed: false }
+    }
+
+    /// Runs until the broker ends the connection.
+    async fn run(&mut self, wire: &mut Wire) -> State {
+        let (gateway, mut event) = (self.gateway.clone(), None);
+        loop {
+            let allowance = {
+                let hub = &mut *gateway.lock();
+                let outbox = hub.outboxes.get_mut(&self.id).expect("only this task removes it");
+                let (chunks, state) = (outbox.take(), outbox.state);
+                wire.queue(chunks);
+                if state != State::Open {
+                    return state;
+                }
+                if event == Some(Event::Drained) && !wire.is_writing() {
+                    gateway.give(hub, gateway.clock(), Input::Drained(self.id));
+                }
+                self.hand_over(hub, wire)
+            };
+            let retry = async {
+                if !allowance.is_short {
+                    std::future::pending::<()>().await;
+                }
+                Box::pin(sleep(BUDGET_INTERVAL)).await;
+            };
+            event = tokio::select! {
+                biased;
+                () = self.wake.notified() => None,
+                event = wire.next(allowance.bytes) => Some(event),
+                () = retry => None,
+            };
+        }
+    }
+
+    /// Gives the broker the whole packets of the input, for as long as it takes them.
+    fn hand_over(&mut self, hub: &mut Hub, wire: &mut Wire) -> Allowance {
+        let clock = self.gateway.clock();
+        let backlog_of = |hub: &Hub| hub.broker.as_ref().and_then(|broker| broker.backlog(self.id));
+        let mut next_bytes = 0;
+        let mut backlog = backlog_of(hub);
+        let mut end = None;
+        while let Some(waiting) = backlog.filter(|_| !self.is_closed && end.is_none()) {
+            let outbox = hub.outboxes.get_mut(&self.id).expect("only this task removes it");
+            let decoded = match codec::packet_length(&wire.input, PACKET_BYTES_MAX) {
+                Ok(Some(length)) if length <= wire.input.len() => {
+                    if waiting > OWN_BYTES && !self.held.grow_to(waiting + wire.input.len()) {
+                        outbox.is_paused = true;
+                        return Allowance { bytes: 0, is_short: true };
+                    }
+                    outbox
+                        .codec
+                        .decode(&wire.input[..length])
+                        .inspect(|_| wire.input.advance(length))
+                }
+                Ok(length) => {
+                    next_bytes = length.unwrap_or(0);
+                    end = wire.is_at_end.then_some(None);
+                    break;
+                }
+                Err(reason) => Err(reason),
+            };
+            match decoded {
+                Ok(packet) => self.gateway.give(hub, clock, Input::Packet(self.id, packet)),
+                Err(reason) => {
+                    hub.malformed += 1;
+                    end = Some(Some(reason));
+                }
+            }
+            backlog = backlog_of(hub);
+        }
+        if let Some(reason) = end.or((wire.is_at_end && wire.input.is_empty()).then_some(None)) {
+            self.close(hub, reason);
+        }
+        let allowance = self.allowance(backlog, next_bytes, wire.input.len());
+        let outbox = hub.outboxes.get_mut(&self.id).expect("only this task removes it");
+        outbox.is_paused = backlog.is_none() || self.held.amount() > 0;
+        allowance
+    }
+
+    /// Counts what the connection holds. A packet of `next_bytes` counts in full before it is read, so it can be finished.
+    fn allowance(
+        &mut self,
+        backlog: Option<usize>,
+        next_bytes: usize,
+        input_bytes: usize,
+    ) -> Allowance {
+        let Some(waiting) = backlog.filter(|_| !self.is_closed) else {
+            // Enough to notice that a device has hung up.
+            return Allowance { bytes: if self.is_closed { 0 } else { 1 }, is_short: false };
+        };
+        let needed = waiting + next_bytes.max(input_bytes);
+        if needed <= OWN_BYTES {
+            self.held.release();
+            return Allowance { bytes: OWN_BYTES, is_short: false };
+        }
+        self.held.shrink_to(needed + READ_AHEAD_BYTES);
+        if self.held.grow_to(needed + READ_AHEAD_BYTES) {
+            return Allowance { bytes: next_bytes + READ_AHEAD_BYTES, is_short: false };
+        }
+        Allowance { bytes: self.held.amount().saturating_sub(waiting), is_short: true }
+    }
+
+    fn close(&mut self, hub: &mut Hub, reason: Option<DisconnectReasonCode>) {
+        if !std::mem::replace(&mut self.is_closed, true) {
+            self.gateway.give(hub, self.gateway.clock(), Input::Closed(self.id, reason));
+        }
+    }
+}
+
+impl Drop for Device {
+    fn drop(&mut self) {
+        let gateway = self.gateway.clone();
+        let hub = &mut *gateway.lock();
+        hub.outboxes.remove(&self.id);
+        self.close(hub, None);
+    }
+}

@@ -1,0 +1,202 @@
+//! The broker behind a lock, and what becomes of its effects.
+//!
+//! All tasks of a gateway are on one thread, so only a reader of metrics ever waits for the lock. A task gives the broker
+//! its input and wakes the timer task. That one advances the broker, so all inputs of one turn of the runtime share a step.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use quorate_client::{Client, OwnNode};
+use quorate_protocol::access::Name;
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::time::{Moment, Timestamp};
+use quorate_transport::budget::{Budget, PerKey};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::calls;
+use super::outbox::{Outbox, State};
+use crate::core::{Broker, Call, Clock, ConnectionId, Counts, Effect, Gauges, Input};
+
+/// How long a planned stop waits for the gateway. Without a majority, it cannot revoke its lease.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Lets other threads measure a gateway, and stop it.
+#[derive(Clone, Debug, Default)]
+pub struct Monitor {
+    hub: Arc<Mutex<Hub>>,
+    /// The process stops. The gateway holds a receiver for as long as it has a lease.
+    is_leaving: watch::Sender<bool>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Hub {
+    /// `None` before the first device, and while the cluster cannot be reached.
+    pub(super) broker: Option<Broker>,
+    /// Counts the brokers. A reply is only for the one that has called.
+    run: u64,
+    /// Those of the last broker, while there is none.
+    counts: Counts,
+    /// The connections that the shell has refused, or has ended for a malformed packet.
+    pub(super) refused: u64,
+    pub(super) malformed: u64,
+    pub(super) outboxes: HashMap<ConnectionId, Outbox>,
+    pub(super) last_connection: u64,
+}
+
+impl Monitor {
+    /// The totals, and the state of the broker if one runs.
+    #[must_use]
+    pub fn measure(&self) -> (Counts, Option<Gauges>) {
+        let hub = self.lock();
+        let mut counts = hub.broker.as_ref().map_or(hub.counts, Broker::counts);
+        counts.refused += hub.refused;
+        counts.malformed += hub.malformed;
+        (counts, hub.broker.as_ref().map(Broker::gauges))
+    }
+
+    /// Sends the devices away for good, and revokes the gateway's lease. So they go to other machines at once, and
+    /// another router takes over. The node must still run.
+    pub async fn leave(&self) {
+        self.is_leaving.send_replace(true);
+        let _ = timeout(LEAVE_TIMEOUT, self.is_leaving.closed()).await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Hub> {
+        self.hub.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Gateway {
+    pub(super) client: Client,
+    pub(super) node: OwnNode,
+    hub: Monitor,
+    began: Instant,
+    /// The broker has had an input.
+    has_input: Notify,
+    /// A device waits for a broker.
+    pub(super) wanted: Notify,
+    pub(super) is_running: watch::Sender<bool>,
+    /// What the packets of each user take until they are in the store.
+    pub(super) budgets: PerKey<Option<Name>, Budget>,
+}
+
+impl Gateway {
+    pub(super) fn new(client: Client, node: OwnNode, hub: Monitor) -> Arc<Self> {
+        Arc::new(Self {
+            client,
+            node,
+            hub,
+            began: Instant::now(),
+            has_input: Notify::new(),
+            wanted: Notify::new(),
+            is_running: watch::Sender::new(false),
+            budgets: PerKey::default(),
+        })
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, Hub> {
+        self.hub.lock()
+    }
+
+    /// Tells of a planned stop, which waits until all receivers are dropped.
+    pub(super) fn leaving(&self) -> watch::Receiver<bool> {
+        self.hub.is_leaving.subscribe()
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        *self.hub.is_leaving.borrow()
+    }
+
+    pub(super) fn clock(&self) -> Clock {
+        Clock { now: Moment(self.began.elapsed().as_micros() as u64), time: Timestamp(now_ms()) }
+    }
+
+    /// Gives the broker an input, if there is one.
+    pub(super) fn give(&self, hub: &mut Hub, clock: Clock, input: Input) {
+        if let Some(broker) = &mut hub.broker {
+            broker.take(clock, input);
+            self.has_input.notify_one();
+        }
+    }
+
+    pub(super) fn input(&self, input: Input) {
+        self.give(&mut self.lock(), self.clock(), input);
+    }
+
+    /// Begins a run. `make` gets the counts so far.
+    pub(super) fn start(&self, make: impl FnOnce(Counts) -> Broker) {
+        let mut hub = self.lock();
+        hub.broker = Some(make(hub.counts));
+        self.has_input.notify_one();
+        self.is_running.send_replace(true);
+    }
+
+    /// Ends a run, and with it all connections.
+    pub(super) fn stop(&self) {
+        let mut hub = self.lock();
+        if let Some(broker) = hub.broker.take() {
+            hub.counts = broker.counts();
+        }
+        hub.run += 1;
+        hub.outboxes.values_mut().for_each(Outbox::give_up);
+        self.is_running.send_replace(false);
+        self.node.set_devices(None);
+    }
+
+    /// Advances the broker after each input, and when its time has come.
+    pub(super) async fn run_timers(self: &Arc<Self>) -> Infallible {
+        let timer = sleep_until(self.began);
+        tokio::pin!(timer);
+        loop {
+            let next = self.advance().map(|at| self.began + Duration::from_micros(at.0));
+            if let Some(at) = next.filter(|at| *at < timer.deadline() || timer.is_elapsed()) {
+                timer.as_mut().reset(at);
+            }
+            tokio::select! {
+                biased;
+                () = self.has_input.notified() => {}
+                () = &mut timer, if next.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the broker's next timer.
+    fn advance(self: &Arc<Self>) -> Option<Moment> {
+        let Hub { broker, outboxes, run, .. } = &mut *self.lock();
+        let broker = broker.as_mut()?;
+        for effect in broker.advance(self.clock()) {
+            let (id, effect) = match effect {
+                Effect::Call(call) => {
+                    tokio::spawn(self.clone().call(call, *run));
+                    continue;
+                }
+                Effect::Send(id, _)
+                | Effect::Close(id)
+                | Effect::Abort(id)
+                | Effect::Resume(id) => (id, effect),
+            };
+            // Its task may have ended.
+            let Some(outbox) = outboxes.get_mut(&id) else { continue };
+            match effect {
+                Effect::Send(_, packet) => outbox.push(packet),
+                Effect::Close(_) => outbox.end(State::Closed),
+                Effect::Abort(_) => outbox.end(State::Aborted),
+                _ if outbox.is_paused => outbox.wake.notify_one(),
+                _ => {}
+            }
+        }
+        broker.next_timer()
+    }
+
+    async fn call(self: Arc<Self>, call: Call, run: u64) {
+        let outcome = calls::call(&self.client, call.request).await;
+        let mut hub = self.lock();
+        if hub.run == run {
+            self.give(&mut hub, self.clock(), Input::Reply(call.caller, outcome));
+        }
+    }
+}

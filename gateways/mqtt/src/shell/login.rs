@@ -1,0 +1,46 @@
+//! Finds out who a device is. Whether the store lets it in is decided by the transaction of its CONNECT.
+
+use std::net::IpAddr;
+
+use quorate_client::{Client, Error, ReadOptions};
+use quorate_protocol::access::{Name, Principal};
+use quorate_transport::audit;
+use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
+
+use super::calls::TIMEOUT;
+
+/// `peer` is who it is without a password: the owner of its certificate, or nobody.
+///
+/// # Errors
+/// What to tell the device.
+pub(super) async fn log_in(
+    client: &Client,
+    connect: &Connect,
+    peer: Principal,
+    from: IpAddr,
+) -> Result<Principal, Reason> {
+    let options = ReadOptions::default().timeout(TIMEOUT);
+    let unavailable = |_: Error| Reason::ServerUnavailable;
+    let (Some(name), Some(password)) = (&connect.username, &connect.password) else {
+        if peer == Principal::Stranger {
+            audit::refusal(
+                &peer,
+                format_args!("turned {from} away: an MQTT client has not logged in"),
+            );
+            return Err(Reason::NotAuthorized);
+        }
+        return Ok(peer);
+    };
+    if peer == Principal::Unknown && !client.access_is_on(options).await.map_err(unavailable)? {
+        // Many devices send a name whether it is needed or not. Only that of a user counts.
+        let Ok(name) = name.parse::<Name>() else { return Ok(peer) };
+        if client.user(&name, options).await.map_err(unavailable)?.is_none() {
+            return Ok(peer);
+        }
+    }
+    let password = std::str::from_utf8(password).map_err(|_| Reason::BadUserNameOrPassword)?;
+    match client.log_in((name, password), from, options).await.map_err(unavailable)? {
+        Some((who, _)) => Ok(who),
+        None => Err(Reason::BadUserNameOrPassword),
+    }
+}

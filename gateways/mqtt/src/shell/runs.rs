@@ -1,0 +1,230 @@
+//! One broker after the other. Each has a lease, and a feed without gaps.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use quorate_client::command::{Get, KeyChange, Range, WatchPosition, WatchScope};
+use quorate_client::{Error, Lease, Level, Polled, ReadOptions, Revision};
+use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
+use quorate_protocol::settings::Settings;
+use quorate_transport::own_node::Standing;
+use rmqtt_codec::v5::DisconnectReasonCode;
+use tokio::sync::watch::Receiver;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::calls::TIMEOUT;
+use super::hub::Gateway;
+use crate::core::{Broker, Input, LogLimits, Mirror, records};
+
+/// A dead gateway's devices count as online for this long, and if it was the router, the log waits as long. A gateway
+/// keeps its devices through an outage of two thirds of it.
+const LEASE_TTL: Duration = Duration::from_secs(5);
+
+/// For how long the node may be cut off or behind before its devices are sent away.
+const BEHIND_MAX: Duration = Duration::from_secs(4);
+
+/// How often a gateway without devices looks whether another has had any. Then it stands by as a router.
+const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a planned stop waits for the last transactions of the connections.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// How old the figures in the node's status may be.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The pause after a failure.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The pause after changes that are not ours. So other writers cost the gateway few calls.
+const IDLE_PAUSE: Duration = Duration::from_millis(1);
+
+/// The broker gets so many changes at once, for so long without a break.
+const SLICE_CHANGES: usize = 16;
+const SLICE_TIME: Duration = Duration::from_millis(2);
+
+pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
+    let mut standing = gateway.node.standing();
+    while !is_in_use(gateway).await {
+        if timeout(LOOK_INTERVAL, gateway.wanted.notified()).await.is_ok() {
+            break;
+        }
+    }
+    loop {
+        wait_for(&mut standing, |it| it.is_current).await;
+        if let Ok(mut lease) = gateway.client.lease(LEASE_TTL).await {
+            let mut leaving = gateway.leaving();
+            let why = tokio::select! {
+                why = run(gateway, &mut lease, &mut standing) => Some(why),
+                () = send_away(gateway, &mut leaving) => None,
+            };
+            gateway.stop();
+            if why.is_none() {
+                // If this fails, the lease ends by itself.
+                let _ = lease.revoke().await;
+                drop(leaving);
+                return std::future::pending().await;
+            }
+            tracing::warn!(why, "the MQTT gateway has closed its connections");
+            // The other gateways need not wait for it to end.
+            tokio::spawn(lease.revoke());
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Waits for a planned stop, and closes all connections. The broker gets a moment to store how far each has come.
+async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
+    drop(leaving.wait_for(|it| *it).await);
+    let open: Vec<_> = gateway.lock().outboxes.keys().copied().collect();
+    for id in open {
+        gateway.input(Input::Closed(id, Some(DisconnectReasonCode::ServerShuttingDown)));
+    }
+    let is_busy = || gateway.lock().broker.as_ref().is_some_and(|it| it.gauges().connections > 0);
+    let closed = async {
+        while is_busy() {
+            sleep(CLOSE_TIMEOUT / 50).await;
+        }
+    };
+    let _ = timeout(CLOSE_TIMEOUT, closed).await;
+}
+
+/// Keeps the figures in the node's status current.
+async fn report(gateway: &Gateway) -> Infallible {
+    loop {
+        let gauges = gateway.lock().broker.as_ref().map(Broker::gauges);
+        gateway.node.set_devices(gauges.map(|it| DeviceCounts {
+            online: it.connections as u64,
+            sessions: it.sessions as u64,
+            log_messages: it.log_messages as u64,
+            log_bytes: it.log_bytes as u64,
+            log_bytes_max: it.log_bytes_max,
+            cut: it.cut,
+        }));
+        sleep(REPORT_INTERVAL).await;
+    }
+}
+
+async fn is_in_use(gateway: &Gateway) -> bool {
+    if !gateway.node.with_standing(|it| it.has_caught_up) {
+        return false;
+    }
+    let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
+    let head =
+        gateway.client.list(Get::system(Range::Key(records::head_key())), options).all().await;
+    head.is_ok_and(|found| !found.is_empty())
+}
+
+/// Returns why it has ended.
+async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Standing>) -> String {
+    let Standing { node, settings, .. } = standing.borrow_and_update().clone();
+    let Some(node) = node else { return "its node has no id".to_owned() };
+    let lease_id = lease.id();
+    let serve = async {
+        let mut listing =
+            gateway.client.list(Get::system(records::all_keys()), ReadOptions::default());
+        let mut items = Vec::new();
+        while let Some(page) = listing.next().await? {
+            items.extend(page);
+        }
+        let revision = listing.first().expect("a page was read").result.revision;
+        let mirror =
+            Mirror::load(settings.mqtt_prefix.clone(), &std::mem::take(&mut items), revision);
+        let after = WatchPosition { revision: mirror.revision(), changes: 0 };
+        let prefix = mirror.prefix().to_owned();
+        let limits = gateway.node.with_standing(|it| limits_of(&it.settings));
+        gateway.start(|counts| Broker::new(node, lease_id, mirror, limits, counts));
+        feed(gateway, &prefix, after).await
+    };
+    tokio::select! {
+        ended = serve => ended.map_or_else(|error| error.to_string(), str::to_owned),
+        never = report(gateway) => match never {},
+        () = lease.ended() => "its lease may have ended".to_owned(),
+        why = follow_standing(gateway, standing) => why.to_owned(),
+    }
+}
+
+/// Gives the broker all changes after a position. Returns why it cannot go on.
+async fn feed(
+    gateway: &Gateway,
+    prefix: &str,
+    mut after: WatchPosition,
+) -> Result<&'static str, Error> {
+    let range = Range::prefix(&prefix.into());
+    loop {
+        let watch = Watch {
+            range: range.clone(),
+            after,
+            previous: false,
+            eager: true,
+            scope: WatchScope::Layers,
+        };
+        match gateway.client.poll(watch, 2 * TIMEOUT).await {
+            Ok(Polled { changes, up_to, access_changed }) => {
+                let is_idle = changes.is_empty();
+                give_in_slices(gateway, changes, up_to.revision, access_changed).await;
+                if gateway.lock().broker.as_ref().is_some_and(|it| it.mirror().is_outdated()) {
+                    return Ok("another gateway has chosen another mqtt_prefix");
+                }
+                after = up_to;
+                if is_idle {
+                    sleep(IDLE_PAUSE).await;
+                }
+            }
+            Err(Error::Compacted { oldest }) => {
+                if !gateway.lock().broker.as_mut().is_some_and(|broker| broker.skip_to(oldest)) {
+                    return Err(Error::Compacted { oldest });
+                }
+                after = WatchPosition { revision: oldest, changes: 0 };
+            }
+            // The node is behind or busy. `follow_standing` bounds how long that may last.
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+/// A message for many subscribers takes long. The lease and the connections get their turns in between.
+async fn give_in_slices(
+    gateway: &Gateway,
+    changes: Vec<KeyChange>,
+    through: Revision,
+    access_changed: Revision,
+) {
+    let mut changes = changes.into_iter().peekable();
+    let mut began = Instant::now();
+    loop {
+        let slice = changes.by_ref().take(SLICE_CHANGES).collect();
+        let before_next = changes.peek().map(|next| Revision(next.revision.0 - 1));
+        gateway.input(Input::Changes {
+            changes: slice,
+            through: before_next.unwrap_or(through),
+            access_changed,
+        });
+        if before_next.is_none() {
+            return;
+        }
+        if began.elapsed() >= SLICE_TIME {
+            tokio::task::yield_now().await;
+            began = Instant::now();
+        }
+    }
+}
+
+/// Passes on new settings. Returns when the broker cannot go on.
+async fn follow_standing(gateway: &Gateway, standing: &mut Receiver<Standing>) -> &'static str {
+    loop {
+        let settings = standing.borrow_and_update().settings.clone();
+        gateway.input(Input::Limits(limits_of(&settings)));
+        wait_for(standing, |it| !it.is_current || it.settings.version != settings.version).await;
+        if timeout(BEHIND_MAX, wait_for(standing, |it| it.is_current)).await.is_err() {
+            return "its node hears no coordinator, or is behind";
+        }
+    }
+}
+
+async fn wait_for(standing: &mut Receiver<Standing>, test: impl FnMut(&Standing) -> bool) {
+    drop(standing.wait_for(test).await.expect("the gateway has the sender"));
+}
+
+fn limits_of(settings: &Settings) -> LogLimits {
+    LogLimits { bytes_max: settings.mqtt_log_bytes, keep: settings.mqtt_log_keep_ms }
+}

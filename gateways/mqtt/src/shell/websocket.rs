@@ -1,0 +1,198 @@
+//! MQTT over WebSocket (RFC 6455): the upgrade, and the frames.
+//!
+//! Frames are only a wrapping here, so they are taken apart as their bytes arrive. A library would keep each frame whole,
+//! and so let a stranger hold as much memory as the longest packet of a user.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use quorate_transport::browser;
+
+/// The longest request for the upgrade.
+pub(super) const REQUEST_BYTES_MAX: usize = 8 << 10;
+
+const HEADERS_MAX: usize = 64;
+
+/// The standard appends this to the client's key.
+const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+
+const LAST: u8 = 0x80;
+const MASKED: u8 = 0x80;
+const CONTINUATION: u8 = 0;
+const BINARY: u8 = 2;
+const CLOSE: u8 = 8;
+const PING: u8 = 9;
+const PONG: u8 = 10;
+const CONTROL_BYTES_MAX: u64 = 125;
+
+pub(super) const NOT_HTTP: &str = "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: text/plain\r\n\r\n\
+    This port speaks MQTT, also over WebSocket. The dashboard is at the address of --http.\n";
+
+/// An accepted request.
+#[derive(Debug)]
+pub(super) struct Upgrade {
+    pub(super) request_bytes: usize,
+    pub(super) response: String,
+    /// It may come from any page that a browser shows. Only a password counts then.
+    pub(super) is_foreign: bool,
+}
+
+/// A request or a frame is invalid, or the client has closed.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Ended;
+
+/// `None` if the request is not complete.
+pub(super) fn upgrade(bytes: &[u8], is_loopback: bool) -> Result<Option<Upgrade>, Ended> {
+    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
+    let mut request = httparse::Request::new(&mut headers);
+    let httparse::Status::Complete(request_bytes) = request.parse(bytes).map_err(|_| Ended)? else {
+        return Ok(None);
+    };
+    let header = |name: &str| {
+        let found = request.headers.iter().find(|header| header.name.eq_ignore_ascii_case(name));
+        found.map(|header| std::str::from_utf8(header.value).unwrap_or("?"))
+    };
+    let is_upgrade = header("upgrade").is_some_and(|it| it.eq_ignore_ascii_case("websocket"));
+    let key = header("sec-websocket-key").filter(|_| is_upgrade).ok_or(Ended)?;
+    let digest = ring::digest::digest(
+        &ring::digest::SHA1_FOR_LEGACY_USE_ONLY,
+        [key, KEY_SUFFIX].concat().as_bytes(),
+    );
+    let mut offered =
+        header("sec-websocket-protocol").unwrap_or_default().split(',').map(str::trim);
+    let protocol = offered.find(|it| ["mqtt", "mqttv3.1"].contains(it));
+    let response = format!(
+        "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: {}\r\n{}\r\n",
+        STANDARD.encode(digest),
+        protocol.map(|it| format!("Sec-WebSocket-Protocol: {it}\r\n")).unwrap_or_default()
+    );
+    let is_foreign = browser::check(header("host"), header("origin"), is_loopback).is_err();
+    Ok(Some(Upgrade { request_bytes, response, is_foreign }))
+}
+
+/// The header of a frame with so many bytes of packets.
+pub(super) fn header(length: usize) -> Bytes {
+    let mut header = BytesMut::with_capacity(10);
+    header.put_u8(LAST | BINARY);
+    match u16::try_from(length) {
+        Ok(short @ ..=125) => header.put_u8(short as u8),
+        Ok(medium) => {
+            header.put_u8(126);
+            header.put_u16(medium);
+        }
+        Err(_) => {
+            header.put_u8(127);
+            header.put_u64(length as u64);
+        }
+    }
+    header.freeze()
+}
+
+/// The frame that ends a connection normally.
+pub(super) fn close() -> Bytes {
+    Bytes::from_static(&[LAST | CLOSE, 2, 0x03, 0xe8])
+}
+
+/// The frames of a client.
+#[derive(Debug, Default)]
+pub(super) struct Frames {
+    /// What has arrived, and is not taken apart yet.
+    pub(super) raw: BytesMut,
+    /// How much of the current frame is to come, and the mask for its next bytes.
+    left: u64,
+    mask: [u8; 4],
+    /// The answer to the last ping.
+    pub(super) pong: Option<Bytes>,
+}
+
+impl Frames {
+    /// Appends the contents of the frames in `raw` to `packets`.
+    pub(super) fn unwrap_into(&mut self, packets: &mut BytesMut) -> Result<(), Ended> {
+        loop {
+            let count = self.raw.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
+            packets.extend(
+                self.raw[..count]
+                    .iter()
+                    .zip(self.mask.iter().cycle())
+                    .map(|(byte, mask)| byte ^ mask),
+            );
+            self.raw.advance(count);
+            self.left -= count as u64;
+            self.mask.rotate_left(count % 4);
+            if self.left > 0 || self.begin_frame()?.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes the header of a frame, or a whole control frame. `None` if that has not arrived.
+    fn begin_frame(&mut self) -> Result<Option<()>, Ended> {
+        let mut rest = &self.raw[..];
+        let (Ok(first), Ok(second)) = (rest.try_get_u8(), rest.try_get_u8()) else {
+            return Ok(None);
+        };
+        if second & MASKED == 0 {
+            return Err(Ended);
+        }
+        let length = match second & !MASKED {
+            126 => rest.try_get_u16().map(u64::from),
+            127 => rest.try_get_u64(),
+            short => Ok(short.into()),
+        };
+        let (Ok(length), Ok(mask)) = (length, rest.try_get_u32().map(u32::to_be_bytes)) else {
+            return Ok(None);
+        };
+        match first & !LAST {
+            BINARY | CONTINUATION => (self.left, self.mask) = (length, mask),
+            kind @ (PING | PONG) if length <= CONTROL_BYTES_MAX => {
+                let Some((text, behind)) = rest.split_at_checked(length as usize) else {
+                    return Ok(None);
+                };
+                if kind == PING {
+                    let text = text.iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);
+                    self.pong = Some([LAST | PONG, length as u8].into_iter().chain(text).collect());
+                }
+                rest = behind;
+            }
+            _ => return Err(Ended),
+        }
+        self.raw.advance(self.raw.len() - rest.len());
+        Ok(Some(()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_example_of_the_standard_is_accepted() {
+        let request = "GET /mqtt HTTP/1.1\r\nHost: localhost\r\nUpgrade: WebSocket\r\nOrigin: http://example.com\r\n\
+            Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: chat, mqtt\r\n\r\n";
+        assert!(upgrade(&request.as_bytes()[..40], true).unwrap().is_none());
+        let accepted = upgrade(request.as_bytes(), true).unwrap().unwrap();
+        assert!(
+            accepted
+                .response
+                .contains("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n")
+        );
+        assert!(accepted.is_foreign);
+        assert!(upgrade(b"GET / HTTP/1.1\r\n\r\n", true).is_err());
+    }
+
+    #[test]
+    fn frames_may_be_cut_anywhere() {
+        let hello = [0x37, 0xfa, 0x21, 0x3d, 0x7f, 0x9f, 0x4d, 0x51, 0x58];
+        let bytes = [&[0x02, 0x85][..], &hello, &[0x89, 0x85], &hello, &[0x80, 0xfe, 0, 5], &hello]
+            .concat();
+        for size in 1..=bytes.len() {
+            let (mut frames, mut packets) = (Frames::default(), BytesMut::new());
+            for piece in bytes.chunks(size) {
+                frames.raw.extend_from_slice(piece);
+                frames.unwrap_into(&mut packets).unwrap();
+            }
+            assert_eq!(&packets[..], b"HelloHello");
+            assert_eq!(frames.pong.as_deref(), Some(&b"\x8a\x05Hello"[..]));
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! The bytes of one connection, with or without WebSocket.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use quorate_transport::tls::Socket;
+use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+use tokio_util::io::poll_read_buf;
+
+use super::websocket::{self, Frames};
+
+/// How much is read at once: little from a quiet device, more from one that has filled the buffer.
+const READ_BYTES_MIN: usize = 512;
+const READ_BYTES_MAX: usize = 32 << 10;
+
+/// How long the last packets may take to be written.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub(super) struct Wire {
+    socket: Socket,
+    frames: Option<Box<Frames>>,
+    /// The bytes of packets that have arrived.
+    pub(super) input: BytesMut,
+    read_bytes: usize,
+    /// Nothing more will arrive.
+    pub(super) is_at_end: bool,
+    output: VecDeque<Bytes>,
+    /// Something was queued since all was last written.
+    is_writing: bool,
+    /// Writing has failed. What the device has sent is still read.
+    is_broken: bool,
+}
+
+/// What has happened on the socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Event {
+    /// There is more input, or its end.
+    Read,
+    Drained,
+}
+
+impl Wire {
+    pub(super) fn new(socket: Socket) -> Self {
+        Self {
+            socket,
+            frames: None,
+            input: BytesMut::new(),
+            read_bytes: READ_BYTES_MIN,
+            is_at_end: false,
+            output: VecDeque::new(),
+            is_writing: false,
+            is_broken: false,
+        }
+    }
+
+    /// From now on, all is in frames. That includes the input so far.
+    pub(super) fn use_frames(&mut self) {
+        let frames = self.frames.insert(Box::default());
+        frames.raw = std::mem::take(&mut self.input);
+        self.is_at_end |= frames.unwrap_into(&mut self.input).is_err();
+    }
+
+    /// Whether anything that was queued is not written yet.
+    pub(super) fn is_writing(&self) -> bool {
+        self.is_writing
+    }
+
+    pub(super) fn queue(&mut self, chunks: impl IntoIterator<Item = Bytes>) {
+        for chunk in chunks {
+            self.is_writing = true;
+            match &self.frames {
+                // One write for both.
+                Some(_) if chunk.len() < READ_BYTES_MAX => {
+                    self.output.push_back([websocket::header(chunk.len()), chunk].concat().into());
+                }
+                Some(_) => self.output.extend([websocket::header(chunk.len()), chunk]),
+                None => self.output.push_back(chunk),
+            }
+        }
+    }
+
+    /// Writes what is queued, and reads while the input is shorter than `input_max`. Cancel safe.
+    pub(super) async fn next(&mut self, input_max: usize) -> Event {
+        poll_fn(|cx| {
+            if self.is_writing && self.poll_write(cx).is_ready() {
+                return Poll::Ready(Event::Drained);
+            }
+            if self.is_at_end || self.input.len() >= input_max {
+                return Poll::Pending;
+            }
+            self.poll_read(cx, input_max - self.input.len()).map(|()| Event::Read)
+        })
+        .await
+    }
+
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while let Some(chunk) = self.output.front_mut().filter(|_| !self.is_broken) {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, chunk)) {
+                Ok(0) | Err(_) => self.is_broken = true,
+                Ok(count) if count < chunk.len() => chunk.advance(count),
+                Ok(_) => drop(self.output.pop_front()),
+            }
+        }
+        if !self.is_broken {
+            self.is_broken = ready!(Pin::new(&mut self.socket).poll_flush(cx)).is_err();
+        }
+        self.output.clear();
+        self.output.shrink_to(4);
+        self.is_writing = false;
+        Poll::Ready(())
+    }
+
+    fn poll_read(&mut self, cx: &mut Context<'_>, room: usize) -> Poll<()> {
+        let wanted = self.read_bytes.min(room);
+        let buffer = self.frames.as_mut().map_or(&mut self.input, |frames| &mut frames.raw);
+        buffer.reserve(wanted);
+        let Poll::Ready(read) =
+            poll_read_buf(Pin::new(&mut self.socket), cx, &mut buffer.limit(wanted))
+        else {
+            // A connection that waits keeps no buffer.
+            for buffer in
+                self.frames.iter_mut().map(|frames| &mut frames.raw).chain([&mut self.input])
+            {
+                if buffer.is_empty() {
+                    *buffer = BytesMut::new();
+                }
+            }
+            return Poll::Pending;
+        };
+        let count = read.unwrap_or(0);
+        self.is_at_end = count == 0;
+        self.read_bytes = (2 * count).clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        if let Some(frames) = &mut self.frames {
+            self.is_at_end |= frames.unwrap_into(&mut self.input).is_err();
+            // A client that does not read gets no more of them.
+            if let Some(pong) = frames.pong.take().filter(|_| self.output.len() < 64) {
+                self.output.push_back(pong);
+                self.is_writing = true;
+            }
+        }
+        Poll::Ready(())
+    }
+
+    /// Writes the rest, and closes the socket.
+    pub(super) async fn close(mut self) {
+        self.input = BytesMut::new();
+        if self.frames.is_some() {
+            self.output.push_back(websocket::close());
+        }
+        let close = async {
+            poll_fn(|cx| self.poll_write(cx)).await;
+            // These fail if the device is gone, which does not matter.
+            let _ = self.socket.shutdown().await;
+            // With unread input, closing would send a reset, and that could destroy our last packet.
+            let mut rest = vec![0; READ_BYTES_MIN];
+            while matches!(self.socket.read(&mut rest).await, Ok(1..)) {}
+        };
+        let _ = timeout(CLOSE_TIMEOUT, close).await;
+    }
+}

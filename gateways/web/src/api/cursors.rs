@@ -1,0 +1,33 @@
+//! Cursors, and how much history they hold back.
+
+use std::cmp::Reverse;
+
+use quorate_client::{Client, Error};
+use serde_json::{Value as Json, json};
+
+use super::admin::describe;
+use crate::CLUSTER_TIMEOUT;
+
+/// How many cursors are shown: those that are furthest behind.
+const CURSORS_MAX: usize = 100;
+
+/// The cursors of this user.
+pub(super) async fn all(client: &Client) -> Result<Json, Error> {
+    let mut all = client.cursors(CLUSTER_TIMEOUT).await?;
+    let count = all.len();
+    all.sort_by_key(|it| Reverse(it.behind));
+    all.truncate(CURSORS_MAX);
+    all.sort_by(|one, other| one.cursor.name.cmp(&other.cursor.name));
+    let cursors = all.iter().map(|it| {
+        json!({
+            "name": it.cursor.name.as_str(),
+            "keys": describe(&it.cursor.range),
+            "held": it.is_held,
+            "set_at_ms": it.set_at.0,
+            "behind": it.behind,
+            "history_bytes": it.history_bytes,
+            "lost": it.lost_through.is_some(),
+        })
+    });
+    Ok(json!({ "cursors": cursors.collect::<Json>(), "count": count }))
+}

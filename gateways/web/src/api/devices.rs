@@ -1,0 +1,116 @@
+//! MQTT: the sessions of devices, and the messages that pass.
+
+use std::collections::VecDeque;
+
+use quorate_client::command::{Item, KeyChange, Txn};
+use quorate_client::{Client, Error, Refused, Revision};
+use quorate_mqtt::core::message::Meta;
+use quorate_mqtt::core::topic;
+use quorate_mqtt::devices::{Devices, fixed_prefix};
+use quorate_protocol::access::{Name, Principal};
+use serde_json::{Value as Json, json};
+
+use super::options;
+use crate::CLUSTER_TIMEOUT;
+
+/// How many sessions are shown: those for which most waits.
+const SESSIONS_MAX: usize = 200;
+
+/// How many subscriptions of a session are shown.
+const SUBSCRIPTIONS_MAX: usize = 5;
+
+/// The most messages in one answer. The older ones are left out.
+const MESSAGES_MAX: usize = 100;
+
+/// One request reads about so many bytes of changes, and skips the rest.
+const READ_BYTES_MAX: usize = 4 << 20;
+
+/// Longer payloads are cut.
+const PAYLOAD_BYTES_MAX: usize = 300;
+
+/// The sessions. The store shows them to administrators only.
+pub(super) async fn sessions(client: &Client) -> Result<Json, Error> {
+    let mut devices = Devices::read(client, options()).await?;
+    let (count, online) = (devices.sessions.len(), devices.online());
+    devices.sessions.sort_by_key(|it| std::cmp::Reverse(it.waiting_messages));
+    devices.sessions.truncate(SESSIONS_MAX);
+    devices.sessions.sort_by(|one, other| one.id.cmp(&other.id));
+    let subscribed: Vec<_> = devices.sessions.iter().map(|it| it.subscriptions.len()).collect();
+    for device in &mut devices.sessions {
+        device.subscriptions.truncate(SUBSCRIPTIONS_MAX);
+    }
+    let mut all = devices.json();
+    for (at, count) in subscribed.into_iter().enumerate() {
+        all["sessions"][at]["subscription_count"] = json!(count);
+    }
+    (all["count"], all["online"]) = (json!(count), json!(online));
+    Ok(all)
+}
+
+/// The messages that match a filter, from after a revision until now. Without a revision, only tells the current one.
+pub(super) async fn messages(client: &Client, parameters: &Json) -> Result<Json, Error> {
+    let filter = parameters["filter"].as_str().unwrap_or("#");
+    if !topic::is_filter(filter) {
+        let why = "this is not a topic filter; try one such as home/+/state or home/#".to_owned();
+        return Err(Error::Refused(Refused::Invalid { why }));
+    }
+    // Every viewer may know it.
+    let prefix = match fixed_prefix(&client.on_behalf_of(Principal::Machine), options()).await? {
+        Some(prefix) => prefix,
+        None => {
+            let settings = client.settings(CLUSTER_TIMEOUT).await;
+            settings.map_err(|why| Error::Unavailable { why: why.to_string() })?.mqtt_prefix
+        }
+    };
+    let last = client.query(Txn::default(), options()).await?.result.revision;
+    let after = parameters["after"].as_str().and_then(|it| it.parse().ok()).map_or(last, Revision);
+    let mut changes = client.changes(topic::keys(&prefix, filter), after).with_events();
+    let (mut messages, mut read_bytes, mut has_skipped) = (VecDeque::new(), 0, false);
+    loop {
+        let page = match changes.next_until(last).await {
+            Ok(None) => break,
+            Ok(Some(page)) if read_bytes < READ_BYTES_MAX => page,
+            Ok(Some(_)) | Err(Error::Compacted { .. }) => {
+                has_skipped = true;
+                break;
+            }
+            Err(error) => return Err(error),
+        };
+        for change in page {
+            read_bytes += change.item.as_ref().map_or(change.key.len(), Item::bytes);
+            let topic = topic::of_key(&prefix, &change.key);
+            let Some(topic) = topic.filter(|topic| topic::matches(filter, topic)) else { continue };
+            if messages.len() == MESSAGES_MAX {
+                messages.pop_back();
+                has_skipped = true;
+            }
+            messages.push_front(message(topic, &change));
+        }
+    }
+    Ok(json!({ "revision": last.0, "messages": messages, "skipped": has_skipped }))
+}
+
+/// `bytes` is null if a retained message was deleted, and `text` if the payload is not text.
+fn message(topic: &str, change: &KeyChange) -> Json {
+    let item = change.item.as_ref();
+    let meta = item.and_then(|item| Meta::decode(&item.headers));
+    let meta = meta.unwrap_or_else(|| Meta::plain(!change.is_event));
+    let payload = item.map(|item| item.value.as_bytes());
+    let text = payload.and_then(|bytes| std::str::from_utf8(bytes).ok());
+    json!({
+        "topic": topic,
+        "at_ms": change.time.0,
+        "user": change.user.as_ref().map(Name::as_str),
+        "qos": meta.qos.value(),
+        "retained": !change.is_event,
+        "bytes": payload.map(<[u8]>::len),
+        "text": text.map(beginning),
+    })
+}
+
+fn beginning(text: &str) -> String {
+    match text.char_indices().find(|(at, _)| *at >= PAYLOAD_BYTES_MAX) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text.to_owned(),
+    }
+}

@@ -1,0 +1,53 @@
+//! When a node needs few ticks. On an idle machine, waking up costs more than all the work.
+
+use quorate_protocol::rpc::registry::RegistryRequest;
+use quorate_protocol::rpc::replica::{Appended, ReplicaResponse};
+use quorate_protocol::time::{Millis, Moment};
+
+use super::Driver;
+use super::message::{Input, Response};
+
+impl Driver {
+    /// The longest time between two ticks of a node at rest. A coordinator sends its empty appends at ticks.
+    #[must_use]
+    pub fn rest(&self) -> Millis {
+        let serves = self.coordinator.as_ref().is_some_and(quorate_coordinator::Core::is_serving);
+        self.node.settings().heartbeat_ms.times(if serves { 1 } else { 2 })
+    }
+
+    /// Whether the cluster is whole, and no timeout that must be exact runs out by `until`: that for a silent node, a
+    /// lease or a watch. Calls that wait and recent inputs are for the shell to judge.
+    #[must_use]
+    pub fn may_rest(&self, until: Moment) -> bool {
+        let (node, settings) = (&self.node, self.node.settings());
+        let Some((view, coordinator)) = node.view().zip(self.coordinator.as_ref()) else {
+            return false;
+        };
+        let is_present =
+            |it| view.members.contains(it) && !node.detector().suspects(until, it, settings);
+        let is_whole = node.nodes().keys().copied().all(is_present);
+        let is_current = match view.coordinator == self.me() {
+            true => coordinator.is_serving(),
+            false => node.staleness(until).is_some_and(|age| age <= settings.suspect_after_ms),
+        };
+        let mut deadlines =
+            coordinator.next_expiry().into_iter().chain(self.watches.next_deadline());
+        is_whole && is_current && !self.is_stopping() && deadlines.all(|at| at > until)
+    }
+}
+
+impl Input {
+    /// Whether an idle node gets this all the time, and it leaves nothing for a tick to do.
+    #[must_use]
+    pub fn is_routine(&self) -> bool {
+        match self {
+            Self::Answered { answer: Some(Response::Replica(answer)), .. } => {
+                matches!(answer, ReplicaResponse::Append(Appended::Held { .. }))
+            }
+            Self::ServerAnswered(request, answer) => {
+                answer.is_some() && matches!(request, RegistryRequest::ReportLive { .. })
+            }
+            _ => false,
+        }
+    }
+}

@@ -1,0 +1,186 @@
+//! What has happened in a run, as far as the checkers need it.
+
+use std::collections::BTreeMap;
+
+use quorate_mqtt::core::message::Meta;
+use quorate_mqtt::core::records::{Meaning, Online, Part};
+use quorate_mqtt::core::topic;
+use quorate_protocol::command::KeyChange;
+use quorate_protocol::exact;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::time::Timestamp;
+use rmqtt_codec::types::QoS;
+
+use crate::mqtt::plan::{Fault, PREFIX, Plan, Traits};
+
+pub(crate) struct History {
+    /// All messages, in the order of the store.
+    pub(super) commits: Vec<Commit>,
+    /// The indexes of each name in `commits`.
+    pub(super) by_name: BTreeMap<String, Vec<usize>>,
+    /// The index of the last retained message of each topic.
+    pub(super) retained: BTreeMap<String, usize>,
+    /// The device that has sent each name.
+    pub(crate) authors: BTreeMap<String, usize>,
+    pub(crate) devices: Vec<Seen>,
+    /// By socket.
+    pub(crate) connections: BTreeMap<u64, Connection>,
+    pub(super) skew_ms: u64,
+    pub(super) may_be_full: bool,
+    pub(super) may_cut: bool,
+    pub(super) may_shrink: bool,
+}
+
+pub(super) struct Commit {
+    pub(super) revision: Revision,
+    pub(super) topic: String,
+    pub(super) name: String,
+    pub(super) qos: QoS,
+}
+
+/// One device.
+pub(crate) struct Seen {
+    pub(super) traits: Traits,
+    /// Its socket, once that has had a CONNACK.
+    pub(crate) socket: Option<u64>,
+    /// The store's revision when it opened its last socket.
+    pub(crate) dialed_at: Revision,
+    /// The subscriptions that it is sure to have.
+    pub(crate) subscriptions: BTreeMap<&'static str, Subscribed>,
+    /// The revision that last changed its user.
+    pub(crate) user_changed: Revision,
+    /// The revisions that took these roles away, while it lacks them.
+    pub(crate) unable_to_read: Option<Revision>,
+    pub(crate) unable_to_write: Option<Revision>,
+    /// How often it got each name, not counting the retained messages of a SUBSCRIBE.
+    pub(super) received: BTreeMap<String, usize>,
+    /// The last name that it got on each topic.
+    pub(super) last_values: BTreeMap<String, String>,
+    /// The next first arrival must have at least this index: for QoS 0, and for the others.
+    pub(super) next_index: [usize; 2],
+    /// Its last CONNECT that the store has applied.
+    pub(super) newest: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Subscribed {
+    /// The store's revision when the SUBACK arrived.
+    pub(crate) at: Revision,
+    pub(crate) socket: u64,
+}
+
+/// A connection whose CONNECT the store has applied.
+pub(crate) struct Connection {
+    pub(super) device: usize,
+    pub(super) generation: Revision,
+    pub(super) ended: Option<Timestamp>,
+    /// Its own gateway has noted the end.
+    pub(super) has_ended_in_order: bool,
+    /// Its gateway has taken a normal DISCONNECT.
+    pub(crate) has_said_goodbye: bool,
+}
+
+impl History {
+    pub(super) fn new(plan: &Plan) -> Self {
+        let seen = |traits: &Traits| Seen {
+            traits: *traits,
+            socket: None,
+            dialed_at: Revision(0),
+            subscriptions: BTreeMap::new(),
+            user_changed: Revision(0),
+            unable_to_read: None,
+            unable_to_write: None,
+            received: BTreeMap::new(),
+            last_values: BTreeMap::new(),
+            next_index: [0; 2],
+            newest: None,
+        };
+        Self {
+            commits: Vec::new(),
+            by_name: BTreeMap::new(),
+            retained: BTreeMap::new(),
+            authors: BTreeMap::new(),
+            devices: plan.devices.iter().map(seen).collect(),
+            connections: BTreeMap::new(),
+            skew_ms: plan.skew_ms,
+            may_be_full: plan.has(Fault::FillStore),
+            may_cut: plan.limits.bytes_max.min(plan.limits.keep.0) < 1 << 30,
+            may_shrink: plan.has(Fault::Shrink),
+        }
+    }
+
+    /// Returns the name of the message, if the change is one that has a name.
+    pub(super) fn note_change(&mut self, change: &KeyChange, by_lease: bool) -> Option<String> {
+        if let Some(Meaning::Session(id, Part::Online)) = Meaning::of(&change.key) {
+            let device = id.client_id()[1..].parse().expect("a client id is a letter and a number");
+            self.note_online(device, change, by_lease);
+        }
+        let topic = topic::of_key(PREFIX, &change.key)?.to_owned();
+        let name = change.item.as_ref().map(|it| name_of(it.value.as_bytes())).unwrap_or_default();
+        let meta = change.item.as_ref().and_then(|item| Meta::decode(&item.headers));
+        let last = self.commits.last().filter(|it| it.revision == change.revision);
+        if change.item.is_none() && last.is_some_and(|it| it.topic == topic && it.name.is_empty()) {
+            return None;
+        }
+        let meta = meta.unwrap_or_else(|| Meta::plain(true));
+        let index = self.commits.len();
+        if meta.retain {
+            self.retained.insert(topic.clone(), index);
+        }
+        self.by_name.entry(name.clone()).or_default().push(index);
+        let revision = change.revision;
+        self.commits.push(Commit { revision, topic, name: name.clone(), qos: meta.qos });
+        Some(name).filter(|name| !name.is_empty())
+    }
+
+    fn note_online(&mut self, device: usize, change: &KeyChange, by_lease: bool) {
+        let newest = self.devices[device].newest.and_then(|it| self.connections.get_mut(&it));
+        if let Some(old) = newest.filter(|it| it.ended.is_none()) {
+            old.ended = Some(change.time);
+            old.has_ended_in_order = change.item.is_none() && !by_lease;
+        }
+        let Some(item) = &change.item else { return };
+        let online: Online = exact::decode(item.value.as_bytes()).expect("a broker wrote it");
+        self.devices[device].newest = Some(online.connection);
+        let connection = Connection {
+            device,
+            generation: change.revision,
+            ended: None,
+            has_ended_in_order: false,
+            has_said_goodbye: false,
+        };
+        self.connections.insert(online.connection, connection);
+    }
+
+    /// The indexes at which a name was committed.
+    pub(super) fn indexes(&self, name: &str) -> &[usize] {
+        self.by_name.get(name).map_or(&[], Vec::as_slice)
+    }
+
+    /// The devices that are connected.
+    pub(super) fn online(&self) -> impl Iterator<Item = (usize, &Seen)> {
+        self.devices.iter().enumerate().filter(|(_, seen)| seen.socket.is_some())
+    }
+}
+
+impl Seen {
+    /// Its subscriptions through which a message cannot get lost: it has a QoS, or the connection has lasted since.
+    pub(super) fn sure_of<'a>(
+        &'a self,
+        commit: &'a Commit,
+    ) -> impl Iterator<Item = Subscribed> + 'a {
+        let has_qos = self.traits.qos.min(commit.qos) != QoS::AtMostOnce;
+        let matching = self.subscriptions.iter().filter(|it| topic::matches(it.0, &commit.topic));
+        matching.map(|(_, it)| *it).filter(move |it| has_qos || Some(it.socket) == self.socket)
+    }
+}
+
+pub(crate) fn name_of(payload: &[u8]) -> String {
+    let name = payload.split(|byte| *byte == b' ').next().unwrap_or_default();
+    String::from_utf8_lossy(name).into_owned()
+}
+
+/// Each connection has a will of its own.
+pub(crate) fn will_name(socket: u64) -> String {
+    format!("will-{socket}")
+}

@@ -1,0 +1,87 @@
+//! The promises of the broker. The checkers see what the store commits and what the devices get, and nothing inside a broker.
+//!
+//! Each payload begins with a name that is unique in the run, unless it is empty.
+//!
+//! * `history`: what has happened.
+//! * `delivery`, `order`, `once`, `retained`, `wills`, `rights`, `rest`: one promise each.
+
+mod history;
+mod delivery;
+mod order;
+mod once;
+mod retained;
+mod wills;
+mod rights;
+mod rest;
+
+use quorate_mqtt::core::Mirror;
+use quorate_protocol::command::KeyChange;
+use rmqtt_codec::types::Publish;
+
+pub(super) use self::history::{History, Subscribed, name_of, will_name};
+use super::cluster::Cluster;
+use super::plan::{PREFIX, Plan};
+use crate::check::Violation;
+
+/// `Err` says what is wrong.
+type Verdict = Result<(), String>;
+
+pub(super) struct Checks {
+    pub(super) history: History,
+    /// The first one.
+    pub(super) violation: Option<Violation>,
+}
+
+impl Checks {
+    pub(super) fn new(plan: &Plan) -> Self {
+        Self { history: History::new(plan), violation: None }
+    }
+
+    pub(super) fn judge(&mut self, checker: &'static str, verdict: Verdict) {
+        if let Err(what) = verdict {
+            self.violation.get_or_insert(Violation { checker, what });
+        }
+    }
+
+    /// The store has made a change. `by_lease`: because a lease has ended.
+    pub(super) fn committed(&mut self, change: &KeyChange, by_lease: bool) {
+        let Some(name) = self.history.note_change(change, by_lease) else { return };
+        self.judge("wills", wills::published(&self.history, &name, change));
+        self.judge("once", once::published(&self.history, &name));
+        self.judge("rights", rights::published(&self.history, &name));
+    }
+
+    /// A device was told that its message is accepted.
+    pub(super) fn acknowledged(&mut self, device: usize, name: &str) {
+        self.judge("delivery", delivery::acknowledged(&self.history, device, name));
+    }
+
+    /// A device has handed a message to its application.
+    pub(super) fn delivered(&mut self, device: usize, publish: &Publish) {
+        let name = name_of(&publish.payload);
+        self.judge("rights", rights::delivered(&self.history, device, &name, &publish.topic));
+        if !publish.retain && !name.is_empty() {
+            self.judge("once", once::delivered(&self.history, device, &name, publish.qos));
+            let verdict = order::delivered(&mut self.history, device, &name, publish.qos);
+            self.judge("order", verdict);
+            *self.history.devices[device].received.entry(name.clone()).or_default() += 1;
+        }
+        self.history.devices[device].last_values.insert(publish.topic.to_string(), name);
+    }
+
+    /// The faults have ended long ago, and nobody publishes. Returns whether the broker admits that it has lost messages.
+    pub(super) fn at_rest(&mut self, cluster: &Cluster) -> bool {
+        let items = cluster.records();
+        let state = Mirror::load(PREFIX.to_owned(), &items, cluster.store.revision());
+        let head = state.head().copied().unwrap_or_default();
+        let admits_loss = head.cut > 0 || head.gaps > 0;
+        self.judge("delivery", delivery::loss_has_a_cause(&self.history, &head));
+        if !admits_loss {
+            self.judge("delivery", delivery::complete(&self.history));
+            self.judge("retained", retained::current(&self.history));
+        }
+        self.judge("wills", wills::complete(&self.history));
+        self.judge("rest", rest::nothing_is_left(&self.history, &state));
+        admits_loss
+    }
+}

@@ -1,0 +1,22 @@
+//! The last value that a subscriber gets on a retained topic is the one in the store.
+
+use super::Verdict;
+use super::history::History;
+
+pub(super) fn current(history: &History) -> Verdict {
+    for (device, seen) in history.online() {
+        for (topic, index) in &history.retained {
+            let commit = &history.commits[*index];
+            // Nobody is told of a removal that came before the subscription.
+            let is_due = seen.sure_of(commit).any(|it| {
+                it.at > seen.user_changed && (!commit.name.is_empty() || it.at < commit.revision)
+            });
+            let last = seen.last_values.get(topic);
+            if is_due && last != Some(&commit.name) {
+                let stored = &commit.name;
+                return Err(format!("d{device} has {last:?} for {topic}, the store {stored:?}"));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,284 @@
+//! A client that follows the standard: it resends what is not acknowledged, and remembers the ids of QoS 2.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::num::NonZeroU16;
+
+use bytes::Bytes;
+use quorate_mqtt::core::Version;
+use quorate_mqtt::core::records::NEVER;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::seeded::SeededRng;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::{
+    Connect, ConnectAck, LastWill, Packet, PublishAck, PublishAck2, Subscribe, SubscriptionOptions,
+    Unsubscribe,
+};
+
+use super::check::{Checks, Subscribed, name_of, will_name};
+use super::plan::{FILTERS, Kind, RETAINED, TOPICS, Traits};
+use crate::rng::RngExt;
+
+pub(super) const KEEP_ALIVE_S: u16 = 4;
+
+/// It uses few packet ids, so each is soon used again.
+const IDS: u16 = 8;
+
+pub(super) struct Device {
+    number: usize,
+    pub(super) traits: Traits,
+    pub(super) socket: Option<u64>,
+    /// It has had its CONNACK.
+    pub(super) is_accepted: bool,
+    pub(super) heard_ms: u64,
+    pub(super) pinged_ms: u64,
+    /// The packets to write.
+    pub(super) output: Vec<Packet>,
+    /// It has dropped its session, and says so until a broker confirms that.
+    is_clean: bool,
+    owes_status: bool,
+    messages: u64,
+    /// What it has published and is not done with, in order.
+    unfinished: VecDeque<Outgoing>,
+    /// The messages of QoS 2 that it has got, and that are not released.
+    unreleased: BTreeSet<NonZeroU16>,
+    /// The filter of the SUBSCRIBE or UNSUBSCRIBE under way, and the store's revision when that was sent.
+    changing: Option<(&'static str, Revision)>,
+}
+
+struct Outgoing {
+    publish: Publish,
+    /// It has had its PUBREC.
+    is_received: bool,
+}
+
+impl Device {
+    pub(super) fn new(number: usize, traits: Traits) -> Self {
+        Self {
+            number,
+            traits,
+            socket: None,
+            is_accepted: false,
+            heard_ms: 0,
+            pinged_ms: 0,
+            output: Vec::new(),
+            is_clean: false,
+            owes_status: false,
+            messages: 0,
+            unfinished: VecDeque::new(),
+            unreleased: BTreeSet::new(),
+            changing: None,
+        }
+    }
+
+    /// The first packet on a new socket.
+    pub(super) fn connect(&mut self, socket: u64, rng: &mut SeededRng) -> Connect {
+        (self.socket, self.changing) = (Some(socket), None);
+        let (is_clean, expiry_s) = match self.traits.kind {
+            Kind::Stored => (false, NEVER),
+            Kind::Passing => (true, 0),
+            Kind::Fickle => (rng.percent(30), rng.one_of(&[0, 1, 3])),
+        };
+        self.is_clean |= is_clean;
+        let will = |qos| LastWill {
+            qos,
+            retain: true,
+            topic: self.status_topic().into(),
+            message: will_name(socket).into(),
+            will_delay_interval_sec: Some(self.traits.will_delay_s),
+            correlation_data: None,
+            message_expiry_interval: None,
+            content_type: None,
+            user_properties: Vec::new(),
+            is_utf8_payload: None,
+            response_topic: None,
+        };
+        Connect {
+            client_id: format!("d{}", self.number).into(),
+            clean_start: self.is_clean,
+            keep_alive: KEEP_ALIVE_S,
+            session_expiry_interval_secs: expiry_s,
+            receive_max: NonZeroU16::new(self.traits.receive_max),
+            last_will: self.traits.status_qos.map(will),
+            ..Connect::default()
+        }
+    }
+
+    fn status_topic(&self) -> String {
+        format!("status/d{}", self.number)
+    }
+
+    /// What it has not finished, if anything.
+    pub(super) fn open_work(&self) -> Option<String> {
+        let (unfinished, unreleased) = (self.unfinished.len(), &self.unreleased);
+        let awaits_release = self.traits.kind != Kind::Fickle && !unreleased.is_empty();
+        let is_open = !self.is_accepted || unfinished > 0 || self.changing.is_some();
+        (is_open || awaits_release).then(|| {
+            format!(
+                "d{} (connected: {}) waits for {unfinished} messages, the release of {unreleased:?} and {:?}",
+                self.number, self.is_accepted, self.changing
+            )
+        })
+    }
+
+    /// Publishes a few messages, or changes a subscription.
+    pub(super) fn act(
+        &mut self,
+        rng: &mut SeededRng,
+        padding_bytes: usize,
+        revision: Revision,
+        checks: &mut Checks,
+    ) {
+        let subscriptions = &mut checks.history.devices[self.number].subscriptions;
+        if self.changing.is_none() && (subscriptions.is_empty() || rng.percent(8)) {
+            let (filter, packet_id) = (rng.one_of(&FILTERS), NonZeroU16::MAX);
+            self.changing = Some((filter, revision));
+            let packet = if rng.percent(30) && subscriptions.remove(filter).is_some() {
+                let topic_filters = vec![filter.into()];
+                Unsubscribe { packet_id, user_properties: Vec::new(), topic_filters }.into()
+            } else {
+                let options = SubscriptionOptions { qos: self.traits.qos, ..Default::default() };
+                let topic_filters = vec![(filter.into(), options)];
+                Subscribe { packet_id, id: None, user_properties: Vec::new(), topic_filters }.into()
+            };
+            self.output.push(packet);
+        }
+        for _ in 0..rng.one_of(&[0, 0, 1, 1, 4]) {
+            let retain = rng.percent(40);
+            let any_qos = rng.one_of(&[QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce]);
+            let (topic, qos) =
+                if retain { rng.one_of(&RETAINED) } else { (rng.one_of(&TOPICS), any_qos) };
+            let payload = match retain && rng.percent(15) {
+                true => Bytes::new(),
+                false => self.payload(padding_bytes, checks),
+            };
+            self.publish(topic.to_owned(), payload, qos, retain);
+        }
+    }
+
+    fn payload(&mut self, padding_bytes: usize, checks: &mut Checks) -> Bytes {
+        self.messages += 1;
+        let name = format!("m{}.{}", self.number, self.messages);
+        checks.history.authors.insert(name.clone(), self.number);
+        (name + &" ".repeat(padding_bytes)).into()
+    }
+
+    fn free_id(&self) -> Option<NonZeroU16> {
+        let is_free = |id: &_| self.unfinished.iter().all(|it| it.publish.packet_id != Some(*id));
+        (1..=IDS).filter_map(NonZeroU16::new).find(is_free)
+    }
+
+    /// Drops the message if no id is free.
+    fn publish(&mut self, topic: String, payload: Bytes, qos: QoS, retain: bool) {
+        let Some(id) = self.free_id() else { return };
+        let packet_id = (qos != QoS::AtMostOnce).then_some(id);
+        let topic = topic.into();
+        let publish =
+            Publish { dup: false, retain, qos, topic, packet_id, payload, properties: None };
+        self.output.push(publish.clone().into());
+        if packet_id.is_some() {
+            self.unfinished.push_back(Outgoing { publish, is_received: false });
+        }
+    }
+
+    /// Takes a packet from its gateway.
+    pub(super) fn take(&mut self, packet: Packet, checks: &mut Checks) {
+        match packet {
+            Packet::ConnectAck(ack) if ack.reason_code as u8 == 0 => self.accepted(&ack, checks),
+            Packet::Publish(publish) => self.take_message(&publish, checks),
+            Packet::PublishRelease(PublishAck2 { packet_id, .. }) => {
+                self.unreleased.remove(&packet_id);
+                let complete = PublishAck2 { packet_id, ..PublishAck2::default() };
+                self.output.push(Packet::PublishComplete(complete));
+            }
+            Packet::PublishAck(ack) | Packet::PublishReceived(ack) => self.take_ack(&ack, checks),
+            Packet::PublishComplete(ack) => {
+                self.unfinished.retain(|it| it.publish.packet_id != Some(ack.packet_id));
+            }
+            Packet::UnsubscribeAck(_) => self.changing = None,
+            _ => {}
+        }
+        let status_qos = self.traits.status_qos.filter(|_| self.owes_status && self.is_accepted);
+        if let Some(qos) = status_qos.filter(|_| self.free_id().is_some()) {
+            self.owes_status = false;
+            let payload = self.payload(0, checks);
+            self.publish(self.status_topic(), payload, qos, true);
+        }
+    }
+
+    /// Takes a SUBACK, while the store is at `revision`.
+    pub(super) fn subscribed(&mut self, is_granted: bool, revision: Revision, checks: &mut Checks) {
+        let (filter, sent_at) = self.changing.take().expect("a SUBACK answers a SUBSCRIBE");
+        let socket = self.socket.expect("the packet came through it");
+        let seen = &mut checks.history.devices[self.number];
+        // If its rights have changed meanwhile, it may have missed the retained messages.
+        if is_granted && seen.user_changed <= sent_at {
+            seen.subscriptions.entry(filter).or_insert(Subscribed { at: revision, socket });
+        }
+    }
+
+    fn accepted(&mut self, ack: &ConnectAck, checks: &mut Checks) {
+        let seen = &mut checks.history.devices[self.number];
+        seen.socket = self.socket;
+        let had_session = !seen.subscriptions.is_empty();
+        if self.traits.kind != Kind::Stored {
+            seen.subscriptions.clear();
+        } else if had_session && !ack.session_present {
+            checks.judge("delivery", Err(format!("the session of d{} is gone", self.number)));
+        }
+        if !ack.session_present {
+            self.unfinished.clear();
+            self.unreleased.clear();
+        }
+        // A late CONNECT may have replaced the session. Then QoS 2 promises nothing, so it does not send those again.
+        if self.traits.kind == Kind::Fickle {
+            self.unfinished.retain(|it| it.publish.qos != QoS::ExactlyOnce || it.is_received);
+        }
+        (self.is_accepted, self.is_clean, self.owes_status) = (true, false, true);
+        for Outgoing { publish, is_received } in &self.unfinished {
+            self.output.push(match publish.packet_id.filter(|_| *is_received) {
+                Some(id) => release(id),
+                None => Publish { dup: true, ..publish.clone() }.into(),
+            });
+        }
+    }
+
+    fn take_message(&mut self, publish: &Publish, checks: &mut Checks) {
+        let Some(packet_id) = publish.packet_id else {
+            return checks.delivered(self.number, publish);
+        };
+        let ack = PublishAck { packet_id, ..PublishAck::default() };
+        if publish.qos == QoS::AtLeastOnce {
+            checks.delivered(self.number, publish);
+            return self.output.push(Packet::PublishAck(ack));
+        }
+        if self.unreleased.insert(packet_id) {
+            checks.delivered(self.number, publish);
+        }
+        self.output.push(Packet::PublishReceived(ack));
+    }
+
+    fn take_ack(&mut self, ack: &PublishAck, checks: &mut Checks) {
+        let at = self.unfinished.iter().position(|it| it.publish.packet_id == Some(ack.packet_id));
+        let at = at.expect("an acknowledgement has its message");
+        let outgoing = &mut self.unfinished[at];
+        let is_refused = ack.reason_code as u8 >= 0x80;
+        let is_qos_2 = outgoing.publish.qos == QoS::ExactlyOnce;
+        // A fickle device forgets ids that the broker may still have.
+        let may_seem_repeated = is_qos_2 && self.traits.kind == Kind::Fickle;
+        if !is_refused && !may_seem_repeated {
+            checks.acknowledged(self.number, &name_of(&outgoing.publish.payload));
+        }
+        // Version 3 does not hear of a refusal, and releases the id.
+        let hears_refusal = is_refused && self.traits.version == Version::V5;
+        if is_qos_2 && !hears_refusal {
+            outgoing.is_received = true;
+            self.output.push(release(ack.packet_id));
+        } else {
+            self.unfinished.remove(at);
+        }
+    }
+}
+
+fn release(packet_id: NonZeroU16) -> Packet {
+    Packet::PublishRelease(PublishAck2 { packet_id, ..PublishAck2::default() })
+}

@@ -1,0 +1,251 @@
+//! The event queue, and the course of a run: a busy time with faults, a time to settle, and a time in which nothing may be
+//! written.
+//!
+//! * `gateways`: the shell of a broker, with its calls and its feed.
+//! * `sockets`: connections, and the devices at their other end.
+//! * `faults`: what goes wrong.
+
+mod gateways;
+mod sockets;
+mod faults;
+
+use std::collections::BTreeMap;
+
+use quorate_mqtt::core::{Caller, Input, Request};
+use quorate_protocol::command::{Command, WatchPosition};
+use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::Timestamp;
+
+use self::gateways::Gateway;
+use self::sockets::Socket;
+use super::check::Checks;
+use super::cluster::Cluster;
+use super::device::Device;
+use super::plan::Plan;
+use crate::figures::Figures;
+use crate::rng::RngExt;
+use crate::trace::Trace;
+use crate::world::Outcome;
+
+const GATEWAYS: usize = 3;
+
+/// The time of day at which a run begins.
+const BEGIN_MS: u64 = 1_000_000;
+
+/// Long enough for late calls, silent sockets, will delays and expiry, one after the other.
+const SETTLE_MS: u64 = 60_000;
+
+/// Longer than any timer of a broker.
+const REST_MS: u64 = 12_000;
+
+/// A run that takes more is caught in a loop.
+const STEPS_MAX: u64 = 1_000_000;
+
+/// One broker of a gateway. Its lease is its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Run {
+    gateway: usize,
+    lease: LeaseId,
+}
+
+#[derive(Debug)]
+enum Event {
+    /// A gateway takes a lease, and loads its mirror.
+    Start(usize),
+    Stop(Run),
+    Advance(Run),
+    Input(Run, Input),
+    /// The gateway's node answers its watch.
+    Poll(Run),
+    /// A call reaches the store. Without a caller, nobody hears the answer.
+    Call(Run, Option<Caller>, Request),
+    /// The next packet of a socket arrives.
+    AtGateway(u64),
+    AtDevice(u64),
+    Tick(usize),
+    Fault,
+    Revoke(LeaseId),
+    /// The faults end.
+    Heal,
+}
+
+struct World {
+    plan: Plan,
+    rng: SeededRng,
+    now_ms: u64,
+    /// By time, and then in the order in which they were planned.
+    events: BTreeMap<(u64, u64), Event>,
+    /// Numbers events, leases and sockets.
+    serial: u64,
+    cluster: Cluster,
+    /// The checkers have seen the changes up to here.
+    checked: Revision,
+    gateways: [Gateway; GATEWAYS],
+    devices: Vec<Device>,
+    sockets: BTreeMap<u64, Socket>,
+    checks: Checks,
+    figures: Figures,
+    trace: Trace,
+}
+
+/// Runs one seed.
+pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
+    let mut world = World::new(seed, is_traced);
+    world.run_until(world.plan.busy_ms + SETTLE_MS);
+    let settled = world.cluster.store.revision();
+    world.run_until(world.plan.busy_ms + SETTLE_MS + REST_MS);
+    world.finish(settled);
+    Outcome { figures: world.figures, violation: world.checks.violation, trace: world.trace.take() }
+}
+
+impl World {
+    fn new(seed: u64, is_traced: bool) -> Self {
+        let mut rng = SeededRng::new(seed);
+        let plan = Plan::new(&mut rng);
+        let mut trace = Trace::new(is_traced);
+        trace.log(|| format!("{plan:?}"));
+        let cluster = Cluster::new(plan.devices.len());
+        let devices = plan.devices.iter().enumerate().map(|(at, it)| Device::new(at, *it));
+        let mut world = Self {
+            rng,
+            now_ms: 0,
+            events: BTreeMap::new(),
+            serial: 0,
+            checked: cluster.store.revision(),
+            cluster,
+            gateways: Default::default(),
+            devices: devices.collect(),
+            sockets: BTreeMap::new(),
+            checks: Checks::new(&plan),
+            figures: Figures { seeds: 1, ..Figures::default() },
+            trace,
+            plan,
+        };
+        for gateway in 0..GATEWAYS {
+            world.within(50, Event::Start(gateway));
+        }
+        for device in 0..world.devices.len() {
+            world.within(200, Event::Tick(device));
+        }
+        world.within(world.plan.fault_pause_ms, Event::Fault);
+        world.after(world.plan.busy_ms, Event::Heal);
+        world
+    }
+
+    fn run_until(&mut self, end_ms: u64) {
+        while self.checks.violation.is_none()
+            && let Some(first) = self.events.first_entry().filter(|it| it.key().0 <= end_ms)
+        {
+            let ((at_ms, _), event) = first.remove_entry();
+            self.now_ms = at_ms;
+            self.cluster.time = Timestamp(BEGIN_MS + at_ms);
+            self.figures.steps += 1;
+            assert!(self.figures.steps < STEPS_MAX, "the run does not come to rest");
+            self.step(event);
+        }
+    }
+
+    fn step(&mut self, event: Event) {
+        let gateway = match &event {
+            Event::Stop(run) | Event::Advance(run) | Event::Input(run, _) | Event::Poll(run) => {
+                Some(run.gateway)
+            }
+            Event::AtGateway(socket) => Some(self.sockets[socket].run.gateway),
+            _ => None,
+        };
+        let paused_until = gateway.map_or(0, |at| self.gateways[at].paused_until_ms);
+        if paused_until > self.now_ms {
+            return self.after(paused_until - self.now_ms, event);
+        }
+        match event {
+            Event::Start(gateway) => self.start(gateway),
+            Event::Stop(run) => self.stop(run),
+            Event::Advance(run) => self.advance(run),
+            Event::Input(run, input) => self.give(run, input),
+            Event::Poll(run) => self.poll(run),
+            Event::Call(run, caller, request) => self.answer(run, caller, request),
+            Event::AtGateway(socket) => self.arrive_at_gateway(socket),
+            Event::AtDevice(socket) => self.arrive_at_device(socket),
+            Event::Tick(device) => self.tick(device),
+            Event::Fault => self.fault(),
+            Event::Revoke(lease) => self.command(Command::Revoke { lease, granted_at: None }),
+            Event::Heal => self.heal(),
+        }
+    }
+
+    fn finish(&mut self, settled: Revision) {
+        self.figures.entries = self.cluster.store.applied().index.0;
+        if self.checks.violation.is_some() {
+            return;
+        }
+        let alive = self.devices.iter().filter(|device| !device.traits.dies);
+        let open_work = alive.filter_map(Device::open_work).next();
+        self.checks.judge("rest", open_work.map_or(Ok(()), Err));
+        if self.checks.at_rest(&self.cluster) {
+            self.figures.count("run with a reported loss");
+        }
+        let gauges = || self.gateways.iter().filter_map(Gateway::gauges);
+        let connections: usize = gauges().map(|it| it.connections).sum();
+        let verdict = if self.cluster.store.revision() != settled {
+            Err("the brokers go on writing".to_owned())
+        } else if connections != self.devices.iter().filter(|it| it.is_accepted).count() {
+            Err(format!("the brokers still have {connections} connections"))
+        } else if gauges().any(|it| it.unrouted + it.queued_bytes + it.log_bytes > 0) {
+            Err(format!("a broker still holds messages: {:?}", gauges().collect::<Vec<_>>()))
+        } else {
+            Ok(())
+        };
+        self.checks.judge("rest", verdict);
+    }
+
+    /// Applies a command that does not come from a broker.
+    fn command(&mut self, command: Command) {
+        self.log(|| format!("store: {command:?}"));
+        let by_lease = matches!(command, Command::Revoke { .. });
+        self.cluster.command(command);
+        self.note_changes(by_lease);
+    }
+
+    /// Shows the checkers what the store has just done, and wakes the feeds.
+    fn note_changes(&mut self, by_lease: bool) {
+        let after = WatchPosition { revision: self.checked, changes: 0 };
+        let (changes, up_to) = self.cluster.feed(after, usize::MAX).expect("it is just written");
+        self.checked = up_to.revision;
+        for change in changes {
+            self.log(|| format!("store: {}", gateways::describe(&change)));
+            self.checks.committed(&change, by_lease);
+        }
+        self.wake_feeds();
+    }
+
+    fn is_busy(&self) -> bool {
+        self.now_ms < self.plan.busy_ms
+    }
+
+    fn next_serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    fn after(&mut self, delay_ms: u64, event: Event) {
+        let serial = self.next_serial();
+        self.events.insert((self.now_ms + delay_ms, serial), event);
+    }
+
+    fn within(&mut self, delay_ms_max: u64, event: Event) {
+        let delay_ms = self.rng.between(0, delay_ms_max);
+        self.after(delay_ms, event);
+    }
+
+    /// Plans the arrival of something that travels.
+    fn travel(&mut self, event: Event) {
+        let is_slow = self.is_busy() && self.rng.permille(self.plan.slow_permille);
+        self.within(if is_slow { 1_500 } else { self.plan.delay_ms }, event);
+    }
+
+    fn log(&mut self, line: impl FnOnce() -> String) {
+        let now_ms = self.now_ms;
+        self.trace.log(|| format!("{now_ms:>6} {}", line()));
+    }
+}

@@ -1,0 +1,107 @@
+//! Sends the same random packets to Mosquitto and to a cluster, and compares what each client gets.
+//!
+//! `QUORATE_SEED` is the first seed, and `QUORATE_SEEDS` how many there are. `docs/devices.md` lists what differs on purpose.
+
+mod script;
+mod peer;
+mod side;
+
+use std::net::TcpStream;
+use std::process::{Child, Command, Stdio};
+
+use self::script::Script;
+use self::side::Side;
+use crate::brokers::Brokers;
+use crate::common::{free_pair, wait_until};
+use crate::stored::Stored;
+
+const STEPS: usize = 100;
+
+struct Mosquitto {
+    address: String,
+    child: Child,
+    _dir: tempfile::TempDir,
+}
+
+impl Mosquitto {
+    /// `None` if it is not installed.
+    fn start(more_settings: &str) -> Option<Self> {
+        let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+        let path = dir.path().join("mosquitto.conf");
+        // Without duplicates, it would send version 3.1.1 the QoS of the first subscription that matches, not the greatest.
+        let settings = format!(
+            "listener {port} 127.0.0.1\nallow_anonymous true\nset_tcp_nodelay true\nmax_queued_messages 0\n\
+             max_inflight_messages 0\nallow_duplicate_messages true\n{more_settings}\n"
+        );
+        std::fs::write(&path, settings).unwrap();
+        let mut command = Command::new("mosquitto");
+        let Ok(child) = command.arg("-c").arg(path).stderr(Stdio::null()).spawn() else {
+            crate::skip::skip("there is no mosquitto in the path (apt-get install mosquitto)");
+            return None;
+        };
+        let mosquitto = Self { address: format!("127.0.0.1:{port}"), child, _dir: dir };
+        wait_until("Mosquitto listens", || TcpStream::connect(&mosquitto.address).is_ok());
+        Some(mosquitto)
+    }
+}
+
+impl Drop for Mosquitto {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Returns how many packets were the same, or the first difference. The test's output has the steps before it.
+async fn compare(brokers: &Brokers, mosquitto: &Mosquitto, seed: u64) -> Result<usize, String> {
+    let stored = Stored::of(&brokers.fleet).await;
+    let mut ours = Side::new(brokers.addresses.clone(), Some(&stored)).await;
+    let mut theirs = Side::new(vec![mosquitto.address.clone()], None).await;
+    let mut script = Script::new(seed);
+    let mut packets = 0;
+    for number in 0..STEPS {
+        let (client, step) = script.next();
+        eprintln!(
+            "seed {seed}, step {number}, client {client}: {}",
+            format!("{step:?}").replace("..", "")
+        );
+        let expected = theirs.take(client, &step).await;
+        let got = ours.take(client, &step).await;
+        if got != expected {
+            return Err(format!(
+                "QUORATE_SEED={seed} QUORATE_SEEDS=1 differs in step {number}\nMosquitto:\n{}\nQuorate:\n{}",
+                expected.join("\n"),
+                got.join("\n")
+            ));
+        }
+        packets += got.len();
+    }
+    ours.finish().await;
+    // It fails if no retained message is left.
+    brokers.fleet.run(&["delete", "--prefix", "mqtt/"]);
+    Ok(packets)
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn clients_get_the_same_as_from_mosquitto() {
+    let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
+    let (first, count): (u64, u64) = (number("QUORATE_SEED", 0), number("QUORATE_SEEDS", 3));
+    let brokers = Brokers::start(3);
+    for seed in first..first + count {
+        let Some(mosquitto) = Mosquitto::start("") else { return };
+        match compare(&brokers, &mosquitto, seed).await {
+            Ok(packets) => eprintln!("seed {seed}: {packets} packets are the same"),
+            Err(difference) => panic!("{difference}"),
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn a_broker_that_behaves_differently_is_noticed() {
+    // This one keeps messages of QoS 0 for sessions that are offline.
+    let Some(mosquitto) = Mosquitto::start("queue_qos0_messages true") else { return };
+    let difference = compare(&Brokers::start(1), &mosquitto, 0).await.unwrap_err();
+    assert!(difference.contains("differs in step"), "{difference}");
+}

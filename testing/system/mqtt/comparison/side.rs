@@ -1,0 +1,278 @@
+//! Takes the steps at one broker, and says what each client got.
+
+use std::num::NonZeroU32;
+
+use quorate_mqtt::core::Version;
+use quorate_mqtt::core::records::SessionId;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::{self, Packet};
+
+use super::peer::{MARKER, Peer};
+use super::script::{CLIENTS, Step, Withhold};
+use crate::client::{Client, ack, ack2, clean, message, persistent, subscribe};
+use crate::stored::Stored;
+
+const WITHHOLDER: &str = "withholder";
+const WITHHELD: &str = "$withheld";
+
+pub(super) struct Side<'a> {
+    addresses: Vec<String>,
+    /// `None` for Mosquitto. It has one thread, so what it has read has had its effects.
+    stored: Option<&'a Stored>,
+    marker: Client,
+    markers: u64,
+    peers: [Option<Peer>; CLIENTS],
+    /// Which clients have subscribed with QoS 0 since their session began.
+    has_qos_0: [bool; CLIENTS],
+}
+
+impl<'a> Side<'a> {
+    pub(super) async fn new(addresses: Vec<String>, stored: Option<&'a Stored>) -> Self {
+        let mut marker = Client::connect(&addresses[0], Version::V3, clean("marker")).await;
+        // Until somebody subscribes below `$x`, Mosquitto says that any UNSUBSCRIBE there has removed something.
+        marker.subscribe("$x/unused", QoS::AtMostOnce).await;
+        Self {
+            addresses,
+            stored,
+            marker,
+            markers: 0,
+            peers: Default::default(),
+            has_qos_0: [false; CLIENTS],
+        }
+    }
+
+    /// Takes a step, and waits for all that follows from it. Returns a line for each packet that a client got.
+    pub(super) async fn take(&mut self, client: usize, step: &Step) -> Vec<String> {
+        let mut lines = self.act(client, step.clone()).await;
+        self.settle().await;
+        for (at, peer) in self.peers.iter_mut().enumerate() {
+            let Some(peer) = peer else { continue };
+            let mut messages = std::mem::take(&mut peer.messages);
+            if matches!(step, Step::Subscribe(_)) {
+                // Retained messages have no order.
+                messages.sort_by_key(describe);
+            } else {
+                messages = merge(messages, self.stored.is_none());
+                // Only messages of one QoS have an order. We keep that of QoS 1 and 2, too.
+                messages.sort_by_key(|message| message.qos != QoS::AtMostOnce);
+            }
+            if at == client && matches!(step, Step::Connect { .. }) && self.has_qos_0[at] {
+                // Mosquitto has not kept the copies for subscriptions with QoS 0. Our one copy stands for those, too.
+                for message in &mut messages {
+                    message.retain = false;
+                    message.properties.get_or_insert_default().subscription_ids.clear();
+                }
+            }
+            let got = peer.answers.drain(..).chain(messages.iter().map(describe));
+            lines.extend(got.map(|line| format!("client {at}: {line}")));
+        }
+        lines
+    }
+
+    /// Returns what connections got that have ended.
+    async fn act(&mut self, client: usize, step: Step) -> Vec<String> {
+        let id = format!("client-{client}");
+        if let Step::Connect { gateway, version, connect } = step {
+            let old = self.peers[client].take();
+            if old.is_some() && !connect.clean_start {
+                self.wait_for_progress(&id).await;
+            }
+            self.has_qos_0[client] &= !connect.clean_start;
+            self.peers[client] = Some(self.connect(gateway, version, *connect).await);
+            return match old {
+                Some(old) => old.wait_for_end().await,
+                None => Vec::new(),
+            };
+        }
+        let peer = self.peers[client].as_mut().unwrap();
+        let ends = matches!(step, Step::Disconnect(_) | Step::HangUp | Step::Violate(_));
+        match step {
+            Step::Connect { .. } => unreachable!("it has returned"),
+            Step::Disconnect(disconnect) => peer.send(Packet::Disconnect(disconnect)).await,
+            Step::HangUp => peer.hang_up(),
+            Step::Violate(bytes) => peer.client.send_bytes(&bytes).await.unwrap(),
+            Step::Publish { messages, repeats } => publish(peer, messages, repeats).await,
+            Step::Subscribe(subscribe) => {
+                let mut options = subscribe.topic_filters.iter().map(|(_, options)| options);
+                self.has_qos_0[client] |= options.any(|options| options.qos == QoS::AtMostOnce);
+                peer.send(Packet::Subscribe(subscribe)).await;
+                peer.note_answer().await;
+            }
+            Step::Unsubscribe(unsubscribe) => {
+                peer.send(Packet::Unsubscribe(unsubscribe)).await;
+                peer.note_answer().await;
+            }
+            Step::Withhold(plan) => return self.withhold(plan).await,
+        }
+        match self.peers[client].take_if(|_| ends) {
+            Some(peer) => self.wait_for_end(peer, &id).await,
+            None => Vec::new(),
+        }
+    }
+
+    fn address(&self, gateway: usize) -> &str {
+        &self.addresses[gateway % self.addresses.len()]
+    }
+
+    async fn connect(&self, gateway: usize, version: Version, connect: v5::Connect) -> Peer {
+        let mut peer = Peer::connect(self.address(gateway), version, connect).await;
+        peer.send(Packet::Subscribe(subscribe(MARKER, QoS::AtLeastOnce))).await;
+        peer.note_answer().await;
+        peer
+    }
+
+    async fn wait_for_end(&self, peer: Peer, client_id: &str) -> Vec<String> {
+        let lines = peer.wait_for_end().await;
+        if let Some(stored) = self.stored {
+            stored.wait_until_offline(client_id).await;
+        }
+        lines
+    }
+
+    /// We store acknowledgements with a delay. A takeover at another gateway before that would bring duplicates.
+    async fn wait_for_progress(&self, client_id: &str) {
+        let Some(stored) = self.stored else { return };
+        let id = SessionId::new(None, client_id);
+        stored
+            .wait_until("the progress is stored", |it| it.waiting_for(&id).next().is_none())
+            .await;
+    }
+
+    /// Waits until every client has all that was published so far. QoS 0 may take another way, so it has its own marker.
+    async fn settle(&mut self) {
+        self.markers += 1;
+        let number = self.markers.to_string();
+        let first = message(MARKER, &number, QoS::AtMostOnce);
+        self.marker.send(Packet::Publish(Box::new(first))).await.unwrap();
+        self.marker.publish(MARKER, &number, false).await;
+        for peer in self.peers.iter_mut().flatten() {
+            peer.reach(self.markers).await;
+        }
+    }
+
+    async fn withhold(&mut self, plan: Withhold) -> Vec<String> {
+        let Withhold { gateways, version, qos, receive_max, published, acknowledged } = plan;
+        let connect = v5::Connect { receive_max, ..persistent(WITHHOLDER) };
+        let mut peer = Peer::connect(self.address(gateways[0]), version, connect).await;
+        peer.client.subscribe(WITHHELD, qos).await;
+        for number in 0..published {
+            let message = message(WITHHELD, number.to_string(), qos);
+            self.marker.ask(Packet::Publish(Box::new(message))).await;
+            if qos == QoS::ExactlyOnce {
+                self.marker.ask(Packet::PublishRelease(ack2(std::num::NonZeroU16::MIN))).await;
+            }
+        }
+        self.settle().await;
+
+        let mut first = Vec::new();
+        for _ in 0..receive_max.map_or(published, |max| published.min(max.get().into())) {
+            let Some(Packet::Publish(message)) = peer.client.next().await else {
+                panic!("a message is missing")
+            };
+            first.push(*message);
+        }
+        let mut lines: Vec<_> = first.iter().map(describe).collect();
+        lines.push(format!("beyond the window: {:?}", peer.client.ask(Packet::PingRequest).await));
+        // With QoS 2, only the first half of the exchange.
+        let mut open = Vec::new();
+        for id in first[..acknowledged].iter().filter_map(|message| message.packet_id) {
+            if qos == QoS::ExactlyOnce {
+                let release = peer.client.ask(Packet::PublishReceived(ack(id))).await;
+                assert_eq!(release, Some(Packet::PublishRelease(ack2(id))));
+                open.push(id);
+            } else {
+                peer.send(Packet::PublishAck(ack(id))).await;
+            }
+        }
+        peer.hang_up();
+        // The acknowledgement may have made room for one more.
+        self.wait_for_end(peer, WITHHOLDER).await;
+
+        let mut peer =
+            Peer::connect(self.address(gateways[1]), version, persistent(WITHHOLDER)).await;
+        peer.open.extend(open);
+        peer.send(Packet::Subscribe(subscribe(MARKER, QoS::AtLeastOnce))).await;
+        peer.note_answer().await;
+        self.settle().await;
+        peer.reach(self.markers).await;
+        for message in &peer.messages {
+            let before = first.iter().find(|it| it.payload == message.payload);
+            let again = before.map(|before| (message.dup, message.packet_id == before.packet_id));
+            lines.push(format!("{}, DUP and the same id: {again:?}", describe(message)));
+        }
+        peer.hang_up();
+        lines.extend(self.wait_for_end(peer, WITHHOLDER).await);
+        self.remove_session(WITHHOLDER).await;
+        lines
+    }
+
+    async fn remove_session(&self, client_id: &str) {
+        Client::connect(self.address(0), Version::V3, clean(client_id)).await.disconnect().await;
+    }
+
+    /// Removes all sessions.
+    pub(super) async fn finish(self) {
+        for client in 0..CLIENTS {
+            self.remove_session(&format!("client-{client}")).await;
+        }
+    }
+}
+
+/// Returns when the broker has taken all messages.
+async fn publish(peer: &mut Peer, mut messages: Vec<Publish>, repeats: bool) {
+    let ids: Vec<_> = messages.iter().filter_map(|message| message.packet_id).collect();
+    let qos = messages[0].qos;
+    if repeats {
+        messages.push(Publish { dup: true, ..messages[messages.len() - 1].clone() });
+    }
+    if qos == QoS::AtMostOnce {
+        messages.push(message("$nobody", "", QoS::AtLeastOnce));
+    }
+    let answers = messages.iter().filter(|message| message.packet_id.is_some()).count();
+    for message in messages {
+        peer.send(Packet::Publish(Box::new(message))).await;
+    }
+    for _ in 0..answers {
+        peer.note_answer().await;
+    }
+    for id in ids.into_iter().filter(|_| qos == QoS::ExactlyOnce) {
+        peer.send(Packet::PublishRelease(ack2(id))).await;
+        peer.note_answer().await;
+    }
+}
+
+/// Mosquitto sends a copy for each subscription that matches. This makes one of them, as we send it. Empty messages cannot
+/// be told from copies, so those of a topic become one on both sides.
+fn merge(messages: Vec<Publish>, has_copies: bool) -> Vec<Publish> {
+    let mut merged: Vec<Publish> = Vec::new();
+    for message in messages {
+        let is_same =
+            |it: &&mut Publish| it.topic == message.topic && it.payload == message.payload;
+        let may_be_copy = has_copies || message.payload.is_empty();
+        let Some(first) = merged.iter_mut().find(is_same).filter(|_| may_be_copy) else {
+            merged.push(message);
+            continue;
+        };
+        first.qos = first.qos.max(message.qos);
+        first.retain |= message.retain;
+        let ids = message.properties.unwrap_or_default().subscription_ids;
+        first.properties.get_or_insert_default().subscription_ids.extend(ids);
+    }
+    merged
+}
+
+/// All of a message but its id and DUP.
+fn describe(message: &Publish) -> String {
+    let Publish { retain, qos, topic, payload, .. } = message;
+    let mut properties = message.properties.clone().unwrap_or_default();
+    properties.subscription_ids.sort_unstable();
+    properties.subscription_ids.dedup();
+    // It counts down.
+    let round = |seconds: NonZeroU32| NonZeroU32::new(seconds.get().next_multiple_of(1_000));
+    properties.message_expiry_interval = properties.message_expiry_interval.and_then(round);
+    let (text, length) = (String::from_utf8_lossy(payload), payload.len());
+    format!(
+        "{topic} {:?} ({length} bytes) {qos:?} retain: {retain} {properties:?}",
+        text.trim_end_matches('.')
+    )
+}

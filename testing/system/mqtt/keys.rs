@@ -1,0 +1,75 @@
+//! Topics are keys: the commands for keys read and publish messages.
+
+use quorate_mqtt::core::Version;
+use rmqtt_codec::types::QoS;
+
+use crate::brokers::Brokers;
+use crate::client::{Client, clean, persistent};
+use crate::common::{TIMEOUT, stderr};
+
+#[tokio::test]
+async fn read_shows_the_retained_message() {
+    let brokers = Brokers::start(1);
+    let read = ["read", "mqtt/lamp/state"];
+    let mut lamp = Client::connect(&brokers.addresses[0], Version::V3, clean("lamp")).await;
+    lamp.publish("lamp/state", "on", true).await;
+    lamp.publish("lamp/state", "not retained", false).await;
+    assert_eq!(brokers.fleet.run_ok(&read).trim(), "on");
+    // The broker's own keys show nowhere, not even among those of its lease.
+    let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
+    let lease = client.leases(None, TIMEOUT).await.unwrap()[0].lease;
+    assert_eq!(client.leases(Some(lease), TIMEOUT).await.unwrap()[0].keys, []);
+    lamp.publish("lamp/state", "", true).await;
+    assert_eq!(brokers.fleet.run(&read).status.code(), Some(1));
+}
+
+#[tokio::test]
+async fn write_publishes_a_retained_message_and_delete_an_empty_one() {
+    let Brokers { fleet, addresses } = &Brokers::start(1);
+    fleet.run_ok(&["write", "mqtt/lamp/set", "first"]);
+    for connect in [clean("clean"), persistent("stored")] {
+        let mut lamp = Client::connect(&addresses[0], Version::V5, connect).await;
+        lamp.subscribe("#", QoS::ExactlyOnce).await;
+        let retained = lamp.message().await;
+        assert_eq!(
+            (&retained.payload[..], retained.retain, retained.qos),
+            (&b"first"[..], true, QoS::AtLeastOnce)
+        );
+        // These keys are not topics.
+        for key in ["other/lamp/set", "mqtt/lamp/#", "mqtt/"] {
+            fleet.run_ok(&["write", key, "never"]);
+        }
+        fleet.run_ok(&["delete", "mqtt/lamp/set"]);
+        fleet.run_ok(&["write", "mqtt/lamp/set", "first"]);
+        for payload in ["", "first"] {
+            let message = lamp.message().await;
+            assert_eq!((&*message.topic, &message.payload[..]), ("lamp/set", payload.as_bytes()));
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn the_prefix_is_fixed_by_the_first_device() {
+    let mut brokers = Brokers::start(1);
+    brokers.fleet.run_ok(&["settings", "set", "mqtt_prefix", "home/"]);
+    // The setting takes a moment to reach a running node.
+    brokers.fleet.kill(0);
+    brokers.restart(0, &[]);
+    brokers.fleet.wait_whole(1);
+    let mut lamp = Client::connect(&brokers.addresses[0], Version::V5, clean("lamp")).await;
+    lamp.publish("lamp", "on", true).await;
+    assert_eq!(brokers.fleet.run_ok(&["read", "home/lamp"]).trim(), "on");
+    let refused = brokers.fleet.run(&["settings", "set", "mqtt_prefix", "other/"]);
+    assert!(stderr(&refused).contains("'home/' for good"));
+
+    // As after a rebuild, which resets the settings.
+    let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
+    client.set_setting("mqtt_prefix", "mqtt/", TIMEOUT).await.unwrap();
+    brokers.fleet.kill(0);
+    brokers.restart(0, &[]);
+    brokers.fleet.wait_whole(1);
+    let mut lamp = Client::connect(&brokers.addresses[0], Version::V5, clean("lamp")).await;
+    lamp.publish("lamp", "off", true).await;
+    assert_eq!(brokers.fleet.run_ok(&["read", "home/lamp"]).trim(), "off");
+}

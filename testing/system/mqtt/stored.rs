@@ -1,0 +1,45 @@
+//! What the broker has in the store. Tests wait for it where MQTT has no acknowledgement.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::ReadOptions;
+use quorate_client::command::Get;
+use quorate_mqtt::core::{Mirror, records};
+
+use crate::common::TIMEOUT;
+use crate::fleet::Fleet;
+
+pub(crate) struct Stored(pub(crate) quorate_client::Client);
+
+impl Stored {
+    pub(crate) async fn of(fleet: &Fleet) -> Self {
+        Self(quorate_client::Client::connect(&fleet.addresses).await.unwrap())
+    }
+
+    pub(crate) async fn read(&self) -> Mirror {
+        let options = ReadOptions::default().timeout(TIMEOUT);
+        let items = self.0.list(Get::system(records::all_keys()), options).all().await.unwrap();
+        Mirror::load("mqtt/".to_owned(), &items, self.0.known_revision())
+    }
+
+    pub(crate) async fn wait_until(&self, what: &str, holds: impl Fn(&Mirror) -> bool) {
+        let deadline = Instant::now() + TIMEOUT;
+        while !holds(&self.read().await) {
+            assert!(Instant::now() < deadline, "not in time: {what}");
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    /// Waits until the end of a connection has had all its effects: its will is out, or its session is removed.
+    pub(crate) async fn wait_until_offline(&self, client_id: &str) {
+        let id = records::SessionId::new(None, client_id);
+        self.wait_until("a connection has ended", |mirror| {
+            mirror.session(&id).is_none_or(|session| {
+                let record = session.stored.as_ref().map(|stored| &stored.record);
+                session.online.is_none()
+                    && record.is_none_or(|it| it.will.is_none() && it.expiry_s > 0)
+            })
+        })
+        .await;
+    }
+}

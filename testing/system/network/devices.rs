@@ -1,0 +1,291 @@
+//! MQTT devices that behave as the standard asks: they keep their session, send again what was not acknowledged, and
+//! try the next machine when theirs is silent.
+//!
+//! Each publishes numbered messages, and subscribes to those of all. It panics if it sees a gap, a repeated message of
+//! QoS 2, or its own will while it is online.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::io;
+use std::num::NonZeroU16;
+use std::rc::Rc;
+use std::time::Duration;
+
+use quorate_mqtt::core::Version;
+use rmqtt_codec::types::{Publish, QoS};
+use rmqtt_codec::v5::{self, Packet};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+
+use crate::address::Host;
+use crate::mqtt_client::{Client, ack, ack2, message, persistent, subscribe, will};
+
+/// A device publishes [`BURST`] messages in each tick, and has at most [`WINDOW`] unacknowledged.
+const TICK: Duration = Duration::from_millis(200);
+const BURST: usize = 2;
+const WINDOW: usize = 16;
+
+/// One of so many messages is retained, under a topic of its own.
+pub(crate) const RETAINED_EVERY: u64 = 10;
+
+/// After this silence, a device tries the next machine.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
+
+const KEEP_ALIVE_S: u16 = 4;
+
+/// The packet id of "online". Numbered messages have those below [`IDS`].
+const ONLINE_ID: NonZeroU16 = NonZeroU16::new(60_000).unwrap();
+const IDS: u64 = 100;
+
+/// What a device is. Its index among all devices is its name.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Kind {
+    /// The machine that it prefers.
+    pub(crate) home: Host,
+    pub(crate) version: Version,
+    /// Of its messages, and of its subscription.
+    pub(crate) qos: QoS,
+}
+
+/// What a device and its scenario share.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    /// Set by the scenario.
+    pub(crate) publishes: Cell<bool>,
+    pub(crate) stays_away: Cell<bool>,
+    pub(crate) goes_home: Cell<bool>,
+    /// Where it is connected, once its own "online" has come back.
+    pub(crate) online_at: Cell<Option<Host>>,
+    pub(crate) connections: Cell<u64>,
+    /// How many messages it has published, and how many of them are acknowledged.
+    pub(crate) published: Cell<u64>,
+    pub(crate) acknowledged: Cell<u64>,
+    /// How many messages it has of each device.
+    pub(crate) received: RefCell<BTreeMap<usize, u64>>,
+    /// The messages of QoS 2, as they came.
+    pub(crate) order: RefCell<Vec<(usize, u64)>>,
+    /// How many messages of QoS 1 came again.
+    pub(crate) repeats: Cell<u64>,
+    /// How many wills of its earlier connections it has seen.
+    pub(crate) wills: Cell<u64>,
+}
+
+pub(crate) struct Device {
+    name: usize,
+    kind: Kind,
+    state: Rc<State>,
+    is_subscribed: bool,
+    /// Its messages in flight, by number. `true` once PUBREC has come.
+    in_flight: BTreeMap<u64, bool>,
+    /// The messages of QoS 2 that it has taken, and that are not released.
+    unreleased: BTreeSet<NonZeroU16>,
+}
+
+impl Device {
+    pub(crate) fn new(name: usize, kind: Kind, state: Rc<State>) -> Self {
+        let (in_flight, unreleased) = (BTreeMap::new(), BTreeSet::new());
+        Self { name, kind, state, is_subscribed: false, in_flight, unreleased }
+    }
+
+    pub(crate) async fn run(mut self, hosts: Vec<Host>) {
+        let home = hosts.iter().position(|host| *host == self.kind.home).unwrap();
+        let mut at = home;
+        // Stays open until the next one is accepted, as if the network had lost its end.
+        let mut abandoned = None;
+        loop {
+            while self.state.stays_away.get() {
+                abandoned = None;
+                sleep(TICK).await;
+            }
+            at = if self.state.goes_home.get() { home } else { at };
+            match timeout(SILENCE_MAX, self.connect(hosts[at])).await {
+                Ok(Ok(mut client)) => {
+                    drop(abandoned.take());
+                    let Err(_) = self.talk(&mut client, hosts[at]).await;
+                    self.state.online_at.set(None);
+                    abandoned = Some(client);
+                }
+                _ => sleep(TICK).await,
+            }
+            at = (at + 1) % hosts.len();
+        }
+    }
+
+    async fn connect(&mut self, host: Host) -> io::Result<Client> {
+        let mut client = Client::dial(&host.mqtt_address(), self.kind.version).await?;
+        let mut last_will = will(&status_topic(self.name), "offline");
+        // Version 3 has no delay.
+        last_will.will_delay_interval_sec = (self.kind.qos == QoS::ExactlyOnce).then_some(1);
+        let connect = v5::Connect {
+            keep_alive: KEEP_ALIVE_S,
+            last_will: Some(last_will),
+            ..persistent(&format!("device-{}", self.name))
+        };
+        let answer = client.greet(connect).await?;
+        if answer.reason_code == v5::ConnectAckReason::ServerUnavailable {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        assert_eq!(answer.reason_code, v5::ConnectAckReason::Success);
+        assert!(answer.session_present || !self.is_subscribed, "{} lost its session", self.name);
+        self.state.connections.update(|count| count + 1);
+        Ok(client)
+    }
+
+    /// Returns why the connection has ended.
+    async fn talk(&mut self, client: &mut Client, host: Host) -> io::Result<Infallible> {
+        if !self.is_subscribed {
+            let mut both = subscribe("data/#", self.kind.qos);
+            let status = subscribe(&status_topic(self.name), QoS::AtLeastOnce);
+            both.topic_filters.extend(status.topic_filters);
+            client.send(Packet::Subscribe(both)).await?;
+        }
+        for (&number, &is_received) in &self.in_flight {
+            let again = match is_received {
+                true => Packet::PublishRelease(ack2(id_of(number))),
+                false => Packet::Publish(Box::new(Publish { dup: true, ..self.numbered(number) })),
+            };
+            client.send(again).await?;
+        }
+        let online = message(&status_topic(self.name), self.online(), QoS::AtLeastOnce);
+        let online = Publish { retain: true, packet_id: Some(ONLINE_ID), ..online };
+        client.send(Packet::Publish(Box::new(online))).await?;
+
+        let (mut ticks, mut heard_at) = (interval(TICK), Instant::now());
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                packet = client.receive() => {
+                    heard_at = Instant::now();
+                    if let Some(answer) = self.take(packet?, host) {
+                        client.send(answer).await?;
+                    }
+                }
+                _ = ticks.tick() => {
+                    let moves = self.state.goes_home.get() && host != self.kind.home;
+                    if moves || self.state.stays_away.get() || heard_at.elapsed() > SILENCE_MAX {
+                        return Err(io::ErrorKind::TimedOut.into());
+                    }
+                    client.send(Packet::PingRequest).await?;
+                    self.publish(client).await?;
+                }
+            }
+        }
+    }
+
+    async fn publish(&mut self, client: &mut Client) -> io::Result<()> {
+        for _ in 0..BURST {
+            let number = self.state.published.get();
+            let oldest = self.in_flight.keys().next().copied().unwrap_or(number);
+            if !self.state.publishes.get() || number - oldest >= WINDOW as u64 {
+                break;
+            }
+            self.in_flight.insert(number, false);
+            self.state.published.set(number + 1);
+            client.send(Packet::Publish(Box::new(self.numbered(number)))).await?;
+        }
+        Ok(())
+    }
+
+    fn numbered(&self, number: u64) -> Publish {
+        let retain = number.is_multiple_of(RETAINED_EVERY);
+        let topic = match retain {
+            true => format!("data/{}/{number}", self.name),
+            false => format!("data/{}", self.name),
+        };
+        let plain = message(&topic, format!("{} {number}", self.name), self.kind.qos);
+        Publish { retain, packet_id: Some(id_of(number)), ..plain }
+    }
+
+    /// The payload that says that this connection is online.
+    fn online(&self) -> String {
+        format!("online {}", self.state.connections.get())
+    }
+
+    /// Returns the answer.
+    fn take(&mut self, packet: Packet, host: Host) -> Option<Packet> {
+        match packet {
+            Packet::Publish(publish) => return Some(self.take_message(&publish, host)),
+            Packet::PublishRelease(release) => {
+                self.unreleased.remove(&release.packet_id);
+                return Some(Packet::PublishComplete(ack2(release.packet_id)));
+            }
+            Packet::PublishReceived(answer) => {
+                assert_eq!(answer.reason_code, v5::PublishAckReason::Success);
+                self.in_flight.insert(self.number_of(answer.packet_id), true);
+                return Some(Packet::PublishRelease(ack2(answer.packet_id)));
+            }
+            Packet::PublishAck(answer) => {
+                assert_eq!(answer.reason_code, v5::PublishAckReason::Success);
+                if answer.packet_id != ONLINE_ID {
+                    self.complete(answer.packet_id);
+                }
+            }
+            Packet::PublishComplete(answer) => self.complete(answer.packet_id),
+            Packet::SubscribeAck(_) => self.is_subscribed = true,
+            Packet::PingResponse | Packet::Disconnect(_) => {}
+            other => panic!("{} got {other:?}", self.name),
+        }
+        None
+    }
+
+    fn number_of(&self, id: NonZeroU16) -> u64 {
+        let number = self.in_flight.keys().find(|number| id_of(**number) == id);
+        *number.expect("only a message in flight is acknowledged")
+    }
+
+    fn complete(&mut self, id: NonZeroU16) {
+        self.in_flight.remove(&self.number_of(id));
+        self.state.acknowledged.update(|count| count + 1);
+    }
+
+    fn take_message(&mut self, publish: &Publish, host: Host) -> Packet {
+        let id = publish.packet_id.expect("no message has QoS 0");
+        if publish.qos == QoS::ExactlyOnce {
+            if self.unreleased.insert(id) {
+                self.check_numbered(publish);
+            }
+            return Packet::PublishReceived(ack(id));
+        }
+        if publish.topic.starts_with("data/") {
+            self.check_numbered(publish);
+        } else if publish.payload == self.online() {
+            self.state.online_at.set(Some(host));
+        } else {
+            let is_online = self.state.online_at.get().is_some();
+            assert!(!is_online, "{} is online, and its status is {:?}", self.name, publish.payload);
+            self.state.wills.update(|count| count + u64::from(publish.payload == "offline"));
+        }
+        Packet::PublishAck(ack(id))
+    }
+
+    fn check_numbered(&self, publish: &Publish) {
+        let (name, (from, number)) = (self.name, parse_numbered(publish));
+        let mut received = self.state.received.borrow_mut();
+        let next = received.entry(from).or_default();
+        assert!(number <= *next, "{name} got message {number} of {from} before message {next}");
+        if publish.qos == QoS::ExactlyOnce {
+            assert_eq!(number, *next, "{name} got a message of {from} twice, with QoS 2");
+            self.state.order.borrow_mut().push((from, number));
+        }
+        if number == *next {
+            *next += 1;
+        } else {
+            self.state.repeats.update(|count| count + 1);
+        }
+    }
+}
+
+pub(crate) fn status_topic(name: usize) -> String {
+    format!("status/{name}")
+}
+
+/// The publisher of a message, and its number.
+pub(crate) fn parse_numbered(publish: &Publish) -> (usize, u64) {
+    let (from, number) = str::from_utf8(&publish.payload).unwrap().split_once(' ').unwrap();
+    (from.parse().unwrap(), number.parse().unwrap())
+}
+
+/// Ids are used again soon, so that one that the broker fails to forget costs a message.
+fn id_of(number: u64) -> NonZeroU16 {
+    NonZeroU16::MIN.saturating_add((number % IDS) as u16)
+}
