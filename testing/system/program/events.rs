@@ -94,6 +94,7 @@ fn only_a_watch_with_events_sees_them_and_runs_its_command_for_each() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
@@ -119,6 +120,7 @@ async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
 }
 
 #[test]
+#[ignore = "slow: .ci/run runs it"]
 fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
     let fleet = Fleet::founded(1);
     watch(&fleet, "0");
@@ -242,6 +244,7 @@ async fn a_waiting_reader_moves_its_cursor_by_itself_and_ends_with_its_lease() {
 }
 
 #[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
 async fn a_backup_and_an_export_keep_headers() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
