@@ -1,4 +1,4 @@
-//! Finds the filters that match a topic, without looking at the others.
+//! Finds the filters that match a topic: among those of all subscribers, or of one session.
 //!
 //! The filters are in one sorted map, and a search walks it like a tree of their levels. So a filter takes memory for its
 //! bytes only, however many levels it has.

@@ -328,7 +328,8 @@ impl Outbound {
             shared.awaiting_feed.insert(link.id);
             return Step::Blocked;
         }
-        if self.retained.finish().is_some() {
+        if self.retained.is_exhausted() {
+            self.retained.finish();
             self.store_soon(shared);
             return Step::Done;
         }

@@ -91,11 +91,15 @@ impl Retained {
         self.page.pop_front();
     }
 
-    /// Ends the first job if it has no message left. Returns it.
-    pub(super) fn finish(&mut self) -> Option<Arc<str>> {
-        let job = self.jobs.pop_front_if(|job| job.rest.is_none() && self.page.is_empty())?;
+    /// Whether the first job has no message left.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.page.is_empty() && self.jobs.front().is_some_and(|job| job.rest.is_none())
+    }
+
+    /// Ends the first job.
+    pub(super) fn finish(&mut self) {
+        let job = self.jobs.pop_front().expect("the caller has looked");
         self.bytes -= Subscriptions::bytes_of(&job.filter);
-        Some(job.filter)
     }
 
     /// Asks for the next page of the first job.
