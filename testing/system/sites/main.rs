@@ -1,0 +1,12 @@
+//! Tests of observers, the spool and the sink, with real processes.
+
+#![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
+
+#[allow(dead_code, reason = "the tests of the program use the rest")]
+#[path = "../program/common.rs"]
+mod common;
+#[allow(dead_code, reason = "the tests of the program use the rest")]
+#[path = "../program/fleet.rs"]
+mod fleet;
+#[path = "../../../traces/viewer/tests/view/skip.rs"]
+mod skip;
