@@ -4,8 +4,9 @@
 //!
 //! * `data`: applications and their developers: read, write, watch, lock and the like.
 //! * `shell`: the same people at a prompt or in a script.
+//! * `spool`: devices that must not lose a reading.
 //! * `admin`: operators.
-//! * `daemon`: service managers: a server, a node, or both.
+//! * `daemon`: service managers: a server, a node, or both; a sink.
 //! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
 //!
 //! Below them, each using only those after it:
@@ -20,6 +21,7 @@
 
 mod data;
 mod shell;
+mod spool;
 mod admin;
 mod daemon;
 mod up;
@@ -38,7 +40,7 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{Certs, Cli, Command, ConnectArgs, Format, UpgradeCommand, invocation};
+use args::{Certs, Cli, Command, ConnectArgs, Format, SinkCommand, UpgradeCommand, invocation};
 use common::exit::{Code, Failure};
 use common::process::block_on;
 use common::{logging, output};
@@ -87,6 +89,8 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Serve(args) => daemon::serve(&args),
         Command::Server(args) => daemon::server(args),
         Command::Node(args) => daemon::node(args),
+        Command::Sink(SinkCommand::Postgres(args)) => daemon::sink(&args),
+        Command::Observe(args) => daemon::observe(args),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
@@ -128,6 +132,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             let connect = args.common().connect.clone();
             client(&connect, data::data(&connect, *args))
         }
+        Command::Spool(args) => client(&args.connect.clone(), spool::spool(args)),
         Command::Verify { file, output } => backup::verify(&file, output.format()),
         Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
         Command::Run(args) => client(&args.connect.clone(), shell::run(args)),

@@ -20,8 +20,8 @@ use crate::shell::session::Session;
 use crate::supervisor::cluster::{self, Cluster};
 use crate::supervisor::control::{self, kill, restart};
 use crate::supervisor::process::Process;
-use crate::supervisor::runtime::{FORMAT, Lock, RuntimeFile};
-use crate::supervisor::{data_flag, existing_nodes, ports};
+use crate::supervisor::runtime::{FORMAT, Lock, ObserverEntry, RuntimeFile};
+use crate::supervisor::{data_flag, existing_nodes, existing_observers, ports};
 
 const NODES_DEFAULT: u32 = 3;
 
@@ -121,6 +121,7 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
         trace,
         servers: Vec::new(),
         nodes: Vec::new(),
+        observers: Vec::new(),
     };
     Ok((Cluster::new(dir, runtime, args.detach), nodes))
 }
@@ -161,6 +162,8 @@ async fn start(cluster: &mut Cluster, nodes: u32, args: &Start) -> Result<Client
     let client = cluster.start(nodes, args.alphanumeric).await?;
     drop(port_lock);
     cluster.wait_serving(&client).await?;
+    let existing = if args.temporary { 0 } else { existing_observers(&cluster.dir) };
+    cluster.start_observers(&client, 1..=args.observers.unwrap_or(existing)).await?;
     if args.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
@@ -174,6 +177,9 @@ fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
     for node in &runtime.nodes {
         let name = node.id.map_or_else(|| "node".to_owned(), |id| format!("node {}", id.0));
         print_message(&format!("{name:7} {}  process {}", node.server, node.process.pid));
+    }
+    for ObserverEntry { slot, address, process } in &runtime.observers {
+        print_message(&format!("observer {slot} {address}  process {}", process.pid));
     }
     let addresses = runtime.addresses();
     print_message(&format!("in other terminals: export QUORATE_SERVER={}", addresses.join(",")));

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use quorate_protocol::access::{AccessChange, Name, Principal, Role, SystemKey, User};
+use quorate_protocol::access::{AccessChange, Denial, Name, Principal, Role, SystemKey, User};
 use quorate_protocol::command::{Command, Get, Range, Txn};
 use quorate_protocol::exact;
 use quorate_transport::audit;
@@ -59,16 +59,22 @@ impl Client {
 
     /// Fails unless the store takes this client for an administrator.
     pub async fn check_administrator(&self, options: ReadOptions) -> Result<(), Error> {
+        // It may read what an administrator may, so the store would say yes.
+        if self.acts_for() == Some(Principal::Observer) {
+            let denial = Denial::Observer { what: "do what only root may".to_owned() };
+            return Err(Error::Refused(denial.into()));
+        }
         self.access_is_on(options).await.map(drop)
     }
 
-    /// For a gateway: checks a password that came from an address. Returns whom it logs in, with the user's record.
+    /// For a gateway: checks a password that came from an address. Returns whom it logs in, with the user's record and
+    /// the password's key.
     pub async fn log_in(
         &self,
         (name, password): (&str, &str),
         from: IpAddr,
         options: ReadOptions,
-    ) -> Result<Option<(Principal, User)>, Error> {
+    ) -> Result<Option<(Principal, User, PasswordKey)>, Error> {
         let name = name.parse::<Name>().ok();
         if let Some(name) = &name
             && let Some(user) = self.user(name, options).await?
@@ -77,7 +83,7 @@ impl Client {
             let key =
                 PasswordKey::derive_in_turn(stored.salt, name.as_str(), password, Some(from)).await;
             if let Some(who) = key.log_in(name.clone(), &user) {
-                return Ok(Some((who, user)));
+                return Ok(Some((who, user, key)));
             }
         }
         let name = name.as_ref().map_or("with an invalid name", Name::as_str);

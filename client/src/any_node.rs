@@ -7,23 +7,28 @@
 use std::time::Duration;
 
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
+use quorate_protocol::view::node_beside;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
-use crate::calls::{KvLink, explain, refused_login};
+use crate::calls::{Links, explain, is_other_role, refused_login};
 use crate::error::Error;
 use crate::finder::Finder;
 
 /// If the state behind a weak read may be older than this, the other nodes are asked for a newer one.
 const AGE_MS_MAX: u64 = 1_000;
 
-/// Asks one node after the other, each for at most `timeout`, until one answers or the deadline has passed.
+/// Asks one node after the other, each for at most `timeout`, until one answers or the deadline has passed. If all
+/// answers are older than `max_age`, it returns the freshest.
 pub(crate) async fn ask_any(
     finder: &Finder,
     request: KvRequest,
     deadline: Instant,
     timeout: Duration,
+    max_age: Option<Duration>,
 ) -> Result<KvResponse, Error> {
+    let is_fresh =
+        |ms| ms <= AGE_MS_MAX && max_age.is_none_or(|max| Duration::from_millis(ms) <= max);
     let mut backoff = Backoff::new();
     let mut why = None;
     loop {
@@ -50,7 +55,7 @@ pub(crate) async fn ask_any(
             let reason = match answer {
                 Err(reason) => reason,
                 Ok(response) => match response.refused() {
-                    None if age_ms(&response) <= AGE_MS_MAX => return Ok(response),
+                    None if is_fresh(age_ms(&response)) => return Ok(response),
                     None => {
                         freshest = freshest.into_iter().chain([response]).min_by_key(age_ms);
                         "its state is old".to_owned()
@@ -85,17 +90,31 @@ pub(crate) async fn ask_any(
     }
 }
 
-/// Asks one node until it answers or the deadline has passed.
+/// Asks one node until it answers or the deadline has passed. The address of a server stands for the node beside it.
 pub(crate) async fn ask_one(
-    link: &KvLink,
+    links: &Links,
+    address: &str,
     request: KvRequest,
     deadline: Instant,
 ) -> Result<KvResponse, Error> {
     let mut backoff = Backoff::new();
+    let (mut link, mut may_be_server) = (links.node(address), true);
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let why = match link.call(request.clone(), left).await {
-            Err(error) => explain(&error),
+            Err(error) => {
+                if let Some(refused) = refused_login(&error) {
+                    return Err(Error::Refused(refused));
+                }
+                if may_be_server
+                    && is_other_role(&error)
+                    && let Some(node) = node_beside(address)
+                {
+                    (link, may_be_server) = (links.node(&node), false);
+                    continue;
+                }
+                explain(&error)
+            }
             Ok(response) => match response.refused() {
                 None => return Ok(response),
                 Some(

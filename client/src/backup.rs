@@ -20,6 +20,7 @@ use quorate_protocol::command::{Get, Item, Put, Range};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
+use quorate_protocol::settings::Settings;
 use serde_json::{Value as Json, json};
 
 use crate::client::Client;
@@ -38,13 +39,22 @@ pub struct Backup {
     listing: Listing,
     stage: Stage,
     revision: Option<Revision>,
-    keys: u64,
-    expiring: u64,
-    checksum: u32,
+    /// Of the first answer, if that was to a weak read.
+    age_ms: Option<u64>,
+    writer: BackupWriter,
     is_plain: bool,
     has_all_keys: bool,
     has_users: bool,
     has_settings: bool,
+}
+
+/// Makes the lines of a backup. Call its methods in their order here; [`keys`](Self::keys) alone makes an export.
+#[derive(Debug, Default)]
+pub struct BackupWriter {
+    lines: Vec<u8>,
+    keys: u64,
+    expiring: u64,
+    checksum: u32,
 }
 
 /// What a backup is reading.
@@ -78,9 +88,8 @@ impl Client {
             listing: self.list(Get { at, ..Get::of(range) }, options),
             stage: Stage::Keys,
             revision: at,
-            keys: 0,
-            expiring: 0,
-            checksum: 0,
+            age_ms: None,
+            writer: BackupWriter::default(),
             is_plain: false,
             has_users: false,
             has_settings: false,
@@ -98,82 +107,67 @@ impl Backup {
 
     /// The next lines; `None` once the backup is complete.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        let mut lines = String::new();
-        for fields in match self.stage {
+        match self.stage {
             Stage::Keys => self.next_keys().await?,
             Stage::Users => self.next_users().await?,
             Stage::End => {
                 self.stage = Stage::Done;
-                vec![json!({ "keys": self.keys, "crc32c": format!("{:08x}", self.checksum) })]
+                self.writer.end();
             }
             Stage::Done => return Ok(None),
-        } {
-            lines += &self.line(&fields);
         }
-        Ok(Some(lines.into_bytes()))
+        Ok(Some(self.writer.take_lines()))
     }
 
-    async fn next_keys(&mut self) -> Result<Vec<Json>, Error> {
+    async fn next_keys(&mut self) -> Result<(), Error> {
         let is_first = self.listing.first().is_none();
         let items = self.listing.next().await?;
-        self.revision = self.revision.or(self.listing.first().map(|first| first.result.revision));
+        if let Some(first) = self.listing.first() {
+            self.revision = self.revision.or(Some(first.result.revision));
+            self.age_ms = first.heard_ms_ago;
+        }
         let Some(items) = items else {
             let users = Get { at: self.revision, ..Get::system(SystemKey::all()) };
-            self.listing = self.client.list(users, self.options.at_least(self.revision()));
+            let options = self.options.at_least(self.revision()).max_age(None);
+            self.listing = self.client.list(users, options);
             self.stage = match (self.is_plain, self.has_all_keys) {
                 (true, _) => Stage::Done,
                 (false, true) => Stage::Users,
                 (false, false) => Stage::End,
             };
-            return Ok(Vec::new());
+            return Ok(());
         };
-        let (staying, expiring): (Vec<_>, Vec<_>) =
-            items.iter().partition(|it| it.lease == LeaseId::NONE);
-        self.keys += staying.len() as u64;
-        self.expiring += expiring.len() as u64;
-        let head = (is_first && !self.is_plain)
-            .then(|| json!({ "quorate_backup": 1, "revision": self.revision().0 }));
-        Ok(head
-            .into_iter()
-            .chain(staying.into_iter().map(|item| item_json(item, Some(&item.value))))
-            .collect())
+        if is_first && !self.is_plain {
+            self.writer.begin(self.revision());
+        }
+        self.writer.keys(&items);
+        Ok(())
     }
 
-    async fn next_users(&mut self) -> Result<Vec<Json>, Error> {
-        let items = match self.listing.next().await {
-            Ok(Some(items)) => items,
+    async fn next_users(&mut self) -> Result<(), Error> {
+        match self.listing.next().await {
+            Ok(Some(items)) => self.writer.users(&items),
             Ok(None) => {
                 (self.stage, self.has_users) = (Stage::End, true);
-                let Ok(settings) = self.client.settings(SETTINGS_TIMEOUT).await else {
-                    return Ok(Vec::new());
-                };
-                self.has_settings = true;
-                let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
-                return Ok(vec![
-                    json!({ "settings": Json::from_iter(settings.iter()), "revoked": revoked }),
-                ]);
+                if let Ok(settings) = self.client.settings(SETTINGS_TIMEOUT).await {
+                    self.has_settings = true;
+                    self.writer.settings(&settings);
+                }
             }
             Err(Error::Refused(Refused::Denied(Denial::NoRight { .. })))
                 if self.listing.first().is_none() =>
             {
                 self.stage = Stage::End;
-                return Ok(Vec::new());
             }
             Err(error) => return Err(error),
-        };
-        // The version of the rules belongs to this cluster.
-        let items = items.iter().filter(|item| SystemKey::of(&item.key) != Some(SystemKey::Rules));
-        let line = |item: &Item| {
-            let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
-            json!({ "system": path, "value_base64": BASE64.encode(item.value.as_bytes()) })
-        };
-        Ok(items.map(line).collect())
+        }
+        Ok(())
     }
 
-    fn line(&mut self, fields: &Json) -> String {
-        let line = format!("{fields}\n");
-        self.checksum = crc32c::crc32c_append(self.checksum, line.as_bytes());
-        line
+    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](crate::QueryResult).
+    #[must_use]
+    pub fn heard_ms_ago(&self) -> Option<u64> {
+        self.age_ms
     }
 
     /// The revision of the backup, once its first lines are here.
@@ -197,6 +191,64 @@ impl Backup {
     /// How many keys it has so far.
     #[must_use]
     pub fn keys(&self) -> u64 {
+        self.writer.key_count()
+    }
+
+    /// How many keys were left out because they have a lease.
+    #[must_use]
+    pub fn expiring(&self) -> u64 {
+        self.writer.expiring()
+    }
+}
+
+impl BackupWriter {
+    /// The first line.
+    pub fn begin(&mut self, revision: Revision) {
+        self.line(&json!({ "quorate_backup": 1, "revision": revision.0 }));
+    }
+
+    /// The next keys. Leaves out those with a lease.
+    pub fn keys(&mut self, items: &[Item]) {
+        for item in items {
+            if item.lease == LeaseId::NONE {
+                self.keys += 1;
+                self.line(&item_json(item, Some(&item.value)));
+            } else {
+                self.expiring += 1;
+            }
+        }
+    }
+
+    /// The next system keys of [`SystemKey::all`].
+    pub fn users(&mut self, items: &[Item]) {
+        // The version of the rules belongs to this cluster.
+        for item in items.iter().filter(|item| SystemKey::of(&item.key) != Some(SystemKey::Rules)) {
+            let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
+            self.line(
+                &json!({ "system": path, "value_base64": BASE64.encode(item.value.as_bytes()) }),
+            );
+        }
+    }
+
+    /// The settings, with the revoked certificates.
+    pub fn settings(&mut self, settings: &Settings) {
+        let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
+        self.line(&json!({ "settings": Json::from_iter(settings.iter()), "revoked": revoked }));
+    }
+
+    /// The last line.
+    pub fn end(&mut self) {
+        self.line(&json!({ "keys": self.keys, "crc32c": format!("{:08x}", self.checksum) }));
+    }
+
+    /// The lines since the last call.
+    pub fn take_lines(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.lines)
+    }
+
+    /// How many keys it has so far.
+    #[must_use]
+    pub fn key_count(&self) -> u64 {
         self.keys
     }
 
@@ -204,6 +256,12 @@ impl Backup {
     #[must_use]
     pub fn expiring(&self) -> u64 {
         self.expiring
+    }
+
+    fn line(&mut self, fields: &Json) {
+        let line = format!("{fields}\n");
+        self.checksum = crc32c::crc32c_append(self.checksum, line.as_bytes());
+        self.lines.extend(line.into_bytes());
     }
 }
 

@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::debug_span;
 
-use crate::address::parse_address;
+use crate::address::{BadAddress, parse_address};
 use crate::calls::Links;
 use crate::coordinator_call::CoordinatorCall;
 use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISFIT};
@@ -51,6 +51,8 @@ pub struct Client {
     user: Option<Principal>,
     /// That user's share of the requests in flight.
     user_slots: Option<Arc<Semaphore>>,
+    /// The only address that it reads from: see [`Client::via`].
+    via: Option<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -141,6 +143,7 @@ impl Client {
             }),
             user: None,
             user_slots: None,
+            via: None,
         })
     }
 
@@ -153,7 +156,20 @@ impl Client {
         let share =
             || self.shared.user_slots.get(user.account(), || Semaphore::new(USER_REQUESTS_MAX));
         let user_slots = user.is_limited().then(share);
-        Self { shared: self.shared.clone(), user: Some(user), user_slots }
+        Self { shared: self.shared.clone(), user: Some(user), user_slots, via: self.via.clone() }
+    }
+
+    /// A client that shares the connections of this one, and sends its reads and lists only to the node or observer at
+    /// `address`. The address of a server stands for the node on its machine. Writes and watches go their usual way.
+    ///
+    /// # Errors
+    /// When the address is malformed.
+    pub fn via(&self, address: &str) -> Result<Self, BadAddress> {
+        Ok(Self { via: Some(parse_address(address)?.into()), ..self.clone() })
+    }
+
+    pub(crate) fn only_node(&self) -> Option<&str> {
+        self.via.as_deref()
     }
 
     /// On whose behalf it calls.
@@ -163,12 +179,15 @@ impl Client {
 
     async fn wait_for_answer(&self) -> Result<(), ConnectError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
-        loop {
-            let Some(silence) = self.finder().next_round().await else { return Ok(()) };
-            if Instant::now() >= deadline || self.finder().failed_for_good() {
+        let mut round = self.finder().next_round().await;
+        while let Some(silence) = round {
+            if self.finder().failed_for_good() {
                 return Err(silence);
             }
+            let next = tokio::time::timeout_at(deadline, self.finder().next_round()).await;
+            round = next.map_err(|_| silence)?;
         }
+        Ok(())
     }
 
     /// Reads a key from a majority: linearizable.
@@ -341,8 +360,8 @@ impl Client {
                         return Err(Error::Expired { token });
                     }
                     // No attempt went unanswered, so the request was certainly not applied. Only its `born` is too old,
-                    // because this client was idle while others wrote. So a new token is safe.
-                    self.note_committed(now);
+                    // because this client was idle while others wrote, or is of an abandoned history. So a new token is safe.
+                    self.shared.newest.store(now.0, Ordering::Relaxed);
                     token = self.mint(deadline).await?;
                     open = Some(self.shared.tokens.open(token));
                     continue;

@@ -98,7 +98,10 @@ impl CoordinatorCall<'_> {
                                 sleep(backoff.wait()).await;
                             }
                         }
-                        Refused::NotServing | Refused::Busy | Refused::Damaged => {
+                        Refused::NotServing
+                        | Refused::Busy
+                        | Refused::Damaged
+                        | Refused::CutOff => {
                             self.finder.doubt(generation);
                             self.pause(&mut backoff, generation).await;
                         }

@@ -124,4 +124,9 @@ pub enum ConnectError {
     /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.
     #[error("only addresses of nodes were given")]
     OnlyNodes,
+    /// From [`Client::status`](crate::Client::status): observers know only themselves.
+    #[error(
+        "this needs a machine of the cluster, not an observer; give the address of one with --server"
+    )]
+    OnlyObservers,
 }

@@ -8,12 +8,15 @@
 //! doubted, it also asks all known nodes. Answers may be stale. That is harmless: a node that does not
 //! coordinate says so, and the request goes elsewhere. The answer with the newest epoch wins. The
 //! addresses of nodes are collected from all answers.
+//!
+//! An observer answers that it is the only node, and the coordinator. So its clients need no route to the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::join_all;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::{KvClient, KvRequest};
@@ -30,8 +33,12 @@ use crate::preferences::{PROBE_TIMEOUT, Preferences};
 /// The shortest time between two rounds.
 pub(crate) const POLL: Duration = Duration::from_millis(25);
 
-/// The timeout of asking one process for the coordinator.
-const ASK_TIMEOUT: Duration = Duration::from_millis(250);
+/// The timeout of asking one process for the coordinator: on a fast link, and on the slowest.
+const ASK_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+const ASK_TIMEOUT_MAX: Duration = Duration::from_secs(4);
+
+/// The round trips of a call that needs a new connection: TCP, TLS, the hello, the call, and one to spare.
+const ASK_ROUND_TRIPS: u32 = 5;
 
 /// If a request finds the known addresses older than this, a round updates them.
 const ADDRESSES_AGE_MAX: Duration = Duration::from_secs(10);
@@ -96,8 +103,12 @@ impl Finder {
 
     /// The polling task. It runs until it is aborted.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut poller =
-            Poller { finder: self.clone(), nodes: BTreeSet::new(), given_silent: false };
+        let mut poller = Poller {
+            finder: self.clone(),
+            nodes: BTreeSet::new(),
+            given_silent: false,
+            ask_timeout: ASK_TIMEOUT_MIN,
+        };
         loop {
             poller.round().await;
             tokio::time::sleep(POLL).await;
@@ -268,6 +279,8 @@ struct Poller {
     nodes: BTreeSet<String>,
     /// No address from the user answered in the last round.
     given_silent: bool,
+    /// Follows the fastest answer of a round. Until the first answer, it doubles each time that it runs out.
+    ask_timeout: Duration,
 }
 
 impl Poller {
@@ -276,16 +289,27 @@ impl Poller {
         let mut asked: BTreeSet<_> = given.iter().cloned().collect();
         // It knows the coordinator even if no server answers.
         asked.extend(self.finder.links.own.iter().map(|own| own.node().address().to_owned()));
-        let Known { doubted, nodes, .. } = self.finder.known.borrow().clone();
+        let Known { doubted, nodes, refreshed, .. } = self.finder.known.borrow().clone();
         // A node that is cut off from the others still answers, with old data. A server notices that it is cut off. So
         // if the user gave only nodes, ask all nodes.
         let only_nodes = given.iter().all(|address| self.nodes.contains(address));
         if self.given_silent || doubted || only_nodes {
             asked.extend(nodes.into_values());
         }
-        let answered = join_all(asked.iter().map(|address| self.ask(address))).await;
+        let start = Instant::now();
+        let timed = |address| self.ask(address).map(move |answer| (answer, start.elapsed()));
+        let answered = join_all(asked.iter().map(String::as_str).map(timed)).await;
+        let times =
+            answered.iter().filter(|((_, answer), _)| answer.is_ok()).map(|(_, took)| *took);
+        let has_run_out = start.elapsed() + POLL >= self.ask_timeout;
+        let timeout = match times.min() {
+            Some(fastest) => fastest * ASK_ROUND_TRIPS,
+            None if refreshed.is_none() && has_run_out => self.ask_timeout * 2,
+            None => self.ask_timeout,
+        };
+        self.ask_timeout = timeout.clamp(ASK_TIMEOUT_MIN, ASK_TIMEOUT_MAX);
         let (mut answers, mut silent) = (Vec::new(), BTreeMap::new());
-        for (address, (is_node, answer)) in asked.into_iter().zip(answered) {
+        for (address, ((is_node, answer), _)) in asked.into_iter().zip(answered) {
             if is_node {
                 self.nodes.insert(address.clone());
             } else {
@@ -302,7 +326,7 @@ impl Poller {
 
     /// Asks a process for the coordinator. Also returns whether it is a node: the first call shows that.
     async fn ask(&self, address: &str) -> (bool, Result<CoordinatorInfo, CallError>) {
-        let (links, deadline) = (&self.finder.links, Instant::now() + ASK_TIMEOUT);
+        let (links, deadline) = (&self.finder.links, Instant::now() + self.ask_timeout);
         let is_given = self.finder.given.iter().any(|given| given == address);
         if is_given && !self.nodes.contains(address) {
             let server = RegistryClient::from(links.registry(address));
@@ -315,8 +339,13 @@ impl Poller {
             }
         }
         let node = KvClient::from(links.status(address));
-        let answer = node.coordinator(until(deadline)).await.map_err(unwrap_error);
-        if answer.is_ok() {
+        let mut answer = node.coordinator(until(deadline)).await.map_err(unwrap_error);
+        if let Ok(found) = &mut answer {
+            // An observer names only itself, and does not know how we reach it.
+            let named = found.coordinator.iter_mut().chain(&mut found.nodes);
+            for (_, at) in named.filter(|(node, _)| node.is_observer()) {
+                address.clone_into(at);
+            }
             links.learn_cluster(address, Service::Kv).await;
         }
         (!answer.as_ref().is_err_and(is_other_role), answer)
@@ -326,7 +355,9 @@ impl Poller {
         // The best answer comes last. One without nodes is the worst, whatever its epoch: it comes from a node that has
         // not registered.
         answers.sort_by_key(|found| {
-            (!found.nodes.is_empty(), found.epoch, !found.electing, found.coordinator.is_some())
+            // Through an observer, a request takes one more hop.
+            let is_direct = found.coordinator.as_ref().map(|(node, _)| !node.is_observer());
+            (!found.nodes.is_empty(), found.epoch, !found.electing, is_direct)
         });
         let nodes = answers.iter().flat_map(|found| found.nodes.iter().take(NODES_MAX).cloned());
         let nodes: BTreeMap<_, _> = nodes.collect();

@@ -42,6 +42,7 @@
 //! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
 //! * `read`, `watch`, `cursor`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
 //! * [`feed`]: the watches of a gateway.
+//! * [`device_time`]: the header with the time at which a device took a reading.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `route`: whether the coordinator or any node answers a request.
@@ -59,6 +60,7 @@ mod health;
 mod read;
 mod watch;
 pub mod feed;
+pub mod device_time;
 mod lease;
 mod lock;
 mod transaction;
@@ -81,12 +83,13 @@ mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
 pub use backup::{
-    Backup, BackupReader, BackupSetup, BadBackup, item_json, put_bytes, put_from_json, take_bytes,
+    Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
+    put_from_json, take_bytes,
 };
 pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
 pub use cursor::{CursorReader, Delivery};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
-pub use health::{Health, Warning};
+pub use health::{Health, Observer, ObserverState, Warning};
 pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};
@@ -97,7 +100,7 @@ pub use quorate_protocol::entry::Token;
 pub use quorate_protocol::entry_id::EntryId;
 pub use quorate_protocol::ids::{LeaseId, Revision};
 pub use quorate_protocol::record::{Headers, Key, Value};
-pub use quorate_protocol::rpc::kv::{Agreement, Level, Refused};
+pub use quorate_protocol::rpc::kv::{AGE_UNKNOWN, Agreement, Level, Refused};
 pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};
 pub use read::Listing;
 pub use results::{Changed, Committed, QueryResult, Reading};

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
-use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply};
+use quorate_protocol::rpc::kv::{KvClient, Level, NodeStatus, Read, ReadReply, Role};
 use quorate_protocol::rpc::registry::{
     AdminCommand, RegistryClient, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
     SettingChange,
@@ -98,7 +98,10 @@ impl Client {
         let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
         let alone = servers.iter().map(|(_, status)| status).filter(is_alone);
         let alone_in_list = alone.map(|status| status.address.clone()).collect();
+        let is_observer = |it: &NodeStatus| it.role == Role::Observer;
+        let only_observers = statuses.values().all(|it| it.as_ref().is_ok_and(is_observer));
         let server = merge(servers, &silent).ok_or_else(|| match silent.is_empty() {
+            true if only_observers => ConnectError::OnlyObservers,
             true => ConnectError::OnlyNodes,
             false => explain_all(&silent),
         });
@@ -190,8 +193,21 @@ impl Client {
         self.finder().links.node(address).into()
     }
 
-    /// The settings in force.
+    /// The settings in force. Through an observer, they may be a moment old.
     pub async fn settings(&self, timeout: Duration) -> Result<Settings, OperatorError> {
+        if self.finder().nodes().is_empty() {
+            let _ = tokio::time::timeout(timeout, self.finder().next_round()).await;
+        }
+        let nodes = self.finder().nodes();
+        if nodes.keys().all(|node| node.is_observer())
+            && let Some(address) = nodes.values().next()
+        {
+            let observer = KvClient::from(self.finder().links.status(address));
+            let found = observer.settings(within(timeout)).await.map_err(unwrap_error);
+            return found
+                .map(|it| *it)
+                .map_err(|error| OperatorError::Unavailable { why: explain(&error) });
+        }
         Ok(self
             .leader()
             .settings(within(timeout))
@@ -247,6 +263,12 @@ impl Stub for Leader<'_> {
 
     async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
         let Finder { given, links, .. } = self.0;
+        let nodes = self.0.nodes();
+        let is_observer = |given| nodes.iter().any(|(node, at)| node.is_observer() && at == given);
+        if given.iter().all(is_observer) {
+            let why = ConnectError::OnlyObservers.to_string();
+            return Err(wrap_error(OperatorError::Unavailable { why }));
+        }
         let link = |address: &str| links.registry(address);
         let given = given.iter().map(|address| link(address));
         let error = match ask_leader(given, link, request, time_left(&context)).await {

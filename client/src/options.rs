@@ -24,12 +24,18 @@ pub const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
 pub struct ReadOptions {
     pub(crate) level: Level,
     pub(crate) at_least: Revision,
+    pub(crate) max_age: Option<Duration>,
     pub(crate) timeout: Duration,
 }
 
 impl Default for ReadOptions {
     fn default() -> Self {
-        Self { level: Level::Majority, at_least: Revision(0), timeout: DEFAULT_TIMEOUT }
+        Self {
+            level: Level::Majority,
+            at_least: Revision(0),
+            max_age: None,
+            timeout: DEFAULT_TIMEOUT,
+        }
     }
 }
 
@@ -47,6 +53,15 @@ impl ReadOptions {
     #[must_use]
     pub fn at_least(mut self, revision: Revision) -> Self {
         self.at_least = revision;
+        self
+    }
+
+    /// Accepts a weak read only if it has every write that was acknowledged this long before the call. If no node that
+    /// answers can promise that, the read fails at once with [`Error::Unavailable`](crate::Error::Unavailable). The
+    /// other levels are never old.
+    #[must_use]
+    pub fn max_age(mut self, max_age: impl Into<Option<Duration>>) -> Self {
+        self.max_age = max_age.into();
         self
     }
 

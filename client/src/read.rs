@@ -6,9 +6,9 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
     Answer, CursorInfo, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
 };
-use quorate_protocol::ids::Revision;
+use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::{Level, Principals, Read, ReadReply, RightsReply};
+use quorate_protocol::rpc::kv::{AGE_UNKNOWN, Level, Principals, Read, ReadReply, RightsReply};
 use quorate_protocol::time::Timestamp;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
@@ -31,7 +31,7 @@ impl Client {
     /// Runs a transaction that only reads. It reads everything at one revision.
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         check_limits(&txn)?;
-        let ReadOptions { mut level, at_least, timeout } = options;
+        let ReadOptions { mut level, at_least, max_age, timeout } = options;
         let deadline = Instant::now() + timeout;
         let key = txn.first_key().unwrap_or_default();
         let _span = debug_span!(parent: None, "client request", call = "read", %key);
@@ -44,7 +44,11 @@ impl Client {
             }
             (None, _) => Some(self.acquire_slot(deadline).await?),
         };
-        let route = self.route(level);
+        // It is as linearizable, and needs no coordinator at that address.
+        if self.only_node().is_some() && level == Level::Majority {
+            level = Level::Nearby;
+        }
+        let route = self.route(level, max_age);
         match route
             .client()
             .read(until(deadline), Read { txn, level, at_least }, self.acts_for())
@@ -52,6 +56,9 @@ impl Client {
         {
             ReadReply::Served { answer, applied, by, heard_ms_ago, agreement } => {
                 self.note_answer(applied, &answer);
+                if let Some((age_ms, max_age)) = heard_ms_ago.zip(max_age) {
+                    check_age(by, age_ms, max_age)?;
+                }
                 match answer {
                     Answer::Txn(result) => {
                         Ok(QueryResult { result, applied, by, heard_ms_ago, agreement })
@@ -71,13 +78,13 @@ impl Client {
         options: ReadOptions,
     ) -> Result<Revision, Error> {
         let context = until(Instant::now() + options.timeout);
-        let found = self.route(options.level).client().revision_at(context, time).await?;
+        let found = self.route(options.level, None).client().revision_at(context, time).await?;
         found.map_err(Error::Refused)?.map_err(Error::Failed)
     }
 
     /// The cursors that this client may change, as one node has them. They may be a moment old.
     pub async fn cursors(&self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
-        let node = self.route(Level::Weak).client();
+        let node = self.route(Level::Weak, None).client();
         let found = node.cursors(until(Instant::now() + timeout), self.acts_for()).await?;
         Ok(found.map_err(Error::Refused)?.0)
     }
@@ -88,14 +95,18 @@ impl Client {
         of: Vec<Principal>,
         timeout: Duration,
     ) -> Result<RightsReply, Error> {
-        let node = self.route(Level::Weak).client();
+        let node = self.route(Level::Weak, None).client();
         node.rights(until(Instant::now() + timeout), Principals(of)).await?.map_err(Error::Refused)
     }
 
-    fn route(&self, level: Level) -> Route<'_> {
-        match level {
-            Level::Majority => Route::Coordinator(self.finder()),
-            Level::Nearby | Level::Weak => Route::AnyNode(self.finder(), NODE_TIMEOUT),
+    fn route(&self, level: Level, max_age: Option<Duration>) -> Route<'_> {
+        let finder = self.finder();
+        match (self.only_node(), level) {
+            (Some(address), _) => Route::Via(finder, address),
+            (None, Level::Majority) => Route::Coordinator(finder),
+            (None, Level::Nearby | Level::Weak) => {
+                Route::AnyNode { finder, timeout: NODE_TIMEOUT, max_age }
+            }
         }
     }
 
@@ -151,13 +162,16 @@ impl Listing {
         let (GetResult { items, more, count, next }, found) =
             self.client.get(asked, self.options).await?;
         let at = get.at.unwrap_or(found.result.revision);
+        let is_of_observer = found.by.is_observer();
         self.first.get_or_insert(found);
         self.count = count.map(|count| count + self.count.unwrap_or(0));
         self.more |= more;
         // The next page may come from a node that lags.
         self.options.at_least = self.options.at_least.max(at);
-        if self.client.own_node().is_some() {
-            // The same node has the same revision, so there is nothing left to confirm.
+        // All pages are of one revision, so they are as old as the first.
+        self.options.max_age = None;
+        if self.client.own_node().is_some() || is_of_observer {
+            // The same state has the same revision, so there is nothing left to confirm.
             self.options.level = Level::Weak;
         }
         self.get = next.map(|next| Get {
@@ -201,6 +215,19 @@ impl Listing {
     pub fn more(&self) -> bool {
         self.more
     }
+}
+
+/// Fails if the answer to a weak read may be too old.
+fn check_age(by: NodeId, age_ms: u64, max_age: Duration) -> Result<(), Error> {
+    let age = Duration::from_millis(age_ms);
+    let found = if age_ms == AGE_UNKNOWN.0 {
+        format!("{by} has not caught up since it started, so the age of its data is unknown")
+    } else if age > max_age {
+        format!("the data of {by} may be {age:?} old")
+    } else {
+        return Ok(());
+    };
+    Err(Error::Unavailable { why: format!("{found}; the read allows at most {max_age:?}") })
 }
 
 /// The part of a range from the key `next` on.

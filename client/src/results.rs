@@ -16,7 +16,8 @@ pub struct QueryResult {
     /// The node that answered.
     pub by: NodeId,
     /// For a weak read: the milliseconds since the answering node heard from its coordinator, or, if it
-    /// is the coordinator, from a majority. `None`: never.
+    /// is the coordinator, from a majority. [`AGE_UNKNOWN`](crate::AGE_UNKNOWN) from an observer that has not caught
+    /// up since it started. `None` for the other levels.
     pub heard_ms_ago: Option<u64>,
     /// The members that confirmed the read. Empty for a weak read.
     pub agreement: Agreement,

@@ -9,12 +9,19 @@ use crate::any_node::{ask_any, ask_one};
 use crate::coordinator_call::CoordinatorCall;
 use crate::finder::Finder;
 
-/// Who answers a request. Both try until the deadline, and fail with an [`Error`](crate::Error).
+/// Who answers a request. All try until the deadline, and fail with an [`Error`](crate::Error).
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Route<'a> {
     Coordinator(&'a Finder),
-    /// One node after the other, each for at most this long; for a gateway, its own node.
-    AnyNode(&'a Finder, Duration),
+    /// One node after the other, each for at most `timeout`; for a gateway, its own node. It also moves on from a node
+    /// whose state may be older than `max_age`.
+    AnyNode {
+        finder: &'a Finder,
+        timeout: Duration,
+        max_age: Option<Duration>,
+    },
+    /// Only the node or observer at this address.
+    Via(&'a Finder, &'a str),
 }
 
 impl Route<'_> {
@@ -35,12 +42,14 @@ impl Stub for Route<'_> {
                 // In a box: the callers' futures contain this one, and are copied when they begin.
                 Box::pin(call.run(&mut false)).await.map(|(_, response)| response)
             }
-            Self::AnyNode(finder, timeout) => match &finder.links.own {
+            Self::Via(finder, address) => {
+                Box::pin(ask_one(&finder.links, address, request, deadline)).await
+            }
+            Self::AnyNode { finder, timeout, max_age } => match &finder.links.own {
                 Some(own) => {
-                    let link = finder.links.node(own.node().address());
-                    Box::pin(ask_one(&link, request, deadline)).await
+                    Box::pin(ask_one(&finder.links, own.node().address(), request, deadline)).await
                 }
-                None => Box::pin(ask_any(finder, request, deadline, timeout)).await,
+                None => Box::pin(ask_any(finder, request, deadline, timeout, max_age)).await,
             },
         };
         response.map_err(wrap_error)

@@ -39,7 +39,7 @@ pub struct Polled {
 impl Client {
     /// One long poll, for gateways. It gives each node `timeout` to answer. Others use [`Client::changes`].
     pub async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
-        let node = Route::AnyNode(self.finder(), timeout).client();
+        let node = Route::AnyNode { finder: self.finder(), timeout, max_age: None }.client();
         match node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await? {
             WatchReply::Changes { changes, up_to, access_changed } => {
                 Ok(Polled { changes, up_to, access_changed })

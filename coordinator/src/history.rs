@@ -16,6 +16,8 @@ const SAMPLE_INTERVAL: Millis = Millis(1_000);
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
     samples: VecDeque<(Moment, Revision)>,
+    /// The sample for the limit on size. It is apart from the others, because a `history_keep` of zero leaves none of them.
+    size_sample: Option<(Moment, Revision)>,
 }
 
 impl History {
@@ -27,11 +29,16 @@ impl History {
         settings: &Settings,
     ) -> Option<Command> {
         let store = replica.store?;
-        let last = self.samples.back().copied();
-        if last.is_some_and(|(at, _)| now < at + SAMPLE_INTERVAL) {
+        let is_recent = |(at, _): &(Moment, Revision)| now < *at + SAMPLE_INTERVAL;
+        if self.samples.back().is_some_and(is_recent) {
             return None;
         }
-        self.samples.push_back((now, store.revision()));
+        let sample = (now, store.revision());
+        self.samples.push_back(sample);
+        let last = match self.size_sample.as_ref().is_some_and(is_recent) {
+            true => None,
+            false => self.size_sample.replace(sample),
+        };
         let bytes_max =
             settings.history_bytes_max(replica.state_bytes_max, store.live_bytes() as u64);
         let fitting = store.oldest_within(bytes_max);

@@ -16,7 +16,7 @@ use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::{Moment, Timestamp};
-use quorate_store::{Action, Shares, Store};
+use quorate_store::{Shares, Store};
 
 use super::Step;
 use super::effect::Effect;
@@ -205,7 +205,7 @@ fn check(
 ) -> Result<u64, Refused> {
     let command = &waiting.change.command;
     let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
-    store.authorize(&waiting.author.who, Action::of(&waiting.author, command))?;
+    store.authorize_command(&waiting.author, command)?;
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is {{ $value }} entries behind."
           action: "Look at its disk and its network: `quorate doctor` measures both."
+      - alert: QuorateObserverBehind
+        expr: max by (observer) (quorate_observer_following) == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The observer {{ $labels.observer }} does not follow the cluster, so its weak reads are old."
+          action: "`quorate doctor` has its address and the reason. Start it again, or check its network and its log."
       - alert: QuorateDiskSlow
         expr: histogram_quantile(0.99, sum by (instance, le) (rate(quorate_log_write_seconds_bucket[5m]))) > 0.1
         for: 10m

@@ -4,6 +4,7 @@
 //! DIR/checkpoint            the newest one
 //! DIR/checkpoint.next       one that is being written; never read
 //! DIR/checkpoint.damaged-N  one that cannot be used, set aside for the operator; safe to delete
+//! DIR/checkpoint.older      at an observer: the last one of a history that the cluster has given up
 //!
 //! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
@@ -41,10 +42,14 @@ const READ_BYTES: usize = 1 << 20;
 
 /// Loads the state of the newest checkpoint; `None` if there is none.
 pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
-    let path = dir.join(NAME);
+    load_file(&dir.join(NAME), Some(disk_id))
+}
+
+/// Loads the checkpoint in a file; `None` if there is none. It must be of the disk `disk_id`, if that is given.
+pub fn load_file(path: &Path, disk_id: Option<DiskId>) -> Result<Option<Store>, OpenError> {
     let name = path.display().to_string();
     let failed = |source| io_error(&name, source);
-    let file = match File::open(&path) {
+    let file = match File::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(failed(error)),
@@ -54,7 +59,7 @@ pub fn load(dir: &Path, disk_id: DiskId) -> Result<Option<Store>, OpenError> {
     (&file).take(HEADER_BYTES as u64).read_to_end(&mut head).map_err(failed)?;
     let head = head.first_chunk().ok_or_else(|| damaged("it is cut short"))?;
     let found = owner(head).ok_or_else(|| damaged("its header is damaged"))?;
-    check_disk(&name, found, disk_id)?;
+    check_disk(&name, found, disk_id.unwrap_or(found))?;
     let (mut loading, mut part) = (Loading::default(), Vec::with_capacity(READ_BYTES));
     while (&file).take(READ_BYTES as u64).read_to_end(&mut part).map_err(failed)? > 0 {
         loading.take(&part).map_err(|why| damaged(&why.to_string()))?;
@@ -74,6 +79,17 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     fs::rename(&path, &aside)?;
     quorate_disk::sync(dir)?;
     Ok(Some(aside))
+}
+
+/// Gives the newest checkpoint a second name, under which it outlives the next one. Returns that.
+pub fn keep(dir: &Path) -> io::Result<PathBuf> {
+    let (next, kept) = (dir.join(format!("{NAME}.older.next")), dir.join(format!("{NAME}.older")));
+    // Left over if the process ended here before, or if both names were of one file.
+    let _ = fs::remove_file(&next);
+    fs::hard_link(dir.join(NAME), &next)?;
+    fs::rename(&next, &kept)?;
+    quorate_disk::sync(dir)?;
+    Ok(kept)
 }
 
 /// Makes a log agree with the state of the newest checkpoint, and returns what the node starts with.

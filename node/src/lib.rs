@@ -4,8 +4,10 @@
 //!   Pure: it takes time and events, and returns effects.
 //! * [`log`]: entries and promises, durable before they are acknowledged.
 //! * [`checkpoint`]: the state on disk.
+//! * `reader`: reads and watches, from a state.
 //! * [`driver`]: runs the cores over the state. The simulator runs it too.
-//! * [`shell`]: sockets, threads and files around the driver. The simulator builds without it.
+//! * [`observer`]: a second, smaller driver, which has the state and no vote.
+//! * [`shell`]: sockets, threads and files around either driver. The simulator builds without it.
 //!
 //! Deliberately absent: elections and membership (the server decides), the order of requests (the crate
 //! `coordinator`), what a request does (the crate `store`), and process-wide state, so that one process may host
@@ -14,7 +16,9 @@
 pub mod core;
 pub mod log;
 pub mod checkpoint;
+mod reader;
 pub mod driver;
+pub mod observer;
 #[cfg(feature = "shell")]
 pub mod shell;
 

@@ -163,15 +163,27 @@ pub fn split_header(header: [u8; FRAME_HEADER_BYTES]) -> (usize, u32) {
     (u32::from_le_bytes([a, b, c, d]) as usize, u32::from_le_bytes([e, f, g, h]))
 }
 
-/// The number of frames in `batch`, by their length fields alone.
+/// Where each whole frame of `batch` ends, by their length fields alone.
+fn frame_ends(batch: &[u8]) -> impl Iterator<Item = usize> {
+    let mut rest = batch;
+    std::iter::from_fn(move || {
+        let (header, behind) = rest.split_first_chunk::<FRAME_HEADER_BYTES>()?;
+        rest = behind.get(split_header(*header).0..)?;
+        Some(batch.len() - rest.len())
+    })
+}
+
+/// The number of frames in `batch`.
 #[must_use]
 pub fn count_frames(batch: &[u8]) -> usize {
-    let (mut rest, mut count) = (batch, 0);
-    while let Some((header, behind)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
-        let Some(next) = behind.get(split_header(*header).0..) else { break };
-        (rest, count) = (next, count + 1);
-    }
-    count
+    frame_ends(batch).count()
+}
+
+/// The first `count` frames of `batch`, or all if it has fewer.
+#[must_use]
+pub fn first_frames(batch: &[u8], count: u64) -> &[u8] {
+    let count = usize::try_from(count).unwrap_or(usize::MAX);
+    &batch[..frame_ends(batch).take(count).last().unwrap_or(0)]
 }
 
 /// Decodes a batch, and checks that its entries follow `prev` without gaps.

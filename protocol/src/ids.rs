@@ -9,6 +9,15 @@ use serde::{Deserialize, Serialize};
 
 macro_rules! number {
     ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal) => {
+        number!($(#[$doc])* $name($inner), $prefix, without Display);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, concat!($prefix, "{}"), self.0)
+            }
+        }
+    };
+    ($(#[$doc:meta])* $name:ident($inner:ty), $prefix:literal, without Display) => {
         $(#[$doc])*
         #[derive(
             Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -34,12 +43,6 @@ macro_rules! number {
             }
         }
 
-        impl fmt::Display for $name {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($prefix, "{}"), self.0)
-            }
-        }
-
         impl FromStr for $name {
             type Err = std::num::ParseIntError;
 
@@ -51,9 +54,11 @@ macro_rules! number {
 }
 
 number!(
-    /// A node id: issued by the server in rising order, never used twice.
+    /// A node id: issued by the server in rising order, never used twice. An observer chooses its own, from a range
+    /// that the server never reaches.
     NodeId(u32),
-    "n"
+    "n",
+    without Display
 );
 number!(
     /// The number of a proposed configuration. Only the server issues it, strictly rising. Zero is before
@@ -88,6 +93,30 @@ number!(
     LeaseId(u64),
     "l"
 );
+
+impl NodeId {
+    const OBSERVERS: u32 = 1 << 31;
+
+    /// The id of the observer with this data directory.
+    #[must_use]
+    pub fn of_observer(disk_id: DiskId) -> Self {
+        Self(Self::OBSERVERS | disk_id.0 as u32)
+    }
+
+    #[must_use]
+    pub fn is_observer(self) -> bool {
+        self.0 >= Self::OBSERVERS
+    }
+}
+
+impl fmt::Display for NodeId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.checked_sub(Self::OBSERVERS) {
+            Some(number) => write!(f, "o-{number:08x}"),
+            None => write!(f, "n{}", self.0),
+        }
+    }
+}
 
 impl Epoch {
     /// How many epochs a rebuilt registry skips above the highest known one: the lost registry may have issued more. A

@@ -92,6 +92,10 @@ mutants! {
     KeepOldLogins,
     /// The rights of a watch are checked only when it arrives.
     WatchWithoutRights,
+    /// An observer gets entries that are in its source's log, but not committed.
+    ObserveUncommitted,
+    /// An observer copies a snapshot that is not ahead of its state.
+    ObserveOlderSnapshot,
     /// An MQTT connection writes without the condition on its generation.
     MqttWithoutGeneration,
     /// An MQTT gateway sends PUBREL before it has stored the PUBREC.

@@ -95,7 +95,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::access::{Author, Denial, Name, Principal};
+use quorate_protocol::access::{Author, Denial, Name, Principal, Via};
 use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
@@ -103,6 +103,7 @@ use quorate_protocol::ids::{Epoch, Fingerprint, Incarnation, Index, LeaseId, Rev
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::StateMemory;
+use quorate_protocol::rpc::source::Position;
 use quorate_protocol::time::Timestamp;
 
 pub use leases::Lease;
@@ -280,13 +281,14 @@ impl Store {
     ) -> Option<ApplyResult> {
         let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
             true => Ok(()),
-            false => self.authorize(&author.who, Action::of(author, command)),
+            false => self.authorize_command(author, command),
         };
         if let Some(token) = token {
             // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
-            let owner = match author.via_gateway {
-                true => Principal::Machine.account(),
-                false => self.owner(&author.who),
+            let owner = match author.via {
+                Via::Gateway => Principal::Machine.account(),
+                Via::ObserverGateway => Principal::Observer.account(),
+                Via::Direct | Via::Observer => self.owner(&author.who),
             };
             // A client without a user was ordered before access control came on. It gets no user's answers.
             let is_nobody = owner.is_none() && self.access_is_on();
@@ -482,6 +484,18 @@ impl Store {
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.incarnation
+    }
+
+    /// How far it has come.
+    #[must_use]
+    pub fn position(&self) -> Position {
+        Position {
+            incarnation: self.incarnation,
+            applied: self.applied,
+            revision: self.revision,
+            fingerprint: *self.fingerprints.back().expect("the last entry has a fingerprint"),
+            rules: self.rules(),
+        }
     }
 
     /// The fingerprint after this entry, if it is one of the last [`FINGERPRINTS_MAX`].

@@ -34,10 +34,9 @@ pub enum Action<'a> {
 
 impl<'a> Action<'a> {
     /// What the author of an entry wants to do.
-    #[must_use]
-    pub fn of(author: &Author, command: &'a Command) -> Self {
+    fn of(author: &Author, command: &'a Command) -> Self {
         match command {
-            Command::Layer { txn, .. } if author.via_gateway => Self::Layer(txn),
+            Command::Layer { txn, .. } if author.via.is_gateway() => Self::Layer(txn),
             _ => Self::Command(command),
         }
     }
@@ -50,9 +49,35 @@ impl Store {
     /// Why not.
     pub fn authorize(&self, who: &Principal, action: Action<'_>) -> Result<(), Denial> {
         let rights = self.rights(who)?;
-        let Some(name) = who.name().filter(|_| rights != Rights::All) else { return Ok(()) };
-        let user = LimitedUser { store: self, name, rights };
-        user.check(action).map_err(|what| Denial::NoRight { user: name.clone(), what })
+        if rights == Rights::All {
+            return Ok(());
+        }
+        let name = who.account().expect("only users and observers have limited rights");
+        let is_observer = *who == Principal::Observer;
+        let user = LimitedUser { store: self, name: &name, rights, is_observer };
+        user.check(action).map_err(|what| match is_observer {
+            true => Denial::Observer { what },
+            false => Denial::NoRight { user: name.clone(), what },
+        })
+    }
+
+    /// [`authorize`](Self::authorize) for a command. An observer may be in any hands, so less passes through one.
+    ///
+    /// # Errors
+    /// Why the command must not run.
+    pub fn authorize_command(&self, author: &Author, command: &Command) -> Result<(), Denial> {
+        if author.involves_observer() {
+            let deny = |what: &str| Err(Denial::Observer { what: what.to_owned() });
+            if self.access_is_on() && self.rights(&author.who)? == Rights::All {
+                return deny("change anything for root, or for a user with root's role");
+            }
+            match command {
+                Command::Txn(_) | Command::Layer { .. } | Command::Compact { .. } => {}
+                Command::Grant { .. } | Command::Revoke { .. } => {}
+                _ => return deny("change users, roles or the cluster"),
+            }
+        }
+        self.authorize(&author.who, Action::of(author, command))
     }
 
     /// The keys that `who` may read and write. A gateway that delivers one change to many users goes by this.
@@ -62,7 +87,13 @@ impl Store {
     pub fn rights(&self, who: &Principal) -> Result<Rights, Denial> {
         let identity = match who {
             Principal::Machine => return Ok(Rights::All),
-            Principal::Unknown if !self.access_is_on() => return Ok(Rights::All),
+            Principal::Unknown | Principal::Observer if !self.access_is_on() => {
+                return Ok(Rights::All);
+            }
+            Principal::Observer => {
+                let reads_all = Grant { keys: Range::all(), read: true, write: false };
+                return Ok(Rights::Granted(vec![reads_all]));
+            }
             Principal::Unknown | Principal::Stranger => return Err(Denial::NoLogin),
             Principal::User(identity) => identity,
         };
@@ -147,12 +178,15 @@ struct LimitedUser<'a> {
     store: &'a Store,
     name: &'a Name,
     rights: Rights,
+    /// It has a copy of everything, and its gateways need a lease.
+    is_observer: bool,
 }
 
 impl LimitedUser<'_> {
     fn check(&self, action: Action<'_>) -> Result<(), String> {
         match action {
             Action::Inquire => Ok(()),
+            Action::Administer if self.is_observer => Ok(()),
             Action::Read(range) => self.reads(range),
             Action::Txn(txn) | Action::Command(Command::Txn(txn)) => self.txn(txn, |_| false),
             Action::Layer(txn) => self.txn(txn, Range::is_layer),
@@ -190,7 +224,11 @@ impl LimitedUser<'_> {
     }
 
     fn reads(&self, range: &Range) -> Result<(), String> {
-        if self.rights.may_read(range) { Ok(()) } else { Err(format!("read {range}")) }
+        if self.is_observer || self.rights.may_read(range) {
+            Ok(())
+        } else {
+            Err(format!("read {range}"))
+        }
     }
 
     fn writes(&self, range: &Range) -> Result<(), String> {
@@ -199,7 +237,7 @@ impl LimitedUser<'_> {
 
     /// Leases take memory, and are of use only with keys.
     fn writes_any(&self) -> Result<(), String> {
-        let may = self.rights.any(|grant| grant.write);
+        let may = self.is_observer || self.rights.any(|grant| grant.write);
         if may { Ok(()) } else { Err("use leases without the right to write any key".to_owned()) }
     }
 

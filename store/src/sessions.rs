@@ -6,7 +6,8 @@
 //! 2. A request below its client's `done` is a straggler: the client no longer needs the answer.
 //! 3. A request whose answer is kept gets that answer.
 //! 4. A request may have been executed already if it was born before the last use of a forgotten session, or if its
-//!    answer may have been dropped. It has expired.
+//!    answer may have been dropped. It has expired. So has one that was born after its own entry, in a history that was
+//!    abandoned: we could not tell later whether it has run.
 //! 5. Any other request is new.
 //!
 //! All answers share one budget. Beyond it, the oldest answers of the user who has most are dropped. So one user's large
@@ -207,6 +208,9 @@ impl Sessions {
         owner: Option<Name>,
         now: Index,
     ) -> Option<ApplyResult> {
+        if token.born >= now {
+            return Some(ApplyResult::Expired { now });
+        }
         let session = match self.clients.entry(token.client) {
             Entry::Occupied(place) => {
                 if let (Some(user), Some(theirs)) = (owner, &place.get().owner)

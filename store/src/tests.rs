@@ -15,7 +15,7 @@
 //! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, shrink REVISION, barrier [incarnation=] [epoch=]
 //! access CHANGE… [more=]                  changes users and roles, see `access.rs`; `more`: together with the next
 //! raise VERSION                           raises the rules
-//! by WHO [gateway=]                       the author from now on, see `access.rs`; at first a machine
+//! by WHO [gateway=] [observer=]           the author from now on, see `access.rs`; at first a machine
 //! time MS                                 the time of the entries from now on
 //! as CLIENT REQUEST [done=] [born=]       the token of the next entry
 //! read …                                  as `get`, without an entry

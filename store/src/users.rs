@@ -86,6 +86,10 @@ impl Draft<'_> {
                 self.writes.insert(SystemKey::Switch.key(), on.then(Value::default));
             }
             AccessChange::AddUser { user: name, password } => {
+                if name == Name::observer() {
+                    let why = format!("the name {name} is reserved; choose another one");
+                    return Err(AccessError::Invalid(why));
+                }
                 let old = self.record_of(&name);
                 if !old.is_removed {
                     return Err(AccessError::UserExists(name));

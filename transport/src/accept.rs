@@ -119,7 +119,9 @@ impl Acceptor {
         let (mut stream, peer) = secure(stream, address, tls, Audience::Programs).await?;
         let answering = self.answer_hello(&mut stream, address, peer);
         let (hello, slot, peer) = in_time(address, answering).await??;
-        let rate_limit = (peer != Principal::Machine).then(|| RateLimit::new(cluster.clone()));
+        // An observer limits its own clients.
+        let is_client = peer != Principal::Machine && hello.service != Service::Source;
+        let rate_limit = is_client.then(|| RateLimit::new(cluster.clone()));
         Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
     }
 
@@ -140,7 +142,7 @@ impl Acceptor {
         let judged = self.policy.check(&theirs).and_then(|()| {
             let peer = cluster
                 .identify(theirs.flags & Hello::IS_MACHINE != 0, peer.ok_or(Status::Revoked)?);
-            if cluster.wants_machine(theirs.service) && peer != Principal::Machine {
+            if !cluster.admits(theirs.service, &peer) {
                 return Err(Status::NotMachine);
             }
             // A client without the right password must not evict others.

@@ -125,9 +125,13 @@ impl KnownCluster {
         }
     }
 
-    /// Whether callers of this service need a machine certificate.
-    pub(crate) fn wants_machine(&self, service: Service) -> bool {
-        self.0.credentials.tls.is_some() && (service.is_for_peers() || service == Service::Seat)
+    /// Whether a peer's certificate is good enough for a service. Without TLS the network is trusted.
+    pub(crate) fn admits(&self, service: Service, peer: &Principal) -> bool {
+        match service {
+            _ if self.is_machine(peer) => true,
+            Service::Source => *peer == Principal::Observer,
+            _ => !service.is_for_peers() && service != Service::Seat,
+        }
     }
 
     /// Identifies a dialer that does not log in. Without TLS the network is trusted, and so is the dialer's claim to

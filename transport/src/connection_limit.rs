@@ -61,6 +61,7 @@ enum Owner {
     /// A client without a user, on a port without TLS.
     Unknown,
     Machine,
+    Observer,
     Root,
     Limited(Name),
 }
@@ -71,6 +72,7 @@ impl Owner {
             Principal::Stranger => Self::Stranger,
             Principal::Unknown => Self::Unknown,
             Principal::Machine => Self::Machine,
+            Principal::Observer => Self::Observer,
             Principal::User(user) if who.is_limited() => Self::Limited(user.name.clone()),
             Principal::User(_) => Self::Root,
         }

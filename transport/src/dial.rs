@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_protocol::access::Principal;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -94,7 +95,8 @@ pub enum ConnectError {
 
 fn serves(service: Service) -> &'static str {
     match service {
-        Service::Registry => "it may be a node: give the server's address",
+        Service::Registry => "it may be a node or an observer: give the server's address",
+        Service::Source => "it may be an observer: give the address of a machine",
         _ => "it may be the server: give a node's address",
     }
 }
@@ -221,11 +223,20 @@ async fn try_target<Req: Message, Resp: Message>(
     let credentials = cluster.credentials();
     let mut stream = match &credentials.tls {
         None => Socket::Left(stream),
-        Some(tls) => tls.connect(stream).await.map_err(|error| match error.kind() {
-            // A process that is stopping does this too, so it is worth another try.
-            io::ErrorKind::UnexpectedEof => ConnectError::hung_up(address),
-            _ => failed(error),
-        })?,
+        Some(tls) => {
+            let (socket, peer) = tls.connect(stream).await.map_err(|error| match error.kind() {
+                // A process that is stopping does this too, so it is worth another try.
+                io::ErrorKind::UnexpectedEof => ConnectError::hung_up(address),
+                _ => failed(error),
+            })?;
+            // An observer must not pass for a node or a server, even at the address of one.
+            let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
+            if peer == Principal::Observer && (hello.service != Service::Kv || is_of_machine) {
+                let (address, service) = (address.to_owned(), hello.service);
+                return Err(ConnectError::NotServed { address, service });
+            }
+            socket
+        }
     };
     // Only nodes know users.
     let login = credentials.login.as_ref().filter(|_| hello.service == Service::Kv);
@@ -311,6 +322,10 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
         Status::NoCluster => format!(
             "{address} serves {service} to its own cluster only, and this process does not know \
              which it belongs to; let it register first"
+        ),
+        Status::NotMachine if service == Service::Source => format!(
+            "{address} lets only observers follow it; issue a certificate for this one with \
+             `quorate certs issue --observer`"
         ),
         Status::NotMachine => format!(
             "{address} serves {service} to machines only; issue a machine certificate for this one \

@@ -56,7 +56,7 @@ pub enum FromGateway {
 /// What a node knows of its place in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Its id, once it has one.
+    /// Its id, once it has one. It may be that of an observer.
     pub node: Option<NodeId>,
     /// The newest active view that it knows.
     pub view: Option<View>,

@@ -1,8 +1,8 @@
 //! Passwords.
 //!
 //! Passwords are neither sent nor stored. A client derives a key from the password with Argon2, which costs
-//! the client tens of milliseconds, and sends that key. The user's record has a hash of it. So checking a
-//! password is cheap for a node, whether it is right or wrong. A gateway gets the password itself, and has to do that work.
+//! the client tens of milliseconds, and sends that key. The user's record has a hash of it: the public key of Ed25519
+//! for that seed. So checking a password is cheap for a node, whether it is right or wrong. A gateway gets the password itself, and has to do that work.
 //!
 //! A [generated](generate) password cannot be guessed, so it needs no Argon2. Thousands of devices can log in at once.
 
@@ -14,6 +14,7 @@ use std::time::Duration;
 use argon2::{Algorithm, Argon2, Block, Params, Version};
 use quorate_protocol::access::{Name, PasswordHash, Principal, Proof, User};
 use quorate_protocol::ids::ClusterId;
+use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::budget::PerKey;
 
@@ -70,7 +71,19 @@ impl PasswordKey {
     /// The hash that the user's record has.
     #[must_use]
     pub fn hash(&self) -> PasswordHash {
-        PasswordHash(sha256(&self.0))
+        let pair = self.key_pair();
+        PasswordHash(pair.public_key().as_ref().try_into().expect("a public key has 32 bytes"))
+    }
+
+    /// Signs a text. Whoever has the hash can [check](is_signed) that, but only the password can make it. Observers and
+    /// backups have the hashes.
+    #[must_use]
+    pub fn sign(&self, text: &str) -> Vec<u8> {
+        self.key_pair().sign(text.as_bytes()).as_ref().to_vec()
+    }
+
+    fn key_pair(&self) -> Ed25519KeyPair {
+        Ed25519KeyPair::from_seed_unchecked(&self.0).expect("any 32 bytes are a seed")
     }
 
     /// As [`derive`](Self::derive), on another thread, and one password at a time.
@@ -127,18 +140,24 @@ fn sha256(bytes: &[u8]) -> [u8; 32] {
     digest.as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// An authentication code for `text`. Only machines of the cluster have the hash, so only they can make it.
+/// Whether the key with this hash has [signed](PasswordKey::sign) a text.
 #[must_use]
-pub fn mac(hash: &PasswordHash, text: &str) -> u128 {
-    let key = ring::hmac::Key::new(ring::hmac::HMAC_SHA256, &hash.0);
-    let tag = ring::hmac::sign(&key, text.as_bytes());
-    let (mac, _) = tag.as_ref().split_first_chunk().expect("SHA-256 has 32 bytes");
-    u128::from_le_bytes(*mac)
+pub fn is_signed(hash: &PasswordHash, text: &str, signature: &[u8]) -> bool {
+    UnparsedPublicKey::new(&ED25519, &hash.0).verify(text.as_bytes(), signature).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_hash_checks_a_signature_and_cannot_make_one() {
+        let key = PasswordKey([7; 32]);
+        let hash = key.hash();
+        assert!(is_signed(&hash, "root", &key.sign("root")));
+        assert!(!is_signed(&hash, "root", &key.sign("ann")));
+        assert!(!is_signed(&hash, "root", &PasswordKey(hash.0).sign("root")));
+    }
 
     #[test]
     fn a_password_has_another_key_in_each_cluster() {

@@ -22,11 +22,13 @@ pub enum Service {
     Kv = 6,
     /// Between the servers of the registry.
     Seat = 7,
+    /// [`rpc::source`](quorate_protocol::rpc::source), from observers to nodes.
+    Source = 8,
 }
 
 impl Service {
     /// Every known service.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Registry,
         Self::Appoint,
         Self::Replica,
@@ -34,6 +36,7 @@ impl Service {
         Self::Heartbeat,
         Self::Kv,
         Self::Seat,
+        Self::Source,
     ];
 
     /// The services of the server.
@@ -41,14 +44,17 @@ impl Service {
 
     /// The services of a node.
     pub const OF_NODE: &[Self] =
-        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Kv];
+        &[Self::Appoint, Self::Replica, Self::Bulk, Self::Heartbeat, Self::Kv, Self::Source];
+
+    /// The services of an observer.
+    pub const OF_OBSERVER: &[Self] = &[Self::Kv];
 
     /// Whether only other processes of the cluster may call it. They must name the disk that is to answer.
     #[must_use]
     pub fn is_for_peers(self) -> bool {
         match self {
             Self::Appoint | Self::Replica | Self::Bulk | Self::Heartbeat => true,
-            Self::Unknown | Self::Registry | Self::Kv | Self::Seat => false,
+            Self::Unknown | Self::Registry | Self::Kv | Self::Seat | Self::Source => false,
         }
     }
 
@@ -68,6 +74,7 @@ impl fmt::Display for Service {
             Self::Heartbeat => "heartbeat",
             Self::Kv => "kv",
             Self::Seat => "seat",
+            Self::Source => "observers",
         })
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! Each cluster has its own certificate authority. A *machine* certificate identifies a process of the
 //! cluster, a *user* certificate a client. Certificates contain no addresses, so a machine keeps its own when
-//! it moves. A dialer accepts any machine of its authority; the hello that follows tells them apart.
+//! it moves. A dialer accepts any machine of its authority; the hello that follows tells them apart. Only a client that
+//! asks for keys also accepts an *observer* certificate.
 //!
 //! One directory has all files: [`AUTHORITY`], [`CERTIFICATE`] and its [`KEY`]. They are loaded again when they
 //! change. A client that logs in with a password needs only the authority.
 //!
-//! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. Those of machines and of
-//! root are refused here. Those of other users are refused by the store, at every request.
+//! A certificate keeps its [`Serial`] when it is renewed, so revoking it revokes all its renewals. Those of machines, of
+//! observers and of root are refused here. Those of other users are refused by the store, at every request.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -50,6 +51,9 @@ pub const KEY: &str = "key.pem";
 
 /// The name in every machine certificate.
 pub const MACHINE_NAME: &str = "machine.quorate.internal";
+
+/// The name in every observer certificate. It has [`MACHINE_NAME`] too, which clients check.
+pub const OBSERVER_NAME: &str = "observer.quorate.internal";
 
 /// The suffix of the name in a user certificate. The user's name comes before it.
 pub const USER_SUFFIX: &str = ".user.quorate.internal";
@@ -230,15 +234,17 @@ impl Tls {
         Arc::clone(&loaded)
     }
 
-    /// Starts TLS on a dialed connection. The peer must have a machine certificate of the same authority.
-    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<Socket> {
+    /// Starts TLS on a dialed connection, and identifies the peer. It must be a machine or an observer of the same
+    /// authority.
+    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Principal)> {
         let connector = self.current().connector.clone();
         let name = ServerName::try_from(MACHINE_NAME).expect("a name");
         let mut stream = connector.connect(name, RecordStream::new(stream)).await?;
         let (socket, peer) = stream.get_mut();
         // Not a rejection: the operator may give that machine a new certificate.
-        self.admit(socket, peer)?.ok_or_else(|| io::Error::other("its certificate is revoked"))?;
-        Ok(Either::Right(Box::new(TlsStream::Client(stream))))
+        let peer = self.admit(socket, peer)?;
+        let peer = peer.ok_or_else(|| io::Error::other("its certificate is revoked"))?;
+        Ok((Either::Right(Box::new(TlsStream::Client(stream))), peer))
     }
 
     /// Starts TLS on an accepted connection, and identifies the peer by its certificate: `None` if that is
@@ -408,7 +414,7 @@ fn unreadable(path: &Path, error: &pem::Error) -> TlsError {
 /// The owner and serial of the certificate in a file.
 ///
 /// # Errors
-/// If it cannot be read, or is not of a machine or a user.
+/// If it cannot be read, or is not of a machine, an observer or a user.
 pub fn read_certificate(path: &Path) -> Result<(Principal, Serial), TlsError> {
     let why = "it is not a machine or user certificate".to_owned();
     certificates(path)?
@@ -423,6 +429,9 @@ fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     let mut serial = Serial([0; 16]);
     let number = &certificate.serial()[..certificate.serial().len().min(16)];
     serial.0[16 - number.len()..].copy_from_slice(number);
+    if certificate.valid_dns_names().any(|name| name == OBSERVER_NAME) {
+        return Some((Principal::Observer, serial));
+    }
     let owner =
         certificate.valid_dns_names().find_map(|name| match name.strip_suffix(USER_SUFFIX) {
             Some(user) => Some(Principal::user(user.parse().ok()?, Proof::Certificate(serial))),

@@ -1,5 +1,6 @@
 //! The names and fields with which messages appear in a trace.
 
+use quorate_protocol::rpc::source::{Followed, Offer, SourceRequest, SourceResponse};
 use quorate_traces::{Fields, Level};
 
 use crate::Traced;
@@ -39,6 +40,7 @@ impl Traced for KvRequest {
             Self::Metrics { .. } => "store.metrics",
             Self::Cursors { .. } => "store.cursors",
             Self::Rights { .. } => "store.rights",
+            Self::Settings {} => "store.settings",
         }
     }
 
@@ -272,6 +274,60 @@ impl Traced for BulkResponse {
             Self::Page(Ok(page)) => out.field("bytes", page.parts.len()),
             Self::Open(Err(why)) | Self::Page(Err(why)) => out.field("refused", why),
             Self::Close(()) => out,
+        }
+    }
+}
+
+impl Traced for SourceRequest {
+    fn rpc(&self) -> &'static str {
+        match self {
+            Self::CheckIn { .. } => "source.check_in",
+            Self::Follow { .. } => "source.follow",
+            Self::Open { .. } => "source.open",
+            Self::Page { .. } => "source.page",
+            Self::Close { .. } => "source.close",
+            Self::Confirm {} => "source.confirm",
+            Self::Forward { request, .. } => request.rpc(),
+        }
+    }
+
+    fn key(&self) -> Option<Key> {
+        let Self::Forward { request, .. } = self else { return None };
+        request.key()
+    }
+
+    fn overhead(&self) -> usize {
+        let Self::Forward { request, .. } = self else { return 0 };
+        request.overhead()
+    }
+
+    fn token(&self) -> Option<Token> {
+        let Self::Forward { request, .. } = self else { return None };
+        request.token()
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Follow { follow } => out.field("after", follow.after.applied),
+            Self::Forward { request, .. } => request.write_fields(out),
+            _ => out,
+        }
+    }
+}
+
+impl Traced for SourceResponse {
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        match self {
+            Self::Follow(Ok(Followed { offer: Offer::Entries(batch), source, .. })) => {
+                out.field("entries", count_frames(batch)).field("applied", source.applied)
+            }
+            Self::Open(Ok((_, snapshot))) => out.field("snapshot", snapshot.applied),
+            Self::Forward(response) => response.write_fields(out),
+            Self::CheckIn(Err(why)) | Self::Follow(Err(why)) | Self::Confirm(Err(why)) => {
+                out.field("refused", why)
+            }
+            Self::Open(Err(why)) | Self::Page(Err(why)) => out.field("refused", why),
+            _ => out,
         }
     }
 }

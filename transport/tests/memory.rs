@@ -23,6 +23,7 @@ use quorate_protocol::rpc::kv::{
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Live, RegistryRequest, RegistryResponse, SeatStatus, ServerStatus,
 };
+use quorate_protocol::rpc::source::{News, SourceRequest, SourceResponse};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::view::{Directory, Members, Registration, View};
 use quorate_transport::FRAME_BYTES_MAX;
@@ -115,6 +116,11 @@ fn transactions() {
     check("nested operations", |n| {
         read(Txn::of([Operation::Txn(Box::new(Txn::of(vec![get(); n])))]))
     });
+    check("forwarded operations", |n| {
+        let read = Read::majority(Txn::of(vec![get(); n]));
+        let (author, inner) = (Default::default(), KvRequest::Read { read, user: None });
+        request(SourceRequest::Forward { author, request: Box::new(inner) })
+    });
     let found = |results| {
         let answer = Answer::Txn(TxnResult { results, ..TxnResult::default() });
         let (applied, by, heard_ms_ago) = (EntryId::ZERO, NodeId(1), None);
@@ -187,6 +193,16 @@ fn nodes() {
     check("holders", |n| {
         let refused = Refused::NoMajority { holders: vec![(NodeId(1), None); n] };
         answer(KvResponse::Read(ReadReply::Refused(refused)))
+    });
+    check("observers", |n| {
+        let observers = vec![Default::default(); n];
+        answer(KvResponse::Status(Box::new(NodeStatus { observers, ..NodeStatus::default() })))
+    });
+    check_numbered("news", true, |n| {
+        answer(SourceResponse::CheckIn(Ok(Box::new(News {
+            nodes: directory(n),
+            ..News::default()
+        }))))
     });
     check("suspects", |n| {
         let suspects = vec![NodeId(1); n];

@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use quorate_client::{ChangeOptions, Client, ReadOptions};
-use quorate_protocol::access::{AccessChange, Name, Serial};
+use quorate_protocol::access::{AccessChange, Name, Principal, Proof, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::tls::{
-    AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, USER_SUFFIX, read_certificate,
+    AUTHORITY, CERTIFICATE, KEY, MACHINE_NAME, OBSERVER_NAME, USER_SUFFIX, read_certificate,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -82,8 +82,12 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
         }
         create_directory(&directory)?;
         let serial = Serial::new(Timestamp(now_ms()), random()?);
-        sign(authority, &directory, user.as_ref(), serial, args.days)?;
-        let whom = user.map_or_else(|| "a machine".to_owned(), |user| format!("user {user}"));
+        let whom = match user {
+            Some(user) => Principal::user(user, Proof::Certificate(serial)),
+            None if args.observer => Principal::Observer,
+            None => Principal::Machine,
+        };
+        sign(authority, &directory, &whom, serial, args.days)?;
         let directory = directory.display();
         print_message(&format!(
             "{directory} is for {whom}: use it with --tls. Its serial is {serial}"
@@ -97,13 +101,13 @@ pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
     for directory in &args.directories {
         let (owner, serial) =
             read_certificate(&directory.join(CERTIFICATE)).map_err(Failure::usage)?;
-        sign(&args.authority.authority, directory, owner.name(), serial, args.days)?;
+        sign(&args.authority.authority, directory, &owner, serial, args.days)?;
         print_message(&format!("{} is valid for {} days", directory.display(), args.days));
     }
     Ok(Code::Done)
 }
 
-/// The servers revoke the certificates of machines and of root. Those of other users are revoked in their records.
+/// The servers revoke the certificates of machines, of observers and of root. Those of other users are revoked in their records.
 pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
     let options = ChangeOptions::default().timeout(timeout);
@@ -161,7 +165,7 @@ fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
     if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
         if args.of.is_none() {
             print_message(
-                "this takes it for the certificate of a machine or of root; if it is another user's, \
+                "this takes it for the certificate of a machine, an observer or root; if it is another user's, \
                  run it again with --of USER",
             );
         }
@@ -185,11 +189,11 @@ fn random<const N: usize>() -> Result<[u8; N], Failure> {
     Ok(bytes)
 }
 
-/// Writes a new key and its certificate: for a user, or else for a machine.
+/// Writes a new key and its certificate: for a user, an observer or a machine.
 fn sign(
     authority_dir: &Path,
     directory: &Path,
-    user: Option<&Name>,
+    owner: &Principal,
     serial: Serial,
     days: u32,
 ) -> Result<(), Failure> {
@@ -206,8 +210,11 @@ fn sign(
     let authority_key = KeyPair::from_pem(&read(AUTHORITY_KEY)?).map_err(Failure::usage)?;
     let issuer = Issuer::new(authority()?, authority_key);
     let name = name_of(directory)?;
-    let names = match user {
+    let names = match owner.name() {
         Some(user) => vec![format!("{user}{USER_SUFFIX}")],
+        None if *owner == Principal::Observer => {
+            vec![OBSERVER_NAME.to_owned(), MACHINE_NAME.to_owned(), name.clone()]
+        }
         // Browsers and etcd's clients check the host name or address that they connect to.
         None => vec![MACHINE_NAME.to_owned(), name.clone()],
     };
@@ -217,7 +224,7 @@ fn sign(
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if user.is_none() {
+    if owner.name().is_none() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     // No two certificates of an authority may have the same number, so each renewal adds four bytes of its own.
@@ -279,7 +286,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let authority = || AuthorityDir { authority: dir.path().to_owned() };
         let issued = |name: &str, client| {
-            issue(&Issue { names: vec![name.to_owned()], client, days: 1, authority: authority() })
+            issue(&Issue {
+                observer: false,
+                names: vec![name.to_owned()],
+                client,
+                days: 1,
+                authority: authority(),
+            })
         };
         init(dir.path()).unwrap();
         assert!(issued("Ann.B", true).unwrap_err().to_string().contains("not a valid name"));

@@ -6,13 +6,13 @@ use std::time::Duration;
 use quorate_client::Health;
 use quorate_client::{Client, ClusterStatus, ConnectError, Error, Level, NodeReport, ReadOptions};
 use quorate_protocol::metrics::{Metrics, now_ms};
-use quorate_protocol::rpc::kv::{NodeStatus, Refused};
+use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::settings::Settings;
 
 use super::machine_table::WARN_DAYS;
 use super::recovery::REBUILD_STEPS;
-use super::{upgrade, zones};
+use super::{observers, upgrade, zones};
 use crate::args::OperatorArgs;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
@@ -53,9 +53,12 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
     {
         return Err(why.into());
     }
-    let mut findings = vec![servers(&health.found)];
     let outage = health.outage();
-    if let Some(why) = &outage {
+    let mut findings = match health.is_of_observers() {
+        true => observer_routes(&client, &health, timeout).await,
+        false => vec![servers(&health.found)],
+    };
+    if let Some(why) = outage.as_ref().filter(|_| !health.is_of_observers()) {
         let waits = health.server().and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
@@ -94,13 +97,15 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
             }
         }
     }
-    findings.push(match versions.len() {
-        0 | 1 => good("all nodes that answer run the same version".to_owned()),
-        _ => bad(
+    findings.extend(match versions.len() {
+        0 | 1 if health.is_of_observers() => None,
+        0 | 1 => Some(good("all nodes that answer run the same version".to_owned())),
+        _ => Some(bad(
             format!("nodes run different versions: {}", versions.join(", ")),
             "upgrade the others: a release works only with the one before it and the one after it",
-        ),
+        )),
     });
+    findings.extend(observer_findings(&health));
     findings.extend(security(target, &health));
     let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
     for Finding { what, remedy } in &findings {
@@ -120,6 +125,44 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
         None => Code::Degraded,
     };
     Ok((code, summary))
+}
+
+/// Whether each observer follows the cluster, and will after an upgrade.
+fn observer_findings(health: &Health) -> Vec<Finding> {
+    let each = health.observers.iter().map(|it| match it.trouble() {
+        None => good(format!("the observer {} follows the cluster", it.name())),
+        Some(why) => {
+            bad(format!("the observer {} does not follow: {why}", it.name()), observers::remedy(it))
+        }
+    });
+    let outdated = observers::outdated(health, upgrade::newest_known(health).unwrap_or(0));
+    each.chain(outdated.map(|what| bad(what, observers::UPGRADE))).collect()
+}
+
+/// Whether the observers that we ask reach the coordinator. They may follow another node, and still not.
+async fn observer_routes(client: &Client, health: &Health, timeout: Duration) -> Vec<Finding> {
+    let mut findings = vec![match &health.found.server {
+        Err(ConnectError::Unavailable { why }) => {
+            bad(format!("only observers answer: {why}"), "start the others, or check the network")
+        }
+        _ => good(
+            "only observers were asked; to check the machines, give one in --server".to_owned(),
+        ),
+    }];
+    for observer in health.observers.iter().filter(|it| it.trouble().is_none()) {
+        let Ok(client) = client.via(&observer.report.address) else { continue };
+        let id = observer.report.observer;
+        findings.extend(match client.check_login(ReadOptions::default().timeout(timeout)).await {
+            Ok(()) => Some(good(format!("{id}: reaches the coordinator"))),
+            // That needs a login.
+            Err(Error::Refused(_)) => None,
+            Err(why) => Some(bad(
+                format!("{id}: cannot pass on writes or confirm reads: {why}"),
+                "let it reach the port of every node, since any of them may coordinate",
+            )),
+        });
+    }
+    findings
 }
 
 /// Whether others can listen in, or do what they should not.
@@ -285,7 +328,7 @@ fn node_findings(
     }
     let sync_ms = metrics.log.quantile_us(0.99).map(|us| us.div_ceil(1_000));
     let suspect_ms = settings.suspect_after_ms.0;
-    findings.push(match sync_ms {
+    let disk = match sync_ms {
         Some(ms) if ms * 4 > suspect_ms => bad(
             format!("{name}: 1 of 100 writes to its disk takes {ms} ms or more"),
             "use a faster disk; or raise suspect_after and activation_timeout with `quorate \
@@ -293,14 +336,18 @@ fn node_findings(
         ),
         Some(ms) => good(format!("{name}: 99 of 100 writes to its disk take at most {ms} ms")),
         None => good(format!("{name}: has written nothing since it started")),
-    });
+    };
+    // An observer has no log.
+    let has_log = status.role != Role::Observer;
+    findings.extend(has_log.then_some(disk));
     if clock_ms > CLOCK_MS_MAX {
         findings.push(bad(
             format!("{name}: its clock differs from this one by {} s", clock_ms / 1_000),
             "run a time service such as chrony on every machine",
         ));
     }
-    let wanted = settings.log_bytes_max.saturating_sub(status.log_bytes) + DISK_FREE_MIN;
+    let log_bytes_max = if has_log { settings.log_bytes_max } else { 0 };
+    let wanted = log_bytes_max.saturating_sub(status.log_bytes) + DISK_FREE_MIN;
     if metrics.disk_free_bytes < wanted {
         findings.push(bad(
             format!("{name}: its disk has {} MiB free", metrics.disk_free_bytes >> 20),
@@ -314,7 +361,7 @@ fn node_findings(
         let what = format!("{name}: the state takes {bytes} MiB, and may take {max} MiB");
         findings.push(bad(what, MAKE_ROOM));
     }
-    if status.lost_data || status.needs_copy {
+    if has_log && (status.lost_data || status.needs_copy) {
         findings.push(bad(
             format!("{name}: lost data, and is catching up"),
             "wait; if it lasts, look at its log",

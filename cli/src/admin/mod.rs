@@ -2,6 +2,7 @@
 
 pub(crate) mod status;
 mod machine_table;
+mod observers;
 pub(crate) mod doctor;
 mod zones;
 pub(crate) mod settings;

@@ -16,7 +16,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::machine_table::{self, Row};
-use super::upgrade;
+use super::{observers, upgrade};
 use crate::args::{Format, Status};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message, table};
@@ -97,9 +97,13 @@ pub(crate) fn print(
         }
         // The error says it all.
         Format::Text if !health.reached() => String::new(),
+        Format::Text if health.is_of_observers() => {
+            observer_summary(health) + &observers::text(health)
+        }
         Format::Text => {
             let machines = machine_table::rows(health);
-            format!("{}\n{}", summary(health, &machines), machine_table::text(&machines))
+            let (summary, table) = (summary(health, &machines), machine_table::text(&machines));
+            format!("{summary}\n{table}{}", observers::text(health))
         }
     })
 }
@@ -120,7 +124,10 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
         return Err(why.clone().into());
     }
     let Some(why) = health.outage() else { return Ok(()) };
-    let failure = Failure::unavailable(format!("the cluster does not serve: {why}"));
+    let failure = Failure::unavailable(match health.is_of_observers() {
+        true => format!("the observer does not follow its cluster: {why}"),
+        false => format!("the cluster does not serve: {why}"),
+    });
     Err(failure.hint("`quorate doctor` says what to do"))
 }
 
@@ -155,6 +162,15 @@ fn summary(health: &Health, machines: &[Row]) -> String {
     lines.join("\n") + "\n"
 }
 
+/// The same if only observers answer.
+fn observer_summary(health: &Health) -> String {
+    let mut lines = observers::summary(health);
+    lines.extend(health.devices().map(|it| format!("devices {}", describe_devices(it))));
+    lines.extend(health.warnings().iter().map(|what| format!("warning {what}")));
+    lines.extend(health.found.server.as_ref().err().map(no_server));
+    lines.join("\n") + "\n"
+}
+
 fn describe_devices(counts: DeviceCounts) -> String {
     let DeviceCounts { online, sessions, log_messages, log_bytes, cut, .. } = counts;
     let waiting = match log_messages {
@@ -169,6 +185,9 @@ fn describe_devices(counts: DeviceCounts) -> String {
 fn no_server(why: &ConnectError) -> String {
     match why {
         ConnectError::Unavailable { why } => format!("server  none answers: {why}"),
+        ConnectError::OnlyObservers => {
+            "server  none was asked; for the state of the machines, give one in --server".to_owned()
+        }
         other => format!("server  {other}"),
     }
 }

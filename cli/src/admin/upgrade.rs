@@ -3,6 +3,7 @@
 use quorate_client::command::Command;
 use quorate_client::{ChangeOptions, Health};
 
+use super::observers;
 use crate::args::OperatorArgs;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -29,6 +30,10 @@ pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
             "nothing to finish: the cluster follows version {to} of the rules, the newest that it knows"
         ),
     });
+    // The cluster does not wait for observers: it does not even know all of them.
+    for what in observers::outdated(&health, to) {
+        print_message(&format!("warning: {what}; {}", observers::UPGRADE));
+    }
     Ok(Code::Done)
 }
 
@@ -51,7 +56,7 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
     Ok(newest)
 }
 
-fn newest_known(health: &Health) -> Option<u32> {
+pub(super) fn newest_known(health: &Health) -> Option<u32> {
     health.found.nodes.iter().flat_map(|node| &node.status).map(|status| status.rules_known).max()
 }
 
@@ -68,8 +73,8 @@ pub(crate) const FINISH: &str =
 #[cfg(test)]
 mod tests {
     use quorate_client::{ClusterStatus, ConnectError, NodeReport};
-    use quorate_protocol::ids::NodeId;
-    use quorate_protocol::rpc::kv::NodeStatus;
+    use quorate_protocol::ids::{DiskId, NodeId};
+    use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport};
 
     use super::*;
 
@@ -102,6 +107,23 @@ mod tests {
         assert!(why([Some(2), Some(1), Some(2)]).starts_with("n2 runs an older release"));
         assert!(why([Some(2), Some(2), None]).starts_with("n3 does not answer"));
         assert_eq!(known_to_all(&health_of([Some(2); 3])).unwrap(), 2);
+    }
+
+    #[test]
+    fn an_observer_with_an_older_release_is_named_and_holds_up_nothing() {
+        let mut found = health_of([Some(2); 3]).found;
+        let report = |rules_known: u32| ObserverReport {
+            observer: NodeId::of_observer(DiskId(rules_known.into())),
+            address: "office".to_owned(),
+            rules_known,
+            ..ObserverReport::default()
+        };
+        found.nodes[1].status.as_mut().unwrap().observers = vec![report(1), report(2)];
+        let health = Health::of(found);
+        assert_eq!(known_to_all(&health).unwrap(), 2);
+        let warnings: Vec<_> = observers::outdated(&health, 2).collect();
+        assert_eq!(warnings.len(), 1);
+        assert!(warnings[0].contains("o-00000001 at office does not know version 2"));
     }
 
     #[test]

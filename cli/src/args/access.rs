@@ -37,6 +37,9 @@ pub(crate) struct Issue {
     /// For users, who then need no password
     #[arg(long)]
     pub(crate) client: bool,
+    /// For observers. They read everything and act for users, but never for root, and cannot join the cluster
+    #[arg(long, conflicts_with = "client")]
+    pub(crate) observer: bool,
     /// Days until they expire
     #[arg(long, value_name = "DAYS", default_value_t = 365)]
     #[arg(value_parser = value_parser!(u32).range(1..=3_650))]

@@ -256,6 +256,30 @@ pub(crate) struct Node {
     pub(crate) process: ProcessArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct Observe {
+    /// Machines of the cluster. One that answers is enough: the observer learns of the others, and remembers them
+    #[arg(
+        env = "QUORATE_CLUSTER",
+        value_name = "ADDR,...",
+        value_delimiter = ',',
+        required = true
+    )]
+    pub(crate) machines: Vec<String>,
+    /// Where to listen for clients
+    #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR", default_value = "127.0.0.1:4770")]
+    pub(crate) listen: String,
+    /// The data directory of the observer
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-observer")]
+    pub(crate) data: PathBuf,
+    #[command(flatten)]
+    pub(crate) options: NodeOptions,
+    #[command(flatten)]
+    pub(crate) secure: TlsArgs,
+    #[command(flatten)]
+    pub(crate) process: ProcessArgs,
+}
+
 /// How connections are secured.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct TlsArgs {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use quorate_client::command::CursorName;
+use quorate_client::parse_address;
 
 use super::{
     At, ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision,
@@ -58,6 +59,11 @@ pub(crate) enum Data {
     Register(Register),
     /// Write a snapshot of all keys, users and settings to a file. Keys that expire (`--ttl`) are left out.
     /// Without a majority, use `--level weak`
+    #[command(
+        after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
+        from an observer\n  quorate backup all.jsonl --checkpoint /var/lib/quorate-observer  \
+        from its files"
+    )]
     Backup(Backup),
     /// Write only the keys, as plain lines of JSON that you can edit and `import`. Keys that expire are left out
     Export(Backup),
@@ -113,6 +119,25 @@ impl Data {
             _ => None,
         }
     }
+
+    /// The address of `--via`.
+    pub(crate) fn via(&self) -> Option<&str> {
+        match self {
+            Self::Read(Read { via, .. })
+            | Self::List(List { via, .. })
+            | Self::Ls(Ls { via, .. })
+            | Self::Backup(Backup { via, .. })
+            | Self::Export(Backup { via, .. }) => via.via.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Via {
+    /// Ask only the machine, node or observer at this address
+    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
+    via: Option<String>,
 }
 
 #[derive(Debug, Args)]
@@ -128,6 +153,8 @@ pub(crate) struct Read {
     pub(crate) raw: bool,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) via: Via,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -231,6 +258,8 @@ pub(crate) struct List {
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
+    pub(crate) via: Via,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -243,6 +272,8 @@ pub(crate) struct Ls {
     pub(crate) at: Option<At>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) via: Via,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -494,6 +525,9 @@ pub(crate) struct Backup {
     /// Overwrite the file if it exists
     #[arg(long)]
     pub(crate) force: bool,
+    /// Read an observer's data directory, or a checkpoint file in it, instead of asking a cluster
+    #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via"])]
+    pub(crate) checkpoint: Option<PathBuf>,
     /// Only keys with this prefix
     #[arg(long, default_value = "")]
     pub(crate) prefix: String,
@@ -502,6 +536,8 @@ pub(crate) struct Backup {
     pub(crate) at: Option<At>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) via: Via,
     #[command(flatten)]
     pub(crate) common: Common,
 }

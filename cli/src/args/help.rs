@@ -9,10 +9,13 @@ use super::Cli;
 /// Each heading, with its commands.
 const GROUPS: [(&str, &str); 8] = [
     ("Try it out", "demo up down shell"),
-    ("Keys", "read write delete list ls history watch publish cursor txn add expire ttl keep"),
+    (
+        "Keys",
+        "read write delete list ls history watch publish spool cursor txn add expire ttl keep",
+    ),
     ("Locks, leaders and services", "lock elect register"),
-    ("Backups", "backup verify restore export import"),
-    ("Run a cluster", "serve server node status doctor settings machine upgrade"),
+    ("Backups and history", "backup verify restore export import sink"),
+    ("Run a cluster", "serve server node observe status doctor settings machine upgrade"),
     ("Recover from a disaster", "rebuild abandon-data"),
     ("Access", "context certs auth user role device"),
     ("Tools", "run sleep trace bench completions manual help"),

@@ -10,6 +10,8 @@ mod at;
 mod cluster;
 mod access;
 mod device;
+mod spool;
+mod sink;
 mod context;
 mod bench;
 mod trace;
@@ -18,7 +20,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::builder::{FalseyValueParser, PossibleValuesParser, TypedValueParser as _};
+use clap::builder::{ArgPredicate, FalseyValueParser, PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
@@ -32,8 +34,8 @@ pub(crate) use access::{
 pub(crate) use at::At;
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    Child, Machine, MachineCommand, Node, NodeOptions, OperatorArgs, ProcessArgs, Rebuild, Serve,
-    Server, TlsArgs, UpgradeCommand, Victim,
+    Child, Machine, MachineCommand, Node, NodeOptions, Observe, OperatorArgs, ProcessArgs, Rebuild,
+    Serve, Server, TlsArgs, UpgradeCommand, Victim,
 };
 pub(crate) use context::ContextCommand;
 pub(crate) use data::{
@@ -43,6 +45,8 @@ pub(crate) use data::{
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
+pub(crate) use sink::{PostgresSink, SinkCommand};
+pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;
 
 /// The longest `sleep`: a day.
@@ -88,8 +92,21 @@ pub(crate) enum Command {
     Server(Server),
     /// Run one node
     Node(Node),
+    /// Keep a copy of the data near its readers, without a vote
+    ///
+    /// An observer follows a cluster, and only dials out. Clients use its address like that of a machine. It answers
+    /// weak reads and watches itself, and passes on writes. If it is cut off, it goes on answering weak reads.
+    #[command(
+        after_help = "Examples:\n  quorate observe 10.0.0.1,10.0.0.2 --tls certs/office --listen 0.0.0.0\n  quorate read --server 127.0.0.1:4770 --max-age 2s KEY"
+    )]
+    Observe(Observe),
     #[command(flatten)]
     Data(Box<Data>),
+    /// Publish each line of standard input exactly once and in order; lines wait on the disk while offline
+    Spool(Spool),
+    /// Keep the history of some keys in a database
+    #[command(subcommand)]
+    Sink(SinkCommand),
     /// Check that a backup is complete and undamaged
     Verify {
         /// The backup; `-` is standard input
@@ -201,7 +218,7 @@ pub(crate) enum Command {
 /// Which cluster to connect to.
 #[derive(Clone, Debug, Default, Args)]
 pub(crate) struct ClusterArgs {
-    /// Addresses of the servers; those of nodes also work for reads, writes and `status`
+    /// Addresses of the servers; those of nodes and observers also work for reads, writes and `status`
     /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
     /// current context; else 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
@@ -266,8 +283,12 @@ pub(crate) struct Consistency {
     /// The consistency of reads: `majority` and `nearby` are linearizable, the latter answered by any
     /// node; `weak` may be stale
     #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
+    #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
     #[arg(value_parser = PossibleValuesParser::new(LEVELS).map(|name| parse_level(&name)))]
     pub(crate) level: Level,
+    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s
+    #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
+    pub(crate) max_age: Option<Duration>,
 }
 
 const LEVELS: [&str; 3] = ["majority", "nearby", "weak"];
@@ -397,6 +418,10 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_NODES", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
     pub(crate) nodes: Option<u32>,
+    /// How many observers: copies of the data without a vote [default: as many as there were]
+    #[arg(long, env = "QUORATE_OBSERVERS", value_name = "N")]
+    #[arg(value_parser = value_parser!(u32).range(0..=i64::from(NODES_MAX)))]
+    pub(crate) observers: Option<u32>,
     /// Keep the data in a temporary directory, and remove it when the cluster stops
     #[arg(long, env = "QUORATE_TEMPORARY", value_parser = FalseyValueParser::new())]
     pub(crate) temporary: bool,
@@ -421,12 +446,12 @@ pub(crate) struct Start {
     pub(crate) request: RequestArgs,
 }
 
-/// The most nodes `quorate up` starts.
+/// The most nodes `quorate up` starts, and the most observers.
 pub(crate) const NODES_MAX: u32 = 10;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Control {
-    /// Start the machines that are down, or restart one. They then run until `quorate down`, even if a
+    /// Start the machines and observers that are down, or restart one machine. They then run until `quorate down`, even if a
     /// `quorate up` in the foreground is killed
     Restart {
         /// The machine's name or number, such as n2 or 2. It is killed first if it runs [default: all that are down]
@@ -523,7 +548,8 @@ mod tests {
                 let what = "at if-absent if-revision if-value ttl prefix all from to keys count \
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
-                            etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow";
+                            etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
+                            status position-key via checkpoint observer";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

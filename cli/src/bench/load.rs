@@ -78,7 +78,8 @@ impl Load {
     }
 
     async fn read(&self, client: &Client, key: u32) -> Result<(), Error> {
-        let options = ReadOptions::default().level(self.plan.consistency.level);
+        let consistency = self.plan.consistency;
+        let options = ReadOptions::default().level(consistency.level).max_age(consistency.max_age);
         client.read_with(key_name(key), options.timeout(self.plan.timeout)).await.map(drop)
     }
 

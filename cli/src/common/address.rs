@@ -7,6 +7,9 @@ use super::exit::Failure;
 /// The default port of etcd.
 pub(crate) const ETCD_PORT: u16 = 2_379;
 
+/// The default port of an observer. It is above those of the machines that `quorate up` starts.
+pub(crate) const OBSERVER_PORT: u16 = 4_770;
+
 /// Parses the address of a server, and adds the default port if there is none.
 pub(crate) fn server_address(args: &str) -> Result<String, Failure> {
     parse_address(args.trim()).map_err(Failure::usage)

@@ -134,7 +134,9 @@ impl From<ConnectError> for Failure {
         match error {
             ConnectError::BadAddress(_) | ConnectError::AddressCount(_) => Self::usage(error),
             ConnectError::LoginRejected(_) => Self::refused(error),
-            ConnectError::Unavailable { .. } | ConnectError::OnlyNodes => Self::unavailable(error),
+            ConnectError::Unavailable { .. }
+            | ConnectError::OnlyNodes
+            | ConnectError::OnlyObservers => Self::unavailable(error),
         }
     }
 }

@@ -54,6 +54,19 @@ pub(crate) fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<
     Ok(guard)
 }
 
+/// The same for a client that runs as a service.
+pub(crate) fn start_client(
+    role: &str,
+    log: &str,
+    format: Format,
+    tracing: &Tracing,
+) -> Result<Guard, Failure> {
+    let filter = parse_filter(log)?;
+    let (layers, guard) = start_trace(tracing, role, identity_of(role));
+    subscriber(layers, filter, format).init();
+    Ok(guard)
+}
+
 /// Combines the trace and the log. Without a trace there must be no layer for it, not even an empty one: that would
 /// enable every span and event.
 fn subscriber(layers: Option<Layers>, filter: EnvFilter, format: Format) -> Dispatch {

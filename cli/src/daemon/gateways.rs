@@ -10,7 +10,7 @@ use crate::args::{NodeOptions, ProcessArgs, TlsArgs};
 use crate::common::exit::Failure;
 use crate::common::output::print_message;
 
-use super::listen::{listen, open_tls};
+use super::listen::{check_protected, listen};
 use crate::common::address::{ETCD_PORT, with_port};
 
 /// Opens the endpoints given on the command line: HTTP, the API of etcd, and MQTT. Each has its own thread, so that it never
@@ -24,8 +24,7 @@ pub(crate) fn open_endpoints(
     let mqtt = open_mqtt(args, secure, process, node)?;
     if let Some(listen) = &args.http {
         let listen = with_port(listen, quorate_web::PORT);
-        // Only to refuse an unprotected address: the endpoint uses the certificates of the node.
-        open_tls(secure, process, &listen)?;
+        check_protected(secure, process, &listen)?;
         match self::listen(&listen, "--http") {
             Ok((listener, _)) => {
                 print_message(&format!("the dashboard is at {listen}"));
@@ -46,7 +45,7 @@ pub(crate) fn open_endpoints(
     }
     if let Some(listen) = &args.etcd {
         let listen = with_port(listen, ETCD_PORT);
-        open_tls(secure, process, &listen)?;
+        check_protected(secure, process, &listen)?;
         let (listener, bound) = match self::listen(&listen, "--etcd") {
             Ok(opened) => opened,
             // `quorate up` offers it only if the port is free.
@@ -110,7 +109,7 @@ fn open_mqtt(
         address,
         if first_tls.is_some() { quorate_mqtt::TLS_PORT } else { quorate_mqtt::PORT },
     );
-    open_tls(secure, process, &address)?;
+    check_protected(secure, process, &address)?;
     let (first, bound) = match listen(&address, "--mqtt") {
         Ok(opened) => opened,
         // `quorate up` offers it only if the port is free.

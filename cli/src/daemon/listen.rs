@@ -39,36 +39,57 @@ pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
     Ok(seats)
 }
 
-/// Loads the certificates of a server or node. Without certificates it may only listen on this machine, unless
-/// `--insecure` is given.
+/// Loads the certificates of a server or node.
 pub(crate) fn open_tls(
     args: &TlsArgs,
     process: &ProcessArgs,
     listen: &str,
 ) -> Result<Option<Arc<Tls>>, Failure> {
-    let Some(directory) = &args.tls else {
-        // An invalid address is reported when the process tries to listen.
-        let mut found = listen.to_socket_addrs().into_iter().flatten();
-        if found.all(|at| at.ip().is_loopback()) {
-            return Ok(None);
-        }
-        if !process.insecure {
-            return Err(Failure::usage(format!(
-                "{listen} can be reached from other machines, and nothing protects it: give certificates \
-                 with --tls DIR (see `quorate certs`), or add --insecure if the network is private"
-            )));
-        }
-        tracing::warn!(listen, "not secure: anyone who can connect may read and change everything");
-        return Ok(None);
-    };
+    open_tls_of(&Principal::Machine, args, process, listen)
+}
+
+/// Loads the certificates of a machine or an observer.
+pub(crate) fn open_tls_of(
+    owner: &Principal,
+    args: &TlsArgs,
+    process: &ProcessArgs,
+    listen: &str,
+) -> Result<Option<Arc<Tls>>, Failure> {
+    check_protected(args, process, listen)?;
+    let Some(directory) = &args.tls else { return Ok(None) };
     let tls = Tls::open(directory).map_err(Failure::usage)?;
-    if tls.owner() != Principal::Machine {
+    if tls.owner() != *owner {
+        let (kind, flag) = match owner {
+            Principal::Observer => ("observer", " --observer"),
+            _ => ("machine", ""),
+        };
         return Err(Failure::usage(format!(
-            "{} has no machine certificate; make one with `quorate certs issue NAME`",
+            "{} has no {kind} certificate; make one with `quorate certs issue{flag} NAME`",
             directory.display()
         )));
     }
     Ok(Some(tls))
+}
+
+/// Without certificates a process may only listen on this machine, unless `--insecure` is given.
+pub(crate) fn check_protected(
+    args: &TlsArgs,
+    process: &ProcessArgs,
+    listen: &str,
+) -> Result<(), Failure> {
+    // An invalid address is reported when the process tries to listen.
+    let mut found = listen.to_socket_addrs().into_iter().flatten();
+    if args.tls.is_some() || found.all(|at| at.ip().is_loopback()) {
+        return Ok(());
+    }
+    if !process.insecure {
+        return Err(Failure::usage(format!(
+            "{listen} can be reached from other machines, and nothing protects it: give certificates \
+             with --tls DIR (see `quorate certs`), or add --insecure if the network is private"
+        )));
+    }
+    tracing::warn!(listen, "not secure: anyone who can connect may read and change everything");
+    Ok(())
 }
 
 /// Listens on an address that was given with `flag`. Not a listener of tokio, because that would belong to one runtime.

@@ -52,9 +52,24 @@ pub(crate) async fn run_node(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Code, Failure> {
     let listener = TcpListener::from_std(listener).map_err(Failure::unavailable)?;
-    // Spawned, because whenever the future of `block_on` itself wakes up, tokio first polls the sockets. That costs a
-    // system call each time.
-    match tokio::spawn(quorate_node::run(config, listener, stop)).await {
+    run_spawned(quorate_node::run(config, listener, stop)).await
+}
+
+/// Runs an observer until `stop` completes.
+pub(crate) async fn run_observer(
+    config: quorate_node::Config,
+    listener: std::net::TcpListener,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> Result<Code, Failure> {
+    let listener = TcpListener::from_std(listener).map_err(Failure::unavailable)?;
+    run_spawned(quorate_node::shell::observer::run(config, listener, stop)).await
+}
+
+/// Whenever the future of `block_on` itself wakes up, tokio first polls the sockets. That costs a system call each time.
+async fn run_spawned(
+    role: impl Future<Output = Result<(), quorate_node::Error>> + Send + 'static,
+) -> Result<Code, Failure> {
+    match tokio::spawn(role).await {
         Ok(ended) => ended.map_err(node_failure)?,
         Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
     }

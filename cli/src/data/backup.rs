@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::io::{self, BufRead, BufReader, Seek};
 use std::iter::Enumerate;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,9 @@ use quorate_client::{
 };
 use serde_json::{Value as Json, json};
 
+use super::backup_file::{BackupFile, left_out};
 use super::keys::{LOCK_LOST, fenced, first, prefix_range, read_options, unfenced};
+use super::origin::last_heard;
 use super::setup::Setup;
 use super::time;
 use crate::args::{self, Format};
@@ -33,30 +34,19 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How far the revisions here begin above those of the source, which may have gone on since it was read.
 const REVISION_GAP: u64 = 1_000_000_000;
 
+/// A backup by weak reads gets a warning if it may be older.
+const WARN_AGE_MS: u64 = 5_000;
+
 /// `is_plain` is for `export`.
 pub(crate) async fn backup(
     client: &Client,
     args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
-    let args::Backup { file, force, prefix, at, consistency, common } = args;
-    let is_piped = file.as_os_str() == "-";
-    if !is_piped {
-        check_replaceable(&file, force)?;
-    }
+    let args::Backup { file, force, prefix, at, consistency, common, .. } = args;
+    let mut to = BackupFile::create(&file, force)?;
     let options = read_options(common.request, consistency);
     let at = time::revision(client, at, options).await?;
-    let cannot = |error| Failure::unavailable(format!("cannot write {}: {error}", file.display()));
-    // Rename the file when it is complete, so that there is never half a backup under its name.
-    let mut partial = file.clone().into_os_string();
-    partial.push(format!(".{}.partial", std::process::id()));
-    // It has all values, so only its owner may read it.
-    let mut private = File::options();
-    private.create(true).truncate(true).write(true).mode(0o600);
-    let mut to: Box<dyn Write> = match is_piped {
-        true => Box::new(io::stdout()),
-        false => Box::new(private.open(&partial).map_err(cannot)?),
-    };
     let mut backup = client.backup(prefix_range(&prefix), at, options);
     if is_plain {
         backup = backup.plain();
@@ -66,35 +56,16 @@ pub(crate) async fn backup(
         _ => Failure::from(error)
             .hint_if(Code::Unavailable, "without a majority, --level weak saves what one node has"),
     };
-    let writing = async {
-        while let Some(lines) = backup.next().await.map_err(unread)? {
-            to.write_all(&lines).map_err(cannot)?;
-            progress(&format!("{} keys", backup.keys()));
-        }
-        if !is_piped {
-            let synced = File::open(&partial).and_then(|file| file.sync_all());
-            synced.map_err(cannot)?;
-            // The file may have appeared meanwhile.
-            check_replaceable(&file, force)?;
-            std::fs::rename(&partial, &file).map_err(cannot)?;
-            // Otherwise, a power loss could undo the rename. Ignore errors: we may not have the right to open the
-            // directory.
-            let _ = quorate_disk::sync(quorate_disk::parent(&file));
-        }
-        Ok(())
-    };
-    let written: Result<(), Failure> = writing.await;
-    progress("");
-    if written.is_err() && !is_piped {
-        let _ = std::fs::remove_file(&partial);
+    while let Some(lines) = backup.next().await.map_err(unread)? {
+        to.write(&lines, backup.keys())?;
     }
-    written?;
-    let left_out = left_out(backup.expiring());
-    print_message(&format!(
-        "{} keys as of revision {}{left_out}",
-        backup.keys(),
-        backup.revision()
-    ));
+    to.finish(backup.keys(), backup.revision(), backup.expiring())?;
+    if let Some(ms) = backup.heard_ms_ago().filter(|ms| *ms > WARN_AGE_MS) {
+        print_message(&format!(
+            "warning: it may lack the newest writes: its source {}",
+            last_heard(ms)
+        ));
+    }
     if !is_plain && prefix.is_empty() && !backup.has_settings() {
         print_message(match backup.has_users() {
             true => "warning: it has users and roles, but no settings: no leader answered",
@@ -102,26 +73,6 @@ pub(crate) async fn backup(
         });
     }
     Ok(())
-}
-
-/// The end of a summary.
-fn left_out(expiring: u64) -> String {
-    match expiring {
-        0 => String::new(),
-        _ => format!("; {expiring} that expire were left out"),
-    }
-}
-
-/// Refuses to replace data without `--force`. An empty file, as from `mktemp`, has none.
-fn check_replaceable(file: &Path, force: bool) -> Result<(), Failure> {
-    let why = match file.metadata() {
-        Ok(found) if !found.is_file() => {
-            "is not a regular file; name one, or - for standard output"
-        }
-        Ok(found) if found.len() > 0 && !force => "exists; add --force to overwrite it",
-        _ => return Ok(()),
-    };
-    Err(Failure::usage(format!("{} {why}", file.display())))
 }
 
 /// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.

@@ -6,8 +6,8 @@ use quorate_client::command::{
     Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::{
-    ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions, Revision,
-    Value, held_condition, item_json, put_bytes,
+    AGE_UNKNOWN, ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions,
+    Revision, Value, held_condition, item_json, put_bytes,
 };
 use serde_json::{Value as Json, json};
 
@@ -18,7 +18,10 @@ use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message};
 
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
-    ReadOptions::default().level(consistency.level).timeout(request.timeout)
+    ReadOptions::default()
+        .level(consistency.level)
+        .max_age(consistency.max_age)
+        .timeout(request.timeout)
 }
 
 /// Finds the first key of a range, without its value.
@@ -57,6 +60,9 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
         json["time"] = json!(time::utc(item.time));
         json["agreed"] = json!(found.agreement.agreed);
         json["outvoted"] = json!(found.agreement.outvoted);
+        if let Some(ms) = found.heard_ms_ago {
+            json["age_ms"] = json!((ms != AGE_UNKNOWN.0).then_some(ms));
+        }
     }
     Ok(CommandOutput::text(item.value.as_bytes(), json).with_origin(origin))
 }

@@ -1,6 +1,7 @@
 //! The commands on keys, which applications and their developers type.
 //!
 //! * `keys`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
+//! * `checkpoint`: a backup from an observer's files; `backup_file`: the file that a backup is written to.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
 //! * `origin`: which node answered a read, and which agreed.
@@ -15,6 +16,8 @@ pub(crate) mod lock;
 mod cursor;
 mod origin;
 pub(crate) mod backup;
+mod checkpoint;
+mod backup_file;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
@@ -82,7 +85,15 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     let input = Input::take(&command, true)?;
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
-    let client = Target::with_login(connect)?.connect(request.timeout).await?;
+    if let Some(done) = checkpoint::backup_if_named(&command) {
+        return done.map(|()| Code::Done);
+    }
+    let mut target = Target::with_login(connect)?;
+    if let Some(address) = command.via() {
+        // The rest of the cluster may be out of reach.
+        (target.addresses, target.hint) = (vec![address.to_owned()], "check --via");
+    }
+    let client = via(&target.connect(request.timeout).await?, &command)?;
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;
     if let Some(reply) = &mut reply {
@@ -104,8 +115,11 @@ pub(crate) async fn answer(
     mut command: Data,
     input: Input,
 ) -> Result<Option<CommandOutput>, Failure> {
+    if let Some(done) = checkpoint::backup_if_named(&command) {
+        return done.map(|()| None);
+    }
     let is_verbose = command.common().request.verbose;
-    match run(client, command, input).await {
+    match run(&via(client, &command)?, command, input).await {
         Ok(reply) => {
             let origin = reply.as_ref().map_or("", |reply| reply.origin.as_str());
             if is_verbose && !origin.is_empty() {
@@ -115,6 +129,11 @@ pub(crate) async fn answer(
         }
         Err(failure) => Err(explain_outage(client, failure).await),
     }
+}
+
+/// The client for a command that may have `--via`.
+fn via(client: &Client, command: &Data) -> Result<Client, Failure> {
+    command.via().map_or_else(|| Ok(client.clone()), |at| client.via(at).map_err(Failure::usage))
 }
 
 /// If the cluster is unavailable, adds which machines it waits for.

@@ -1,20 +1,31 @@
 //! What `--verbose` says about a read: which node answered, and which nodes agreed.
 
-use quorate_client::QueryResult;
+use quorate_client::{AGE_UNKNOWN, QueryResult};
 use quorate_protocol::rpc::kv::Agreement;
 use quorate_protocol::view::Members;
+
+use super::time;
 
 /// One line for the answer, and one for its confirmation.
 pub(super) fn origin(found: &QueryResult, what: &str) -> String {
     let QueryResult { by, agreement, heard_ms_ago, .. } = found;
     let answered = format!("{by} answered: {what}");
     match heard_ms_ago {
-        Some(ms) => {
-            format!("{answered}\nno other node was asked; {by} heard from the cluster {ms} ms ago")
-        }
+        Some(ms) => format!("{answered}\nno other node was asked; {by} {}", last_heard(*ms)),
         // An older node does not say.
         None if agreement.agreed.is_empty() => answered,
         None => format!("{answered}\n{}", describe(agreement)),
+    }
+}
+
+/// The age of a weak read, as the end of a sentence about the node that answered.
+pub(super) fn last_heard(ms: u64) -> String {
+    match ms {
+        _ if ms == AGE_UNKNOWN.0 => {
+            "has not caught up since it started, so the age of its data is unknown".to_owned()
+        }
+        ..10_000 => format!("heard from the cluster {ms} ms ago"),
+        _ => format!("heard from the cluster {} ago", time::span(ms)),
     }
 }
 

@@ -61,6 +61,12 @@ pub(crate) fn utc(time: Timestamp) -> String {
     format!("{:.3}", exact(time))
 }
 
+/// For JSON: a device's own time.
+pub(crate) fn utc_micros(micros: u64) -> String {
+    let micros = i64::try_from(micros).unwrap_or(i64::MAX);
+    format!("{:.6}", jiff::Timestamp::from_microsecond(micros).unwrap_or(jiff::Timestamp::MAX))
+}
+
 fn exact(time: Timestamp) -> jiff::Timestamp {
     let ms = i64::try_from(time.0).unwrap_or(i64::MAX);
     jiff::Timestamp::from_millisecond(ms).unwrap_or(jiff::Timestamp::MAX)

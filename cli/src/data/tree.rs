@@ -80,7 +80,7 @@ fn end_of(prefix: &Key) -> Option<Key> {
 
 /// Prints whole paths, so that each line can be given to `read` or `ls`.
 pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<CommandOutput>, Failure> {
-    let args::Ls { directory, at, consistency, common } = args;
+    let args::Ls { directory, at, consistency, common, .. } = args;
     let name = directory.unwrap_or_default();
     let is_prefix = name.is_empty() || name.ends_with('/');
     let prefix = if is_prefix { name.clone() } else { format!("{name}/") };

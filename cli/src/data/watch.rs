@@ -6,7 +6,7 @@ use std::process::Command;
 
 use futures::FutureExt;
 use quorate_client::command::{self, Get, KeyChange, Range, Txn};
-use quorate_client::{Client, Error, ReadOptions, Revision, put_bytes};
+use quorate_client::{Client, Error, ReadOptions, Revision, device_time, put_bytes};
 use quorate_protocol::access::Name;
 use serde_json::json;
 use tempfile::NamedTempFile;
@@ -210,6 +210,10 @@ fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
             Format::Json => {
                 let mut line = json!({ "revision": change.revision.0, "change": what(change) });
                 line["time"] = json!(time::utc(change.time));
+                let headers = change.item.as_ref().map(|item| &item.headers);
+                if let Some(micros) = headers.and_then(device_time::decode) {
+                    line["device_time"] = json!(time::utc_micros(micros));
+                }
                 line["user"] = json!(user);
                 put_bytes(&mut line, "key", change.key.as_bytes());
                 if let Some(value) = value {

@@ -90,6 +90,7 @@ async fn run(dir: &Path, trace: &Path) -> Result<Outcome, Failure> {
         trace: Some(trace.to_owned()),
         servers: Vec::new(),
         nodes: Vec::new(),
+        observers: Vec::new(),
     };
     let mut cluster = Cluster::new(data.path().to_owned(), runtime, false);
     let outcome = tokio::select! {

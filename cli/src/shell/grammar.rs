@@ -162,8 +162,11 @@ impl Grammar {
         }
         request.json |= !is_given("output") && self.request.json;
         request.verbose |= self.request.verbose;
-        if let Some(consistency) = data.consistency().filter(|_| !is_given("level")) {
-            *consistency = self.consistency;
+        if let Some(consistency) = data.consistency().filter(|_| !is_given("max_age")) {
+            consistency.max_age = self.consistency.max_age;
+            if !is_given("level") {
+                consistency.level = self.consistency.level;
+            }
         }
         Ok(())
     }
@@ -218,7 +221,7 @@ mod tests {
     fn grammar() -> Grammar {
         let timeout = Duration::from_secs(7);
         let request = RequestArgs { timeout, output: Format::Text, json: false, verbose: false };
-        Grammar::new(request, Consistency { level: Level::Weak })
+        Grammar::new(request, Consistency { level: Level::Weak, max_age: None })
     }
 
     fn wrong(line: &str) -> String {

@@ -20,9 +20,11 @@ const LOG_BYTES_KEPT: u64 = 1 << 20;
 const TAIL_BYTES: u64 = 4_096;
 const TAIL_LINES: usize = 8;
 
-/// The process of one machine, which we started.
+/// The process of one machine or observer, which we started.
 #[derive(Debug)]
 pub(crate) struct ChildProcess {
+    /// `node` or `observer`.
+    role: &'static str,
     pub(crate) slot: u32,
     pub(crate) child: Child,
     pub(crate) log: PathBuf,
@@ -30,12 +32,13 @@ pub(crate) struct ChildProcess {
     _alive: Option<ChildStdin>,
 }
 
-/// Starts a machine, and waits until it listens. Returns it with the address of its node. If it fails, the error has
-/// the end of its log.
+/// Starts a machine or an observer, and waits until it listens. Returns it with the address for its clients. If it
+/// fails, the error has the end of its log.
 ///
 /// `slot` is the number of its directory, and `log` the file for its standard error. If it is `detached`, it outlives
 /// this process.
 pub(crate) fn start(
+    role: &'static str,
     slot: u32,
     mut command: Command,
     log: PathBuf,
@@ -56,10 +59,10 @@ pub(crate) fn start(
         // In its own process group, so that Ctrl-C only reaches us, and we can stop it in order.
         command.arg("--parent-pipe").stdin(Stdio::piped()).process_group(0);
     }
-    let mut child = command.spawn().map_err(Failure::cannot(format!("start node {slot}")))?;
+    let mut child = command.spawn().map_err(Failure::cannot(format!("start {role} {slot}")))?;
     let out = child.stdout.take().expect("standard output is piped");
     let alive = child.stdin.take();
-    let mut started = ChildProcess { slot, child, log, _alive: alive };
+    let mut started = ChildProcess { role, slot, child, log, _alive: alive };
     match wait_ready(&mut started, out) {
         Ok(address) => Ok((started, address)),
         Err(why) => {
@@ -107,8 +110,8 @@ impl ChildProcess {
     pub(crate) fn failed(&self, why: &str) -> Failure {
         let tail = tail(&self.log);
         let tail = if tail.is_empty() { "(nothing)".to_owned() } else { tail };
-        let (slot, log) = (self.slot, self.log.display());
-        Failure::unavailable(format!("node {slot} {why}; the end of {log}:\n{tail}"))
+        let (Self { role, slot, .. }, log) = (self, self.log.display());
+        Failure::unavailable(format!("{role} {slot} {why}; the end of {log}:\n{tail}"))
     }
 }
 

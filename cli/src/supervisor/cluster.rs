@@ -40,15 +40,24 @@ pub(crate) struct Cluster {
     pub(crate) runtime: RuntimeFile,
     /// The port of the dashboard of each machine that we started, by slot.
     pub(crate) dashboards: BTreeMap<u32, u16>,
-    /// Our child processes.
+    /// The machines that we started.
     started: Vec<ChildProcess>,
+    /// The observers that we started.
+    pub(super) observers: Vec<ChildProcess>,
     /// Whether the processes that it starts outlive this one.
-    detached: bool,
+    pub(super) detached: bool,
 }
 
 impl Cluster {
     pub(crate) fn new(dir: PathBuf, runtime: RuntimeFile, detached: bool) -> Self {
-        Self { dir, runtime, dashboards: BTreeMap::new(), started: Vec::new(), detached }
+        Self {
+            dir,
+            runtime,
+            dashboards: BTreeMap::new(),
+            started: Vec::new(),
+            observers: Vec::new(),
+            detached,
+        }
     }
 
     /// Starts the machines. If the runtime file of a killed cluster is left, its ports are used again.
@@ -171,7 +180,7 @@ impl Cluster {
     }
 
     /// The directory with the data and logs of the processes.
-    fn files(&self) -> &Path {
+    pub(super) fn files(&self) -> &Path {
         self.runtime.scratch.as_ref().unwrap_or(&self.dir)
     }
 
@@ -187,6 +196,12 @@ impl Cluster {
                 false
             }
             _ => true,
+        });
+        self.observers.retain_mut(|started| {
+            let Ok(Some(status)) = started.child.try_wait() else { return true };
+            let (slot, pid) = (started.slot, started.child.id());
+            print_message(&format!("observer {slot} (process {pid}) ended: {status}"));
+            false
         });
     }
 
@@ -220,7 +235,7 @@ impl Cluster {
             command.arg("--alphanumeric");
         }
         let log = files.join(format!("{name}.log"));
-        let (node, address) = child::start(slot, command, log, self.detached)?;
+        let (node, address) = child::start("node", slot, command, log, self.detached)?;
         let process = Process::of(node.child.id());
         // The earlier process of this directory has ended, because the directory is locked while it runs.
         self.started.retain(|started| started.slot != slot);

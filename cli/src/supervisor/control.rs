@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
 use super::ports;
 use super::process::{Process, lock_file, processes_using, wait_gone};
-use super::runtime::RuntimeFile;
+use super::runtime::{ObserverEntry, RuntimeFile};
 use crate::args::{DATA_DEFAULT, NODES_MAX, Victim};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -71,16 +71,20 @@ async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
 }
 
 /// Starts a machine of the cluster in `dir` again, and kills it first if it runs. Without a node, starts all machines
-/// that are down.
+/// and observers that are down.
 ///
 /// They no longer belong to a `quorate up` in the foreground: if that is killed, they run until `quorate down`.
 pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), Failure> {
     let (mut cluster, _lock) = open(dir).await?;
-    let entries = match node.into() {
+    let node = node.into();
+    let down =
+        cluster.runtime.observers.iter().filter(|it| node.is_none() && !it.process.is_alive());
+    let observers: Vec<_> = down.map(|it| it.slot).collect();
+    let entries = match node {
         Some(node) => vec![cluster.entry(node)?.clone()],
         None => cluster.runtime.nodes.iter().filter(|it| !it.process.is_alive()).cloned().collect(),
     };
-    if entries.is_empty() {
+    if entries.is_empty() && observers.is_empty() {
         print_message("all machines are running; to restart one, give its number");
         return Ok(());
     }
@@ -98,6 +102,11 @@ pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Resu
         let now = cluster.wait_registered(&client, entry.slot).await?;
         let pid = cluster.entry(now)?.process.pid;
         print_message(&format!("{now} started again (process {pid}) and is catching up"));
+    }
+    cluster.start_observers(&client, observers.clone()).await?;
+    let again = cluster.runtime.observers.iter().filter(|it| observers.contains(&it.slot));
+    for ObserverEntry { slot, process, .. } in again.filter(|it| it.process.is_alive()) {
+        print_message(&format!("observer {slot} started again (process {})", process.pid));
     }
     Ok(())
 }
@@ -151,7 +160,8 @@ pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
     }
     stop(dir).await?;
     // Processes that are not in the runtime file, because the command that started them was killed.
-    let locks = (1..=NODES_MAX).map(|slot| dir.join(format!("node-{slot}/node/lock")));
+    let locks_of = |slot| [format!("node-{slot}/node/lock"), format!("observer-{slot}/lock")];
+    let locks = (1..=NODES_MAX).flat_map(locks_of).map(|lock| dir.join(lock));
     let orphans = processes_using(&locks.collect::<Vec<_>>());
     stop_processes(&orphans).await;
     print_message(&match runtime.is_none() && orphans.is_empty() {

@@ -4,16 +4,19 @@
 //! DIR/cluster.json                  the runtime file: processes and addresses, while the cluster runs
 //! DIR/node-1, DIR/node-2, ...       data
 //! DIR/node-1.log, ...               logs
+//! DIR/observer-1, observer-1.log    the same for observers
 //! ```
 //!
 //! With `--temporary`, data and logs are in a temporary directory, which is removed when the cluster stops.
 //!
 //! * `runtime`: the runtime file, and the lock on the directory.
 //! * `cluster`: supervises all processes; `child`: starts one; `process`: checks and signals one.
+//! * `observers`: starts the observers, and waits for them.
 //! * `ports`: chooses the ports; `control`: kills, restarts and stops.
 
 pub(crate) mod runtime;
 pub(crate) mod cluster;
+mod observers;
 mod child;
 pub(crate) mod process;
 pub(crate) mod ports;
@@ -25,7 +28,16 @@ use crate::args::{DATA_DEFAULT, NODES_MAX};
 
 /// The highest number of a node directory.
 pub(crate) fn existing_nodes(dir: &Path) -> u32 {
-    let existing = (1..=NODES_MAX).filter(|slot| dir.join(format!("node-{slot}")).is_dir());
+    highest_slot(dir, "node")
+}
+
+/// The highest number of an observer's directory.
+pub(crate) fn existing_observers(dir: &Path) -> u32 {
+    highest_slot(dir, "observer")
+}
+
+fn highest_slot(dir: &Path, role: &str) -> u32 {
+    let existing = (1..=NODES_MAX).filter(|slot| dir.join(format!("{role}-{slot}")).is_dir());
     existing.max().unwrap_or(0)
 }
 

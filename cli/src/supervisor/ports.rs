@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use super::process::lock_file;
 use quorate_protocol::view::node_beside;
 
+use crate::common::address::OBSERVER_PORT;
 use crate::common::exit::Failure;
 
 /// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
@@ -48,6 +49,22 @@ pub(crate) fn choose(
         chosen = (1..).zip(sorted).collect();
     }
     Ok(chosen)
+}
+
+/// Chooses the address of an observer: the one it had before, else a default port if the machines have theirs, else a
+/// random one.
+pub(crate) fn for_observer(
+    slot: u32,
+    before: Option<String>,
+    machines: &[String],
+) -> Result<String, Failure> {
+    let has_defaults = machines.contains(&at(quorate_client::DEFAULT_PORT));
+    let default = has_defaults.then(|| at(OBSERVER_PORT + u16::try_from(slot).unwrap_or(1) - 1));
+    let others = std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at);
+    // A machine that is down will want its port back.
+    let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
+    let found = before.into_iter().chain(default).chain(others).find(is_free);
+    found.ok_or_else(|| Failure::unavailable("no port is free here"))
 }
 
 fn at(port: u16) -> String {

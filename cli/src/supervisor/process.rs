@@ -82,7 +82,7 @@ pub(crate) async fn lock_file(path: &Path) -> Result<File, Failure> {
     Ok(file)
 }
 
-/// The servers and nodes that have one of these files open.
+/// The servers, nodes and observers that have one of these files open.
 pub(crate) fn processes_using(files: &[PathBuf]) -> Vec<Process> {
     let files: Vec<_> = files.iter().filter_map(|file| file.canonicalize().ok()).collect();
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
@@ -90,7 +90,10 @@ pub(crate) fn processes_using(files: &[PathBuf]) -> Vec<Process> {
     // Other programs may read the files too.
     let is_quorate = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        matches!(line.split(|byte| *byte == 0).nth(1), Some(b"serve" | b"server" | b"node"))
+        matches!(
+            line.split(|byte| *byte == 0).nth(1),
+            Some(b"serve" | b"server" | b"node" | b"observe")
+        )
     };
     let holds = |pid: &u32| {
         let open = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();

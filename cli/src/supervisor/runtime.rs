@@ -37,6 +37,16 @@ pub(crate) struct RuntimeFile {
     /// The `--cluster` list of all machines.
     pub(crate) servers: Vec<String>,
     pub(crate) nodes: Vec<MachineEntry>,
+    #[serde(default)]
+    pub(crate) observers: Vec<ObserverEntry>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ObserverEntry {
+    /// The number of its directory: observer-1, observer-2, ...
+    pub(crate) slot: u32,
+    pub(crate) address: String,
+    pub(crate) process: Process,
 }
 
 /// A machine: a server and a node in one process.
@@ -109,7 +119,8 @@ impl RuntimeFile {
 
     /// All processes except the supervisor.
     pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
-        self.nodes.iter().map(|node| &node.process)
+        let observers = self.observers.iter().map(|observer| &observer.process);
+        self.nodes.iter().map(|node| &node.process).chain(observers)
     }
 }
 

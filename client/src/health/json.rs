@@ -5,7 +5,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::view::View;
 use serde_json::{Value as Json, json};
 
-use super::Health;
+use super::{Health, Observer};
 
 impl Health {
     /// Everything as JSON.
@@ -40,6 +40,8 @@ impl Health {
         all["cluster"] = json!(self.found.cluster.map(|cluster| cluster.to_string()));
         all["server"] = server;
         all["nodes"] = json!(self.nodes_json());
+        all["observers"] = self.observers.iter().map(Observer::json).collect();
+        all["only_observers"] = json!(self.is_of_observers());
         if let Some(state) = self.newest_state().filter(|state| state.cursors.all > 0) {
             all["cursors"] = json!({
                 "all": state.cursors.all,
@@ -109,6 +111,7 @@ impl Health {
     fn role(&self, id: Option<NodeId>, status: Option<&NodeStatus>) -> &'static str {
         let says = |role| status.is_some_and(|status| status.role == role);
         match id.zip(self.view.as_ref()) {
+            _ if id.is_some_and(NodeId::is_observer) => "observer",
             // It may be a member that was restarted, and has not registered yet.
             _ if says(Role::Joining) => "joining",
             Some((id, view)) if view.coordinator == id => "coordinator",

@@ -168,7 +168,7 @@ impl Health {
     }
 
     fn serving_view(&self) -> Option<&View> {
-        self.view.as_ref().filter(|_| self.outage().is_none())
+        self.view.as_ref().filter(|_| !self.is_of_observers() && self.outage().is_none())
     }
 
     fn seats(&self) -> &[SeatStatus] {

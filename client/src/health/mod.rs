@@ -5,10 +5,12 @@
 //!
 //! * `margin`: how many machines may be lost, and what an operator should fix.
 //! * `backlog`: cursors and devices that are behind.
+//! * `observers`: how far each observer is.
 //! * `json`: all of it as JSON.
 
 mod margin;
 mod backlog;
+mod observers;
 mod json;
 
 use std::time::{Duration, Instant};
@@ -23,6 +25,7 @@ use crate::client::Client;
 use crate::operator::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
+pub use observers::{Observer, ObserverState};
 
 /// How long to wait before asking a coordinator again that is changing its view.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -33,6 +36,8 @@ pub struct Health {
     pub found: ClusterStatus,
     /// The newest active view that any process reported.
     pub view: Option<View>,
+    /// The observers that answered, or have lately reported to a node that did.
+    pub observers: Vec<Observer>,
     /// The cursors that the caller may see. Only fetched if one needs attention.
     cursors: Vec<CursorInfo>,
 }
@@ -65,7 +70,11 @@ impl Health {
     }
 
     pub fn of(mut found: ClusterStatus) -> Self {
+        let observers = observers::separate(&mut found);
         let view = newest_view(&found);
+        if observers::has_only_observers(&found) {
+            return Self { found, view, observers, cursors: Vec::new() };
+        }
         if let Ok((_, server)) = &found.server {
             // The registry names all servers, so any other silent address is listed with the nodes.
             found.silent.retain(|at, _| !server.servers.iter().any(|seat| seat.address == *at));
@@ -87,7 +96,7 @@ impl Health {
             }
         }
         found.nodes.sort_by_key(|report| (report.node.is_none(), report.node));
-        Self { found, view, cursors: Vec::new() }
+        Self { found, view, observers, cursors: Vec::new() }
     }
 
     /// Whether any process answered.
@@ -100,8 +109,11 @@ impl Health {
         self.view.as_ref().is_some_and(|view| self.role_of(view.coordinator) == Role::TakingOver)
     }
 
-    /// Why the cluster does not serve; `None` if it does.
+    /// Why the cluster does not serve; `None` if it does. If only observers answered: why they do not follow it.
     pub fn outage(&self) -> Option<String> {
+        if self.is_of_observers() {
+            return self.observers_outage();
+        }
         let Some(view) = &self.view else {
             return Some(
                 self.lost_majority().unwrap_or_else(|| "it has no coordinator".to_owned()),
@@ -159,7 +171,8 @@ impl Health {
 
     /// Everything that an operator should know, although the cluster may serve.
     pub fn warnings(&self) -> Vec<String> {
-        let others = self.list_warnings().chain(self.backlog_warnings());
+        let others =
+            self.list_warnings().chain(self.backlog_warnings()).chain(self.observer_warnings());
         let others = others.map(|it| format!("{}; {}", it.what, it.remedy));
         [self.degraded(), self.full()].into_iter().flatten().chain(others).collect()
     }

@@ -1,5 +1,7 @@
-use quorate_protocol::ids::{ClusterId, Epoch, Incarnation};
+use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, Revision};
+use quorate_protocol::rpc::kv::ObserverReport;
 use quorate_protocol::rpc::registry::SeatStatus;
+use quorate_protocol::time::Millis;
 use serde_json::{Value as Json, json};
 
 use super::*;
@@ -44,7 +46,7 @@ fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) 
         nodes,
         silent: Default::default(),
     };
-    Health { found, view: active, cursors: Vec::new() }
+    Health { found, view: active, observers: Vec::new(), cursors: Vec::new() }
 }
 
 #[test]
@@ -202,4 +204,63 @@ fn a_silent_address_that_the_cluster_does_not_know_is_not_a_learner() {
     let nodes = Health::of(found).nodes_json();
     let old = nodes.iter().find(|node| node["address"] == "old:4747").unwrap();
     assert_eq!(old["role"], "unknown");
+}
+
+/// The report of an observer at revision 90, which is so many seconds old.
+fn report(observer: u128, heard_s_ago: u64) -> ObserverReport {
+    ObserverReport {
+        observer: NodeId::of_observer(DiskId(observer)),
+        address: format!("site-{observer}"),
+        revision: Revision(90),
+        age: Some(Millis(30)),
+        heard_ago: Millis(heard_s_ago * 1_000),
+        ..ObserverReport::default()
+    }
+}
+
+/// A node or an observer at revision 100, with these reports.
+fn reporting(id: NodeId, role: Role, observers: Vec<ObserverReport>) -> NodeReport {
+    let mut found = node(id.0, role, Some(view(3, 1)), 9);
+    let status = found.status.as_mut().unwrap();
+    (status.revision, status.observers) = (Revision(100), observers);
+    found
+}
+
+#[test]
+fn each_observer_is_shown_once_by_its_newest_report_and_is_no_machine() {
+    let stuck = ObserverReport { problem: Some("other rules".to_owned()), ..report(3, 0) };
+    let new = ObserverReport { age: None, ..report(4, 0) };
+    let nodes = vec![
+        reporting(NodeId(1), Role::Coordinator, vec![report(1, 60), report(2, 9)]),
+        reporting(NodeId(2), Role::Member, vec![report(1, 0), report(2, 70), stuck]),
+        reporting(NodeId(3), Role::Member, vec![report(1, 30), new]),
+        reporting(report(5, 0).observer, Role::Observer, vec![report(5, 0)]),
+    ];
+    let health = Health::of(health(Some(view(3, 1)), None, nodes).found);
+    let json = health.json();
+    let all = |field: &str| -> Json {
+        json["observers"].as_array().unwrap().iter().map(|it| it[field].clone()).collect()
+    };
+    assert_eq!(all("state"), json!(["following", "silent", "behind", "catching up", "following"]));
+    assert_eq!(all("source"), json!([2, 1, 2, 3, null]));
+    assert_eq!(all("age_ms"), json!([30, null, 30, null, 30]));
+    assert_eq!(all("lag"), json!([10, 10, 10, 10, 10]));
+    assert_eq!((health.found.nodes.len(), health.outage(), health.degraded()), (3, None, None));
+    let warnings = health.warnings();
+    assert!(warnings[0].starts_with("the observer o-00000002 at site-2 is silent"), "{warnings:?}");
+    assert!(warnings[1].starts_with("the observer o-00000003 at site-3 is behind"), "{warnings:?}");
+}
+
+#[test]
+fn an_observer_alone_says_whether_it_follows() {
+    let alone = |problem: Option<&str>| {
+        let report = ObserverReport { problem: problem.map(str::to_owned), ..report(1, 0) };
+        let nodes = vec![reporting(report.observer, Role::Observer, vec![report])];
+        let server = Err(ConnectError::OnlyObservers);
+        Health::of(ClusterStatus { server, ..health(None, None, nodes).found })
+    };
+    let following = alone(None);
+    assert_eq!((following.outage(), following.warnings().len()), (None, 0));
+    assert_eq!((following.found.nodes.len(), following.observers[0].lag), (1, None));
+    assert_eq!(alone(Some("nobody listens")).outage().as_deref(), Some("nobody listens"));
 }

@@ -1,6 +1,7 @@
 //! Fake servers and nodes with scripted answers, over the real transport.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use quorate_client::{EntryId, Revision, Token};
 use quorate_protocol::command::{Answer, GetResult, OperationResult, TxnResult};
@@ -10,6 +11,7 @@ use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, Registry
 use quorate_transport::{
     Accepted, KnownCluster, Listener, Message, Responder, Service, serve_channel,
 };
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
@@ -127,6 +129,28 @@ impl Gateway {
     pub(crate) fn forget(&self) {
         self.forgotten.send_replace(());
     }
+}
+
+/// A proxy in front of a process that holds back each of its answers.
+pub(crate) async fn far_away(address: &str, delay: Duration) -> Fake {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, target) = (listener.local_addr().unwrap().to_string(), address.to_owned());
+    let mut tasks: JoinSet<()> = JoinSet::new();
+    tasks.spawn(async move {
+        loop {
+            let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
+            let (mut from, mut to) = TcpStream::connect(&target).await.unwrap().into_split();
+            tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to).await });
+            tokio::spawn(async move {
+                let mut buffer = [0; 4_096];
+                while let Ok(length @ 1..) = from.read(&mut buffer).await {
+                    tokio::time::sleep(delay).await;
+                    let _ = to_client.write_all(&buffer[..length]).await;
+                }
+            });
+        }
+    });
+    Fake { address, _tasks: tasks }
 }
 
 /// The answer that `node` at `address` is the coordinator, and the only node.

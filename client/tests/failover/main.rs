@@ -90,6 +90,18 @@ async fn a_write_follows_the_hint_to_the_coordinator() {
 }
 
 #[tokio::test]
+async fn the_coordinator_is_found_over_a_slow_link() {
+    let known = known();
+    let node = node(&known, &Seen::default(), |_| applied(7)).await;
+    set(&known, coordinates(1, &node.address, 1));
+    let server = server(&known).await;
+    let far = fake::far_away(&server.address, Duration::from_millis(300)).await;
+    let client = Client::connect_lazily([&far.address], Default::default()).unwrap();
+    let patient = ChangeOptions::default().timeout(Duration::from_secs(30));
+    client.write_with("k", "v", patient).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_request_cut_off_is_sent_again_under_its_token() {
     let (client, seen, _fakes) = cluster(|n| match n {
         0 => Do::Cut,
@@ -257,6 +269,20 @@ async fn expired_at_the_first_attempt_gets_a_new_token() {
     assert_eq!(tokens[1].born, Index(3), "the reply has the newest index");
     let named = client.write_with("k", "v", short().again(tokens[0])).await;
     assert_eq!(named, Err(Error::Expired { token: tokens[0] }));
+}
+
+#[tokio::test]
+async fn an_index_of_an_abandoned_history_is_forgotten() {
+    let (client, seen, _fakes) = cluster(|n| match n {
+        0 => applied(50),
+        1 => Do::Answer(KvResponse::Change(ChangeReply::Expired { now: Index(3) })),
+        _ => applied(4),
+    })
+    .await;
+    client.write("k", "v").await.unwrap();
+    client.write("k", "v").await.unwrap();
+    let born: Vec<_> = seen.tokens().iter().map(|token| token.born.0).collect();
+    assert_eq!(born, [1, 50, 3]);
 }
 
 #[tokio::test]

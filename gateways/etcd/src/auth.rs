@@ -8,8 +8,10 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_client::{Error, Level, ReadOptions, Refused, Revision};
-use quorate_protocol::access::{Name, Principal, Proof, User};
+use quorate_protocol::access::{Name, Password, Principal, Proof};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::{audit, password};
 
@@ -64,10 +66,9 @@ impl Auth {
             return Err(errors::auth_off());
         }
         let found = self.gateway.client.log_in((name, password), from, options()).await;
-        let (_, user) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
+        let (_, user, key) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
         let claim = format!("{name}.{}.{}", user.password_set_at, now_ms() + TOKEN_LASTS_MS);
-        let mac = sign(&user, &claim).ok_or_else(errors::bad_password)?;
-        Ok(format!("{claim}.{mac:x}"))
+        Ok(format!("{claim}.{}", BASE64.encode(key.sign(&claim))))
     }
 
     pub(crate) async fn is_on(&self) -> Result<bool, Status> {
@@ -128,15 +129,16 @@ impl Auth {
 
     /// The user of a token and when it expires, if it is valid.
     async fn user_of(&self, token: &str) -> Result<Option<(Principal, u64)>, Status> {
-        let Some(Token { claim, name, set_at, until_ms, mac }) = Token::parse(token) else {
+        let Some(Token { claim, name, set_at, until_ms, signature }) = Token::parse(token) else {
             return Ok(None);
         };
         // Without a majority, a token is still good for serializable reads.
         let level = if self.gateway.machine.has_leader() { Level::Majority } else { Level::Weak };
         let user =
             self.gateway.client.user(&name, options().level(level)).await.map_err(errors::of)?;
+        let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);
         let is_valid =
-            user.is_some_and(|user| sign(&user, claim) == Some(mac)) && now_ms() < until_ms;
+            user.and_then(|user| user.password).is_some_and(is_signed) && now_ms() < until_ms;
         Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
     }
 
@@ -145,7 +147,7 @@ impl Auth {
     }
 }
 
-/// `NAME.SET_AT.UNTIL_MS.MAC`
+/// `NAME.SET_AT.UNTIL_MS.SIGNATURE`
 struct Token<'a> {
     /// All but the last part.
     claim: &'a str,
@@ -153,25 +155,21 @@ struct Token<'a> {
     /// The revision at which the password was set.
     set_at: Revision,
     until_ms: u64,
-    mac: u128,
+    signature: Vec<u8>,
 }
 
 impl<'a> Token<'a> {
     fn parse(token: &'a str) -> Option<Self> {
-        let (claim, mac) = token.rsplit_once('.')?;
+        let (claim, signature) = token.rsplit_once('.')?;
         let mut parts = claim.split('.');
         Some(Self {
             claim,
             name: parts.next()?.parse().ok()?,
             set_at: parts.next()?.parse().ok()?,
             until_ms: parts.next()?.parse().ok()?,
-            mac: u128::from_str_radix(mac, 16).ok()?,
+            signature: BASE64.decode(signature).ok()?,
         })
     }
-}
-
-fn sign(user: &User, claim: &str) -> Option<u128> {
-    Some(password::mac(&user.password?.hash, claim))
 }
 
 fn options() -> ReadOptions {

@@ -214,11 +214,13 @@ pub(crate) async fn status(
         view.is_none().then(|| errors::no_majority().message),
         node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id)),
     ];
+    // An observer is the only member that its clients know.
+    let observer = node.node.filter(|it| it.is_observer());
     Ok(pb::StatusResponse {
         header: Some(header),
         version: VERSION.to_owned(),
         db_size: signed(node.state_bytes + node.log_bytes),
-        leader: view.map_or(0, |view| u64::from(view.coordinator.0)),
+        leader: view.map_or(0, |view| u64::from(observer.unwrap_or(view.coordinator).0)),
         raft_index: node.position.index.0,
         raft_term: header.raft_term,
         raft_applied_index: node.applied.index.0,

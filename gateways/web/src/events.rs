@@ -15,6 +15,8 @@ const EVENTS_MAX: usize = 100;
 pub(super) struct Events {
     view: Option<View>,
     service: Service,
+    /// An observer cannot tell an outage from being cut off.
+    is_of_observer: bool,
     /// Whether each node answered at the last poll.
     answers: BTreeMap<NodeId, bool>,
     entries: VecDeque<Event>,
@@ -40,6 +42,7 @@ struct Event {
 
 impl Events {
     pub(super) fn observe(&mut self, health: &Health) {
+        self.is_of_observer |= health.is_of_observers();
         let nodes = health.found.nodes.iter();
         self.observe_nodes(nodes.filter_map(|it| Some((it.node?, it.status.is_ok()))).collect());
         self.observe_view(health.view.clone());
@@ -58,16 +61,20 @@ impl Events {
     }
 
     fn observe_service(&mut self, serves: bool, at_ms: u64) {
+        let (stopped, again) = match self.is_of_observer {
+            true => ("This observer stopped following the cluster", "This observer follows again"),
+            false => ("Outage: the cluster stopped serving", "The cluster serves again"),
+        };
         match (self.service, serves) {
             (Service::Starting, true) => self.service = Service::Serving,
             (Service::Serving, false) => {
                 self.service = Service::Out { since_ms: at_ms };
-                self.add("bad", "Outage: the cluster stopped serving".to_owned());
+                self.add("bad", stopped.to_owned());
             }
             (Service::Out { since_ms }, true) => {
                 self.service = Service::Serving;
                 let seconds = at_ms.saturating_sub(since_ms).div_ceil(1_000);
-                self.add("good", format!("The cluster serves again, after about {seconds} s"));
+                self.add("good", format!("{again}, after about {seconds} s"));
             }
             _ => {}
         }

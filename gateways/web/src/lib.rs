@@ -300,15 +300,16 @@ impl HttpState {
         self.client.status_of(&self.node, CLUSTER_TIMEOUT).await.map_err(|why| why.to_string())
     }
 
-    /// Checks that this machine's node is a member that serves.
+    /// Checks that this machine's node is a member that serves, or an observer that does.
     async fn check_ready(&self) -> Result<(), String> {
         let role = self.own_status().await?.role;
-        if !matches!(role, Role::Coordinator | Role::Member) {
+        if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
             return Err(format!("the node is not a member of the cluster yet: {role:?}"));
         }
         // A node that is cut off keeps its role.
         let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
-        serving.map_err(|why| format!("the node does not serve: {why}"))
+        let who = if role == Role::Observer { "observer" } else { "node" };
+        serving.map_err(|why| format!("the {who} does not serve: {why}"))
     }
 
     /// The state of all machines, for the dashboard.
@@ -342,7 +343,7 @@ impl HttpState {
                     (text.split_once(':').unwrap_or_default(), connection.visitor.address.ip());
                 // Weak, so that the page can show an outage. The store refuses an old password all the same.
                 let found = self.client.log_in(login_of, from, options.level(Level::Weak)).await?;
-                let (who, _) = found.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
+                let (who, ..) = found.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
                 login.insert((given.clone(), who)).1.clone()
             }
         };
@@ -391,9 +392,9 @@ fn basic(header: &HeaderValue) -> Option<String> {
 
 fn failure(error: Error) -> HttpResponse {
     match error {
-        Error::Refused(Refused::Denied(denial @ Denial::NoRight { .. })) => {
-            status(StatusCode::FORBIDDEN, denial.brief())
-        }
+        Error::Refused(Refused::Denied(
+            denial @ (Denial::NoRight { .. } | Denial::Observer { .. }),
+        )) => status(StatusCode::FORBIDDEN, denial.brief()),
         Error::Refused(Refused::Denied(denial)) => {
             let why = format!(
                 "{}; log in with a user and its password, or show a user's certificate",

@@ -2,11 +2,13 @@
 //!
 //! * `process`: what every program reports about its process.
 //! * `cursors`, `mqtt`: only where those are used.
+//! * `observers`: how far each one is.
 //! * `etcd`: some of the same figures under etcd's names.
 
 pub(super) mod cursors;
 pub(super) mod etcd;
 pub(super) mod mqtt;
+mod observers;
 mod process;
 
 use std::fmt::{Display, Write as _};
@@ -24,13 +26,14 @@ pub(super) fn render(
 ) -> String {
     let mut text = String::new();
     process::render(&mut text);
+    let health = Health::of(cluster.clone());
+    observers::render(&mut text, &health.observers);
     let mut gauge = |name: &str, help: &str, value: u64| {
         render_one(&mut text, &format!("quorate_{name}"), help, "gauge", value);
     };
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
     let view = server.and_then(|server| server.active.as_ref());
     gauge("up", "Whether the node of this machine answers.", u64::from(node.is_some()));
-    let health = Health::of(cluster.clone());
     let serves = u64::from(health.outage().is_none());
     gauge("serves", "Whether the cluster serves, as far as this machine sees.", serves);
     if let Some(view) = view {
@@ -51,11 +54,13 @@ pub(super) fn render(
         let newest =
             all.filter(|it| it.incarnation == node.incarnation).map(|it| it.applied.index.0).max();
         let lag = newest.unwrap_or_default().saturating_sub(node.applied.index.0);
-        gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
-        gauge("counts", "Whether this node is a member of the active view.", counts);
-        gauge("position", "The last entry of its log.", node.position.index.0);
+        if node.role != Role::Observer {
+            gauge("coordinates", "Whether this node coordinates.", is(Role::Coordinator));
+            gauge("counts", "Whether this node is a member of the active view.", counts);
+            gauge("position", "The last entry of its log.", node.position.index.0);
+            gauge("lag", "How many entries its state is behind the nodes that it reaches.", lag);
+        }
         gauge("applied", "The last entry in its state.", node.applied.index.0);
-        gauge("lag", "How many entries its state is behind the nodes that it reaches.", lag);
         gauge("checkpoint", "The last entry in its checkpoint.", node.durable_applied.index.0);
         gauge("revision", "The revision of its state.", node.revision.0);
         gauge("keys", "How many keys there are.", node.keys);

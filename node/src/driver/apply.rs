@@ -18,14 +18,12 @@ use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
 
 use super::message::CoordinatorEvent;
-use super::{Driver, Observer, Output, ReadPurpose, Work};
+use super::{Driver, Output, Probe, ReadPurpose, Work};
 use crate::core::event::Event;
+use crate::reader::COST_PER_PART_BYTE;
 
 /// How much of the log is read at once to be applied.
 const READ_BYTES: usize = 8 << 20;
-
-/// Applying pauses after this much cost for each byte of [`part_bytes`](super::InitialState::part_bytes).
-const COST_PER_PART_BYTE: u64 = 256;
 
 /// Where applying stands.
 #[derive(Debug, Default)]
@@ -117,15 +115,15 @@ impl Driver {
     }
 
     /// Applies entries until there are no more, or they take too long.
-    pub(super) fn apply(&mut self, observer: &mut impl Observer) {
+    pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let Some(mut store) = self.store.take() else { return };
         let mut replies = Vec::new();
         let (before, cost_before) = (store.applied(), store.cost());
         if let Some(entry_id) = self.applying.unfinished.take() {
             let result = store.apply_more();
-            self.entry_applied(entry_id, result, &store, &mut replies, observer);
+            self.entry_applied(entry_id, result, &store, &mut replies, probe);
         } else {
-            observer.before_batch(before);
+            probe.before_batch(before);
         }
         let (through, rules) = (self.applying.through, store.rules());
         let cost_max = self.part_bytes as u64 * COST_PER_PART_BYTE;
@@ -148,13 +146,13 @@ impl Driver {
                 self.out.push(fail);
                 break;
             }
-            observer.applies(&store, &entry);
+            probe.applies(&store, &entry);
             if entry.token.is_some() {
-                self.reads.shares.note(&entry.author.who.account(), self.now);
+                self.waiting.shares.note(&entry.author.who.account(), self.now);
             }
             let entry_id = entry.id;
             let result = store.apply(entry);
-            self.entry_applied(entry_id, result, &store, &mut replies, observer);
+            self.entry_applied(entry_id, result, &store, &mut replies, probe);
         }
         let applied = store.applied();
         self.applying.cost += store.cost() - cost_before;
@@ -165,10 +163,10 @@ impl Driver {
         self.store = Some(store);
         if applied > before {
             self.applying.has_begun = true;
-            observer.after_batch(before, applied);
+            probe.after_batch(before, applied);
             if self.applying.unfinished.is_some() {
                 // The long entry is measured by itself.
-                observer.before_batch(applied);
+                probe.before_batch(applied);
             }
             self.work.push_back(Work::Node(Event::Applied(applied)));
             let event = CoordinatorEvent::Applied { through: applied, replies };
@@ -184,7 +182,7 @@ impl Driver {
         result: Option<ApplyResult>,
         store: &Store,
         replies: &mut Vec<EntryApplied>,
-        observer: &mut impl Observer,
+        probe: &mut impl Probe,
     ) {
         match result {
             None => {
@@ -192,7 +190,7 @@ impl Driver {
                 self.pause();
             }
             Some(result) => {
-                observer.applied(store, &result);
+                probe.applied(store, &result);
                 if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
                     replies.push(EntryApplied {
                         entry_id,

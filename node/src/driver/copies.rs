@@ -1,7 +1,7 @@
 //! State copies, both ends. The receiver drives: it asks for the next page when it has written the last one. A copy is
 //! written to disk and loaded as it arrives. Then it becomes our checkpoint and our state.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, Incarnation, NodeId};
@@ -10,6 +10,7 @@ use quorate_protocol::rpc::bulk::{
     BulkRequest, BulkResponse, CopyError, CopyOpened, OpenCopy, Page,
 };
 use quorate_protocol::rpc::replica::CopyOrder;
+use quorate_protocol::rpc::source::Position;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Part, SnapshotId, Store};
 
@@ -19,6 +20,10 @@ use crate::core::event::{CopyDone, Event};
 
 /// How many nodes may copy from here at once.
 const OUTGOING_MAX: usize = 4;
+/// How many of them may be observers. The others are kept for members.
+const OBSERVERS_COPYING_MAX: usize = 2;
+/// For how many ended copies the log is kept. Observers are the first to go.
+const ENDED_MAX: usize = 64;
 /// A copy is closed if its receiver requests nothing for this long.
 const OUTGOING_IDLE_MAX: Millis = Millis(30_000);
 
@@ -56,7 +61,7 @@ pub(super) struct Copies {
     sessions: BTreeMap<u64, OutgoingCopy>,
     next_session: u64,
     /// The last entries of copies that ended recently, and when. Their receivers need the log from there.
-    ended: VecDeque<(EntryId, Moment)>,
+    ended: BTreeMap<NodeId, (EntryId, Moment)>,
     copying: Option<IncomingCopy>,
     count: u64,
 }
@@ -65,7 +70,7 @@ impl Copies {
     /// The log after this entry must stay for nodes that copy from here.
     pub(super) fn pinned(&self) -> Option<EntryId> {
         let open = self.sessions.values().map(|session| session.applied);
-        open.chain(self.ended.iter().map(|(applied, _)| *applied)).min()
+        open.chain(self.ended.values().map(|(applied, _)| *applied)).min()
     }
 
     pub(super) fn is_copying(&self) -> bool {
@@ -80,14 +85,56 @@ impl Driver {
             BulkRequest::Open { open } => BulkResponse::Open(self.open_copy(open)),
             BulkRequest::Page { session, page } => BulkResponse::Page(self.page(session, page)),
             BulkRequest::Close { session } => {
-                if let Some(session) = self.copies.sessions.remove(&session) {
-                    self.copies.ended.push_back((session.applied, self.now));
-                    self.close(session.snapshot);
-                }
+                self.end_session(session);
                 BulkResponse::Close(())
             }
         };
         self.answer(call, Response::Bulk(response));
+    }
+
+    fn end_session(&mut self, session: u64) {
+        if let Some(OutgoingCopy { node, applied, snapshot, .. }) =
+            self.copies.sessions.remove(&session)
+        {
+            // One for each node, however often it asks.
+            self.copies.ended.insert(node, (applied, self.now));
+            self.close(snapshot);
+        }
+        while self.copies.ended.len() > ENDED_MAX {
+            self.copies.ended.pop_last();
+        }
+    }
+
+    fn session_of(&self, observer: NodeId) -> Option<u64> {
+        let mut sessions = self.copies.sessions.iter().filter(|(_, it)| it.node.is_observer());
+        sessions.find(|(_, it)| it.node == observer).map(|(session, _)| *session)
+    }
+
+    pub(super) fn open_for(&mut self, observer: NodeId) -> Result<(u64, Position), CopyError> {
+        self.close_for(observer);
+        let copying = self.copies.sessions.values().filter(|it| it.node.is_observer()).count();
+        if copying >= OBSERVERS_COPYING_MAX || !observer.is_observer() {
+            return Err(CopyError::Busy);
+        }
+        let position = self.store.as_ref().ok_or(CopyError::Damaged)?.position();
+        let incarnation = self.node.replica().incarnation();
+        Ok((self.open_copy(OpenCopy { node: observer, incarnation })?.session, position))
+    }
+
+    pub(super) fn page_for(
+        &mut self,
+        observer: NodeId,
+        session: u64,
+        page: u64,
+    ) -> Result<Page, CopyError> {
+        self.session_of(observer).filter(|own| *own == session).ok_or(CopyError::NoSession)?;
+        self.page(session, page)
+    }
+
+    pub(super) fn close_for(&mut self, observer: NodeId) {
+        if let Some(session) = self.session_of(observer) {
+            self.end_session(session);
+        }
     }
 
     /// Drops our own state, and all copies from it.
@@ -147,8 +194,10 @@ impl Driver {
         }
         let made = Page { parts: parts.into(), is_last };
         session.last = Some((page, made.clone()));
-        let event = CoordinatorEvent::CopiesFromUs { node: session.node };
-        self.work.push_back(Work::Coordinator(event));
+        if !session.node.is_observer() {
+            let event = CoordinatorEvent::CopiesFromUs { node: session.node };
+            self.work.push_back(Work::Coordinator(event));
+        }
         Ok(made)
     }
 
@@ -160,7 +209,7 @@ impl Driver {
         for (_, copy) in idle {
             self.close(copy.snapshot);
         }
-        self.copies.ended.retain(|(_, at)| now < *at + OUTGOING_IDLE_MAX);
+        self.copies.ended.retain(|_, (_, at)| now < *at + OUTGOING_IDLE_MAX);
     }
 }
 

@@ -10,11 +10,11 @@ use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::replica::{
     Appended, Holds, Pulled, ReplicaRequest, ReplicaResponse, RoundReply,
 };
+use quorate_protocol::rpc::source::SourceResponse;
 
 use super::message::CoordinatorEvent;
 use super::{
-    CallId, CallPurpose, CheckpointStep, Driver, LogJob, Observer, Output, ReadPurpose, Response,
-    Work,
+    CallId, CallPurpose, CheckpointStep, Driver, LogJob, Output, Probe, ReadPurpose, Response, Work,
 };
 use crate::core::effect::{Effect, Round};
 use crate::core::event::Event;
@@ -41,12 +41,12 @@ impl Driver {
         self.take_replica(call, request, self.now);
     }
 
-    pub(super) fn step_node(&mut self, event: Event, observer: &mut impl Observer) {
-        observer.node(&event);
+    pub(super) fn step_node(&mut self, event: Event, probe: &mut impl Probe) {
+        probe.node(&event);
         let mut effects = Vec::new();
         self.node.step(self.now, event, &mut effects);
         for effect in effects {
-            observer.node_effect(&effect);
+            probe.node_effect(&effect);
             self.do_for_node(effect);
         }
     }
@@ -137,24 +137,23 @@ impl Driver {
                 let event = CoordinatorEvent::Appended { from, sequence, epoch, answer: None };
                 self.work.push_back(Work::Coordinator(event));
             }
+            (ReadPurpose::Follow { call, after, answer }, batch) => {
+                self.read_for_observer(call, after, *answer, batch);
+            }
             (ReadPurpose::Apply { after, through }, batch) => {
                 self.read_to_apply(after, through, batch);
             }
         }
     }
 
-    pub(super) fn step_coordinator(
-        &mut self,
-        event: CoordinatorEvent,
-        observer: &mut impl Observer,
-    ) {
+    pub(super) fn step_coordinator(&mut self, event: CoordinatorEvent, probe: &mut impl Probe) {
         let Some(mut coordinator) = self.coordinator.take() else { return };
-        observer.coordinator(&coordinator, &event);
+        probe.coordinator(&coordinator, &event);
         let mut effects = Vec::new();
         coordinator.step(self.now, event, &self.own_replica(), &mut effects);
         let epoch = coordinator.view().epoch;
         for effect in effects {
-            observer.coordinator_effect(&coordinator, &effect);
+            probe.coordinator_effect(&coordinator, &effect);
             self.do_for_coordinator(epoch, effect);
         }
         self.coordinator = Some(coordinator);
@@ -192,8 +191,11 @@ impl Driver {
                 self.answer(call, Response::Kv(reply));
             }
             CoordinatorEffect::Confirm { call, reply } => {
-                let reply = ReplicaResponse::Confirm(reply);
-                self.answer(call, Response::Replica(reply));
+                let response = match self.observers.confirming.remove(&call) {
+                    true => Response::Source(SourceResponse::Confirm(reply)),
+                    false => Response::Replica(ReplicaResponse::Confirm(reply)),
+                };
+                self.answer(call, response);
             }
             CoordinatorEffect::DiscardState => self.work.push_back(Work::Node(Event::Damaged)),
             CoordinatorEffect::Serving { .. } | CoordinatorEffect::SteppedDown { .. } => {}

@@ -10,6 +10,7 @@ use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{Registered, RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::source::{Followed, SourceRequest, SourceResponse};
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_store::{Part, Store};
@@ -28,6 +29,8 @@ pub enum Request {
     Kv(Author, KvRequest),
     /// From a node that copies our state.
     Bulk(BulkRequest),
+    /// From an observer. What it forwards comes as `Kv`.
+    Source(SourceRequest),
 }
 
 /// The answer to a [`Request`].
@@ -41,6 +44,8 @@ pub enum Response {
     Kv(KvResponse),
     /// To a node that copies our state.
     Bulk(BulkResponse),
+    /// To an observer.
+    Source(SourceResponse),
 }
 
 /// An event for the driver to handle.
@@ -141,6 +146,8 @@ pub enum CheckpointStep {
     End(EntryId),
     /// Give it up. Not answered.
     GiveUp,
+    /// Keep the old one under a second name. It is the last of an older history.
+    Keep,
     /// Set the old one aside, so that it is never used again. Not answered.
     Discard,
 }
@@ -169,6 +176,8 @@ pub enum ReadPurpose {
     Pull(CallId),
     /// To fill this empty append with entries, and send it to a node that lags.
     Feed { to: NodeId, sequence: Sequence, epoch: Epoch, append: Box<Append> },
+    /// To answer an observer. The entries after the position in the answer may not be committed.
+    Follow { call: CallId, after: Index, answer: Box<Followed> },
     /// To apply the entries between these two.
     Apply { after: EntryId, through: Index },
 }

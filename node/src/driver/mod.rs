@@ -12,7 +12,8 @@
 //! * `requests`: incoming calls.
 //! * `effects`: carries out what the cores ask for.
 //! * `apply`: applies entries to the state.
-//! * `reads`: reads that any node answers; `watches`: calls that wait for changes.
+//! * `reads`: passes reads and watches to the module `reader`.
+//! * `observers`: calls of observers.
 //! * `copies`: state copies, both ends.
 //! * `checkpoints`: when the state is saved, and when the log is shortened.
 //! * `rest`: when few ticks are enough.
@@ -22,7 +23,7 @@ mod requests;
 mod effects;
 mod apply;
 mod reads;
-mod watches;
+mod observers;
 mod copies;
 mod checkpoints;
 mod rest;
@@ -46,11 +47,11 @@ use quorate_store::{ApplyResult, Store};
 use crate::core::Core;
 use crate::core::effect::Effect;
 use crate::core::event::Event;
+use crate::reader::Waiting;
 use checkpoints::Checkpoints;
 use copies::Copies;
 use message::CoordinatorEvent;
-use reads::Reads;
-use watches::Watches;
+use observers::Observers;
 
 pub use crate::core::event::CallId;
 pub use message::{
@@ -65,7 +66,7 @@ pub const PART_BYTES: usize = 256 << 10;
 const OWN_CALLS: u64 = 1 << 63;
 
 /// Watches what a driver does, for traces and checks. It changes nothing.
-pub trait Observer {
+pub trait Probe {
     /// The node's core takes a step.
     fn node(&mut self, _event: &Event) {}
 
@@ -126,8 +127,8 @@ pub struct Driver {
     own_calls: BTreeMap<CallId, CallPurpose>,
     next_own_call: u64,
     applying: apply::Applying,
-    reads: Reads,
-    watches: Watches,
+    waiting: Waiting,
+    observers: Observers,
     copies: Copies,
     checkpoints: Checkpoints,
     log_bytes: u64,
@@ -159,8 +160,8 @@ impl Driver {
             own_calls: BTreeMap::new(),
             next_own_call: OWN_CALLS,
             applying: apply::Applying::default(),
-            reads: Reads::default(),
-            watches: Watches::default(),
+            waiting: Waiting::default(),
+            observers: Observers::default(),
             copies: Copies::default(),
             checkpoints: Checkpoints::default(),
             log_bytes,
@@ -174,7 +175,7 @@ impl Driver {
     }
 
     /// Takes one input. [`settle`](Self::settle) returns what is to be done.
-    pub fn take(&mut self, now: Moment, input: Input, observer: &mut impl Observer) {
+    pub fn take(&mut self, now: Moment, input: Input, probe: &mut impl Probe) {
         self.now = now;
         match input {
             Input::Registered(registered) => {
@@ -196,7 +197,7 @@ impl Driver {
             Input::ApplyMore => self.applying.is_paused = false,
             Input::Tick => self.tick(),
         }
-        self.run_cores(observer);
+        self.run_cores(probe);
     }
 
     /// Says what time of day it is at a moment. Entries that this node orders carry it.
@@ -206,11 +207,11 @@ impl Driver {
 
     /// Sends the batches and read rounds that are due, and returns what is to be done. Call it once no more inputs are
     /// ready, so that batches are as large as possible.
-    pub fn settle(&mut self, observer: &mut impl Observer) -> Vec<Output> {
+    pub fn settle(&mut self, probe: &mut impl Probe) -> Vec<Output> {
         // Before and after, so that neither the reads of rounds nor other reads can starve the other kind.
         self.begin_turn();
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Drained));
-        self.run_cores(observer);
+        self.run_cores(probe);
         self.begin_turn();
         std::mem::take(&mut self.out)
     }
@@ -221,7 +222,7 @@ impl Driver {
     }
 
     /// Steps the cores until neither has anything left to do.
-    fn run_cores(&mut self, observer: &mut impl Observer) {
+    fn run_cores(&mut self, probe: &mut impl Probe) {
         loop {
             if self.store.as_ref().is_some_and(Store::is_damaged) {
                 self.drop_store();
@@ -234,9 +235,9 @@ impl Driver {
                 return self.work.clear();
             }
             match self.work.pop_front() {
-                Some(Work::Node(event)) => self.step_node(event, observer),
-                Some(Work::Coordinator(event)) => self.step_coordinator(event, observer),
-                None if self.may_apply() => self.apply(observer),
+                Some(Work::Node(event)) => self.step_node(event, probe),
+                Some(Work::Coordinator(event)) => self.step_coordinator(event, probe),
+                None if self.may_apply() => self.apply(probe),
                 None => return,
             }
         }
@@ -299,19 +300,19 @@ impl Driver {
         self.work.push_back(Work::Node(Event::Tick));
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Tick));
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
-        self.expire_reads();
-        self.expire_watches();
+        self.reader().tick();
+        self.answer_observers();
         self.expire_copies();
         self.maintain_log();
         if let Some(store) = &mut self.store {
-            store.free_history();
+            self.waiting.watches.free_history(self.now, store);
             let rules = store.rules();
             self.out.extend(self.unknown_rules(rules));
         }
     }
 
     /// Begins a planned stop.
-    pub fn stop(&mut self, now: Moment, observer: &mut impl Observer) {
+    pub fn stop(&mut self, now: Moment, probe: &mut impl Probe) {
         self.now = now;
         let coordinator = self.coordinator.as_ref();
         let hands_over = coordinator
@@ -319,7 +320,7 @@ impl Driver {
             .map(|coordinator| coordinator.view().epoch);
         self.work.push_back(Work::Node(Event::Stop));
         self.work.push_back(Work::Coordinator(CoordinatorEvent::Stop));
-        self.run_cores(observer);
+        self.run_cores(probe);
         self.stopping = Some((now, hands_over));
     }
 

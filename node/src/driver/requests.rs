@@ -3,23 +3,24 @@
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::event::Query;
 use quorate_protocol::access::{Author, Principal};
-use quorate_protocol::command::{CommandError, Range};
+use quorate_protocol::command::Range;
 use quorate_protocol::entry::decode_batch;
-use quorate_protocol::ids::{Index, LeaseId, Revision};
+use quorate_protocol::ids::{Index, LeaseId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::kv::{
-    ChangeReply, CursorCounts, Cursors, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX,
-    LEASES_MAX, LeaseInfo, LeasesReply, NodeStatus, Principals, Refused, RightsReply, Role,
+    ChangeReply, KeepAliveReply, KvRequest, KvResponse, LEASE_KEYS_MAX, LEASES_MAX, LeaseInfo,
+    LeasesReply, NodeStatus, Refused, Role,
 };
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
-use quorate_protocol::time::{Moment, Timestamp};
+use quorate_protocol::time::Moment;
 use quorate_store::{Action, Lease, Store};
 
 use super::message::CoordinatorEvent;
 use super::{CallId, Driver, OWN_CALLS, Output, Request, Response, Work};
 use crate::core::event::Event;
+use crate::reader::status_of;
 
 impl Driver {
     pub(super) fn request(&mut self, call: CallId, request: Request, deadline: Moment) {
@@ -28,6 +29,7 @@ impl Driver {
             Request::Appoint(request) => self.take_appoint(call, *request),
             Request::Kv(author, request) => self.take_kv(call, author, request, deadline),
             Request::Bulk(request) => self.take_bulk(call, &request),
+            Request::Source(request) => self.take_source(call, request),
         }
     }
 
@@ -82,7 +84,9 @@ impl Driver {
     fn take_kv(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
         let response = match request {
             KvRequest::Read { read, .. } => return self.read(call, author.who, read, deadline),
-            KvRequest::Watch { watch, .. } => return self.watch(call, author.who, watch, deadline),
+            KvRequest::Watch { watch, .. } => {
+                return self.reader().watch(call, author.who, watch, deadline);
+            }
             KvRequest::Change { change, .. } => match self.redirect() {
                 Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                 None => {
@@ -102,10 +106,11 @@ impl Driver {
                 KvResponse::Leases(leases.map_or_else(LeasesReply::Refused, LeasesReply::Leases))
             }
             KvRequest::RevisionAt { time } => {
-                KvResponse::RevisionAt(self.revision_at(&author.who, time))
+                KvResponse::RevisionAt(self.reader().revision_at(&author.who, time))
             }
-            KvRequest::Cursors { .. } => KvResponse::Cursors(self.cursors(&author.who)),
-            KvRequest::Rights { of } => KvResponse::Rights(self.rights(&author.who, &of)),
+            KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
+            KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Settings {} => KvResponse::Settings(Box::new(self.node.settings().clone())),
             KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
@@ -133,12 +138,12 @@ impl Driver {
     ) -> Result<Vec<LeaseInfo>, Refused> {
         self.serving(who)?;
         let store = self.store.as_ref().ok_or(Refused::NotServing)?;
-        self.reads.shares.admit(store, who, self.now)?;
+        self.waiting.shares.admit(store, who, self.now)?;
         let found = Self::find_leases(store, who, lease);
         let attached = lease.and_then(|lease| store.lease(lease)).map_or(0, |it| it.keys.len());
         let bytes = found.iter().flat_map(|it| &it.keys).map(Key::len).sum();
         let size = (found.len() + attached.min(LEASE_KEYS_MAX), bytes);
-        self.reads.shares.charge_list(store, who, size, self.now);
+        self.waiting.shares.charge_list(store, who, size, self.now);
         Ok(found)
     }
 
@@ -168,34 +173,6 @@ impl Driver {
             0
         });
         vec![LeaseInfo { lease, ttl: found.ttl, keys: keys.filter(may_read).cloned().collect() }]
-    }
-
-    /// The cursors that the caller may change. The list may be long, so it takes turns with reads.
-    fn cursors(&mut self, who: &Principal) -> Result<Cursors, Refused> {
-        self.caught_up_store().ok_or(Refused::NotServing)?.authorize(who, Action::Inquire)?;
-        let store = self.store.as_ref().ok_or(Refused::NotServing)?;
-        self.reads.shares.admit(store, who, self.now)?;
-        let mut cursors = store.cursors();
-        self.reads.shares.charge_list(store, who, (cursors.len(), 0), self.now);
-        cursors.retain(|it| store.authorize(who, Action::UseCursor(&it.cursor.name)).is_ok());
-        Ok(Cursors(cursors))
-    }
-
-    fn rights(&self, who: &Principal, of: &Principals) -> Result<RightsReply, Refused> {
-        let store = self.caught_up_store().ok_or(Refused::NotServing)?;
-        store.authorize(who, Action::Administer)?;
-        let rights = of.0.iter().map(|user| store.rights(user)).collect();
-        Ok(RightsReply { revision: store.revision(), rights })
-    }
-
-    fn revision_at(
-        &self,
-        who: &Principal,
-        time: Timestamp,
-    ) -> Result<Result<Revision, CommandError>, Refused> {
-        let store = self.caught_up_store().ok_or(Refused::NotServing)?;
-        store.authorize(who, Action::Inquire)?;
-        Ok(store.revision_at(time))
     }
 
     /// Asks our own coordinator for something that a majority must confirm.
@@ -267,35 +244,15 @@ impl Driver {
             promised: replica.promised(),
             position: replica.position(),
             applied: replica.applied(),
-            revision: store.map(Store::revision).unwrap_or_default(),
             durable_applied: replica.durable_applied(),
             lost_data: replica.lost_data(),
             needs_copy: !replica.has_state(),
             suspects: self.node.detector().suspected(self.now, self.node.settings()),
-            keys: store.map_or(0, Store::keys) as u64,
-            state_bytes: store.map_or(0, Store::bytes) as u64,
-            live_bytes: store.map_or(0, Store::live_bytes) as u64,
-            memory: store.map(Store::memory).unwrap_or_default(),
-            access_is_on: store.is_some_and(Store::access_is_on),
-            rules: store.map_or(0, Store::rules),
             rules_known: self.rules_known,
-            state_bytes_max: self.state_room(),
-            history_bytes_max: self
-                .node
-                .settings()
-                .history_bytes_max(self.state_room(), store.map_or(0, Store::live_bytes) as u64),
             log_bytes: self.log_bytes,
-            pid: std::process::id(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            // The shell fills in the rest.
-            certificate_valid_s: None,
-            certificate: None,
-            revoked: Vec::new(),
-            etcd_port: None,
-            mqtt_port: None,
-            devices: None,
-            cursors: CursorCounts::default(),
             is_behind: self.is_behind(),
+            observers: self.observers.reports(self.now),
+            ..status_of(store, self.node.settings(), self.state_room())
         }
     }
 }

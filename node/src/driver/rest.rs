@@ -30,8 +30,8 @@ impl Driver {
             true => coordinator.is_serving(),
             false => node.staleness(until).is_some_and(|age| age <= settings.suspect_after_ms),
         };
-        let mut deadlines =
-            coordinator.next_expiry().into_iter().chain(self.watches.next_deadline());
+        let deadlines = [coordinator.next_expiry(), self.waiting.watches.next_deadline()];
+        let mut deadlines = deadlines.into_iter().flatten();
         is_whole && is_current && !self.is_stopping() && deadlines.all(|at| at > until)
     }
 }

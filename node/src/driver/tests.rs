@@ -21,7 +21,7 @@ use crate::core::replica::Recovered;
 #[derive(Default)]
 struct Times(Vec<(&'static str, EntryId)>);
 
-impl Observer for Times {
+impl Probe for Times {
     fn before_batch(&mut self, after: EntryId) {
         self.0.push(("begins after", after));
     }
@@ -57,10 +57,10 @@ fn a_confirmation_is_dropped_with_its_last_read() {
     let (fingerprint, agreement) = (Fingerprint::default(), Default::default());
     let confirmed = Confirmed { applied: EntryId::new(1, 9), fingerprint, agreement };
     let (who, read) = (Principal::Machine, Read::majority(Txn::get("a")));
-    let waiting = reads::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
-    driver.reads.confirmed.push((confirmed, vec![waiting]));
+    let waiting = crate::reader::WaitingRead { call: CallId(1), who, read, deadline: Moment(5) };
+    driver.waiting.reads.confirmed.push((confirmed, vec![waiting]));
     driver.take(Moment(5), Input::Tick, &mut Times::default());
-    assert!(driver.reads.confirmed.is_empty());
+    assert!(driver.waiting.reads.confirmed.is_empty());
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn one_turn_answers_only_so_many_watches() {
     let after = WatchPosition { revision: Revision(1), changes: 0 };
     for _turn in 0..2 {
         for call in (0..135).map(CallId) {
-            driver.watch(
+            driver.reader().watch(
                 call,
                 Principal::Machine,
                 Watch {
@@ -156,7 +156,7 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
         };
         driver.take(now, Input::ApplyMore, &mut times);
         driver.read(CallId(1), Principal::Machine, Read::weak(Txn::get("a")), now + Millis(20_000));
-        driver.watch(CallId(10 + now.0), Principal::Machine, watch, now + Millis(20_000));
+        driver.reader().watch(CallId(10 + now.0), Principal::Machine, watch, now + Millis(20_000));
         driver.take(now, Input::Tick, &mut times);
         format!("{:?}", driver.settle(&mut times)).matches("Refused(Behind)").count()
     };

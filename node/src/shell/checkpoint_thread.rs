@@ -10,7 +10,7 @@ use quorate_protocol::ids::DiskId;
 use super::Error;
 use super::inbox::{Inbox, Input};
 use crate::checkpoint::{self, Replaced, Writer};
-use crate::driver::{self, CheckpointReply, CheckpointStep};
+use crate::driver::{CheckpointReply, CheckpointStep};
 
 /// After writing a part of our own state, the thread pauses this many times as long, unless it is urgent. That leaves
 /// the disk to the log.
@@ -20,11 +20,12 @@ const PAUSE_FACTOR: u32 = 3;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Does the steps until there are no more. An unfinished checkpoint is given up.
-pub(super) fn run(
+pub(super) fn run<D>(
     steps: &Receiver<(u64, CheckpointStep)>,
     dir: &Path,
     disk_id: DiskId,
-    inbox: &Inbox,
+    inbox: &Inbox<D>,
+    reply: fn(u64, CheckpointReply) -> D,
 ) {
     let mut writer: Option<Writer> = None;
     let mut replaced = None;
@@ -57,6 +58,14 @@ pub(super) fn run(
                 writer = None;
                 continue;
             }
+            CheckpointStep::Keep => checkpoint::keep(dir).map(|kept| {
+                tracing::warn!(
+                    ?kept,
+                    "the cluster has begun a new history; the last state of the old one is kept, and \
+                     `quorate backup --checkpoint` makes a backup of it"
+                );
+                CheckpointReply::More
+            }),
             CheckpointStep::Discard => {
                 if let Err(error) = checkpoint::set_aside(dir) {
                     inbox.put(Input::Failed(Error::Failed(format!(
@@ -71,7 +80,7 @@ pub(super) fn run(
             writer = None;
             CheckpointReply::Failed(error.to_string())
         });
-        inbox.drive(driver::Input::CheckpointReply(number, outcome));
+        inbox.drive(reply(number, outcome));
     }
 }
 

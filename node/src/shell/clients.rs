@@ -2,19 +2,24 @@
 //!
 //! Rights are not decided here, but by the store.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::{AUDIT, Author, Denial, Principal};
+use quorate_protocol::access::{AUDIT, Author, Denial, Name, Principal, Via};
 use quorate_protocol::command::{Answer, Command};
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{ChangeReply, CursorCounts, KvRequest, KvResponse, Refused};
+use quorate_protocol::rpc::source::SourceResponse;
+use quorate_protocol::settings::Settings;
+use quorate_protocol::view::{Directory, View};
 use quorate_store::{Action, Store};
-use quorate_transport::budget::{Budget, Held};
-use quorate_transport::{Responder, audit};
+use quorate_transport::budget::{Budget, Held, PerKey};
+use quorate_transport::{KnownCluster, OwnNode, Responder, audit};
 
-use super::meter::PendingRequest;
-use super::{PendingCall, Shell};
-use crate::driver::Request;
+use super::Config;
+use super::meter::{Meter, PendingRequest};
+use crate::driver::Driver;
 
 /// How much the unanswered calls of one user may take, from all connections and gateways. More are refused as busy.
 const USER_BYTES_MAX: usize = 64 << 20;
@@ -25,9 +30,85 @@ const CALL_BYTES_MIN: usize = 8 << 10;
 /// The most changes of one command that the audit log names.
 const AUDITED_MAX: usize = 8;
 
+/// A node or an observer, as its clients and gateways see it.
+pub(super) trait Host {
+    fn id(&self) -> Option<NodeId>;
+    fn view(&self) -> Option<&View>;
+    fn nodes(&self) -> &Directory;
+    fn settings(&self) -> &Settings;
+    fn store(&self) -> Option<&Store>;
+    /// The state, if it knows the users well enough to let them in.
+    fn caught_up_store(&self) -> Option<&Store>;
+    fn is_behind(&self) -> bool;
+    fn watchers(&self) -> usize;
+    fn state_room(&self) -> u64;
+}
+
+impl Host for Driver {
+    fn id(&self) -> Option<NodeId> {
+        self.node().node()
+    }
+
+    fn view(&self) -> Option<&View> {
+        self.node().view()
+    }
+
+    fn nodes(&self) -> &Directory {
+        self.node().nodes()
+    }
+
+    fn settings(&self) -> &Settings {
+        self.node().settings()
+    }
+
+    fn store(&self) -> Option<&Store> {
+        Self::store(self)
+    }
+
+    fn caught_up_store(&self) -> Option<&Store> {
+        Self::caught_up_store(self)
+    }
+
+    fn is_behind(&self) -> bool {
+        Self::is_behind(self)
+    }
+
+    fn watchers(&self) -> usize {
+        Self::watchers(self)
+    }
+
+    fn state_room(&self) -> u64 {
+        Self::state_room(self)
+    }
+}
+
+/// Where the answer to a client's call goes.
+pub(super) enum Caller {
+    Client(Responder<KvResponse>),
+    /// An observer has forwarded the call.
+    Observer(Responder<SourceResponse>),
+}
+
+impl Caller {
+    /// Whether there is room for a long answer, and how much memory the request takes.
+    fn room_and_bytes(&self) -> (bool, usize) {
+        match self {
+            Self::Client(to) => (to.has_room(), to.request_bytes()),
+            Self::Observer(to) => (to.has_room(), to.request_bytes()),
+        }
+    }
+
+    fn send(self, response: KvResponse) {
+        match self {
+            Self::Client(to) => to.send(response),
+            Self::Observer(to) => to.send(SourceResponse::Forward(Box::new(response))),
+        }
+    }
+}
+
 /// A client's call that waits for its answer.
 pub(super) struct ClientCall {
-    responder: Responder<KvResponse>,
+    caller: Caller,
     asked: PendingRequest,
     author: Author,
     /// What to write to the audit log if it is applied.
@@ -38,24 +119,34 @@ pub(super) struct ClientCall {
 /// For how long a count of the cursors is used. Anybody can ask for the status, and counting reads all of them.
 const CURSORS_COUNTED_FOR: Duration = Duration::from_secs(1);
 
-impl Shell {
-    fn count_cursors(&mut self, history_bytes_max: u64) -> CursorCounts {
-        let (counted_at, counts) = self.cursor_counts;
-        if counts.all > 0 && counted_at.elapsed() < CURSORS_COUNTED_FOR {
-            return counts;
-        }
-        let cursors = self.driver.store().map(Store::cursors).unwrap_or_default();
-        let counts = CursorCounts::of(&cursors, history_bytes_max);
-        self.cursor_counts = (Instant::now(), counts);
-        counts
+/// What a process keeps for all its clients.
+pub(super) struct Clients {
+    /// What the pending calls of each user take.
+    budgets: PerKey<Option<Name>, Budget>,
+    /// The last count for the status, and its time.
+    cursor_counts: (Instant, CursorCounts),
+    cluster: KnownCluster,
+    own: OwnNode,
+    data: PathBuf,
+    etcd_port: Option<u16>,
+    mqtt_port: Option<u16>,
+}
+
+impl Clients {
+    pub(super) fn new(config: &Config) -> Self {
+        let Config { cluster, own, data, etcd_port, mqtt_port, .. } = config.clone();
+        let cursor_counts = (Instant::now(), CursorCounts::default());
+        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data, etcd_port, mqtt_port }
     }
 
-    pub(super) fn client_call(
+    /// Counts a call for its user. `None`: it was refused or dropped.
+    pub(super) fn admit(
         &mut self,
-        peer: &Principal,
-        mut request: KvRequest,
-        responder: Responder<KvResponse>,
-    ) {
+        author: &Author,
+        request: &KvRequest,
+        caller: Caller,
+        meter: &mut Meter,
+    ) -> Option<ClientCall> {
         // Answers may be long. Drop the request if the client does not read its earlier ones.
         let is_long = matches!(
             request,
@@ -64,33 +155,43 @@ impl Shell {
                 | KvRequest::Leases { .. }
                 | KvRequest::Cursors { .. }
         );
-        if is_long && !responder.has_room() {
-            return;
+        let (has_room, bytes) = caller.room_and_bytes();
+        if is_long && !has_room {
+            return None;
         }
-        let (author, asked) =
-            (Author::of(peer, request.take_user()), PendingRequest::new(&request));
+        let asked = PendingRequest::new(request);
         let mut share = None;
         if author.who.is_limited() {
             let budget: Arc<Budget> =
                 self.budgets.get(author.who.account(), || Budget::new(USER_BYTES_MAX));
-            share = budget.try_hold(responder.request_bytes().max(CALL_BYTES_MIN));
+            share = budget.try_hold(bytes.max(CALL_BYTES_MIN));
             if share.is_none()
                 && let Some(refusal) = request.refusal(Refused::Busy)
             {
-                self.timeline.meter.answered(asked, &refusal);
-                return responder.send(refusal);
+                meter.answered(asked, &refusal);
+                caller.send(refusal);
+                return None;
             }
         }
-        let (deadline, audited) = (responder.deadline(), audited(&request));
-        let call = ClientCall { responder, asked, author: author.clone(), audited, _share: share };
-        self.request(Request::Kv(author, request), deadline, PendingCall::Kv(call));
+        Some(ClientCall {
+            caller,
+            asked,
+            author: author.clone(),
+            audited: audited(request),
+            _share: share,
+        })
     }
 
-    pub(super) fn answer_client(&mut self, call: ClientCall, mut response: KvResponse) {
-        let ClientCall { responder, asked, author: Author { who, via_gateway }, audited, .. } =
-            call;
-        if !via_gateway && who != Principal::Machine {
-            response.use_public_addresses(self.driver.node().nodes());
+    pub(super) fn answer(
+        &mut self,
+        call: ClientCall,
+        mut response: KvResponse,
+        host: &impl Host,
+        meter: &mut Meter,
+    ) {
+        let ClientCall { caller, asked, author: Author { who, via }, audited, .. } = call;
+        if via == Via::Direct && who != Principal::Machine {
+            response.use_public_addresses(host.nodes());
         }
         match &mut response {
             KvResponse::Status(status) => {
@@ -102,10 +203,11 @@ impl Shell {
                 status.etcd_port = self.etcd_port;
                 status.mqtt_port = self.mqtt_port;
                 status.devices = self.own.devices();
-                status.cursors = self.count_cursors(status.history_bytes_max);
+                status.cursors = self.count_cursors(host.store(), status.history_bytes_max);
             }
-            KvResponse::Metrics(metrics) if self.may_see_metrics(&who) => {
-                **metrics = self.timeline.meter.results(&self.driver, self.directory.path());
+            KvResponse::Metrics(metrics) if may_see_metrics(host, &who) => {
+                **metrics =
+                    meter.results(host.store(), host.watchers(), host.state_room(), &self.data);
             }
             KvResponse::Change(ChangeReply::Applied { answer: Answer::Txn(_), .. }) => {
                 if let Some(what) = audited {
@@ -114,23 +216,36 @@ impl Shell {
             }
             _ => {}
         }
-        self.timeline.meter.answered(asked, &response);
+        meter.answered(asked, &response);
         let Some(Refused::Denied(denial)) = response.refused() else {
-            return responder.send(response);
+            return caller.send(response);
         };
         audit::refusal(&who, format_args!("denied: {}", denial.brief()));
-        match denial {
+        match (denial, caller) {
             // The connection is of no use any more. On the next one, the client logs in again.
-            Denial::LoginEnded { .. } if !via_gateway => responder.send_and_close(response),
-            _ => responder.send(response),
+            (Denial::LoginEnded { .. }, Caller::Client(to)) if via == Via::Direct => {
+                to.send_and_close(response);
+            }
+            (_, caller) => caller.send(response),
         }
     }
 
-    fn may_see_metrics(&self, who: &Principal) -> bool {
-        match self.driver.caught_up_store() {
-            Some(store) => store.authorize(who, Action::Administer).is_ok(),
-            None => *who == Principal::Machine,
+    fn count_cursors(&mut self, store: Option<&Store>, history_bytes_max: u64) -> CursorCounts {
+        let (counted_at, counts) = self.cursor_counts;
+        if counts.all > 0 && counted_at.elapsed() < CURSORS_COUNTED_FOR {
+            return counts;
         }
+        let cursors = store.map(Store::cursors).unwrap_or_default();
+        let counts = CursorCounts::of(&cursors, history_bytes_max);
+        self.cursor_counts = (Instant::now(), counts);
+        counts
+    }
+}
+
+fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {
+    match host.caught_up_store() {
+        Some(store) => store.authorize(who, Action::Administer).is_ok(),
+        None => *who == Principal::Machine,
     }
 }
 

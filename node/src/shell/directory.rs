@@ -13,8 +13,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, Owner};
-use quorate_protocol::access::Serial;
+use quorate_protocol::access::{Serial, encode};
+use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::rpc::source::News;
+use quorate_protocol::since::PROTOCOL_VERSION;
+use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
 
 use super::identity::{parse, print};
 
@@ -32,7 +36,11 @@ pub enum DirectoryError {
     Unreadable { file: PathBuf, why: String },
 }
 
-const OWNER: Owner = Owner { role: "node", file: "node", lock: "lock" };
+const NODE: Owner = Owner { role: "node", file: "node", lock: "lock" };
+
+pub(super) const OBSERVER: Owner = Owner { role: "observer", file: "observer", lock: "lock" };
+
+const NEWS: &str = "cluster";
 
 const REVOKED: &str = "revoked";
 
@@ -40,26 +48,39 @@ const REVOKED: &str = "revoked";
 #[derive(Debug)]
 pub(crate) struct Directory {
     dir: PathBuf,
+    owner: Owner,
     _lock: File,
     pub(crate) disk_id: DiskId,
     pub(crate) identity: Option<(ClusterId, NodeId)>,
     pub(crate) revoked: Vec<Serial>,
+    /// Our own certificate was not looked for in that list yet.
+    may_be_revoked: bool,
 }
 
 impl Directory {
     /// Opens a node's directory, or creates one for the disk `new_disk` if there is none.
     pub(crate) fn open(dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
-        let lock = quorate_disk::claim(dir, OWNER)?;
-        let file = dir.join(OWNER.file);
+        Self::open_as(NODE, dir, new_disk)
+    }
+
+    pub(super) fn open_as(
+        owner: Owner,
+        dir: &Path,
+        new_disk: DiskId,
+    ) -> Result<Self, DirectoryError> {
+        let lock = quorate_disk::claim(dir, owner)?;
+        let file = dir.join(owner.file);
         let text = match fs::read_to_string(&file) {
             Err(why) if why.kind() == io::ErrorKind::NotFound => {
                 let (disk_id, identity) = (new_disk, None);
                 let made = Self {
                     dir: dir.to_owned(),
+                    owner,
                     _lock: lock,
                     disk_id,
                     identity,
                     revoked: Vec::new(),
+                    may_be_revoked: true,
                 };
                 made.write()?;
                 return Ok(made);
@@ -71,10 +92,45 @@ impl Directory {
         // The registry has the list too, so damage here loses nothing.
         let revoked = fs::read_to_string(dir.join(REVOKED)).unwrap_or_default();
         let revoked = revoked.lines().filter_map(|line| line.parse().ok()).collect();
-        Ok(Self { dir: dir.to_owned(), _lock: lock, disk_id, identity, revoked })
+        Ok(Self {
+            dir: dir.to_owned(),
+            owner,
+            _lock: lock,
+            disk_id,
+            identity,
+            revoked,
+            may_be_revoked: true,
+        })
     }
 
-    pub(crate) fn save_revoked(&mut self, revoked: Vec<Serial>) -> Result<(), DirectoryError> {
+    /// Keeps the revoked certificates on disk: they must outlive the registry. Fails if our own is among them.
+    pub(super) fn follow_revocations(&mut self, tls: Option<&Tls>) -> Result<(), String> {
+        let Some(tls) = tls else { return Ok(()) };
+        if tls.revoked_count() != self.revoked.len() {
+            self.save_revoked(tls.revoked()).map_err(|error| error.to_string())?;
+            self.may_be_revoked = true;
+        }
+        // Reading the serial looks at the files, so it is not done at every tick.
+        let is_ours = |ours| self.revoked.contains(&ours);
+        if std::mem::take(&mut self.may_be_revoked) && tls.serial().is_some_and(is_ours) {
+            return Err(OURS_IS_REVOKED.to_owned());
+        }
+        Ok(())
+    }
+
+    /// What an observer has last saved of its cluster; nothing if that cannot be read. Its next source has it too.
+    pub(super) fn news(&self) -> News {
+        saved_news(&self.dir).unwrap_or_default()
+    }
+
+    pub(super) fn save_news(&self, news: &News) -> Result<(), DirectoryError> {
+        let encoded = encode(news);
+        let bytes = [&news_checksum(encoded.as_bytes()), encoded.as_bytes()].concat();
+        let replaced = quorate_disk::replace(&self.dir, NEWS, &bytes);
+        Ok(replaced.map_err(DirError::at(&self.dir.join(NEWS)))?)
+    }
+
+    fn save_revoked(&mut self, revoked: Vec<Serial>) -> Result<(), DirectoryError> {
         let lines: Vec<_> = revoked.iter().map(|serial| format!("{serial}\n")).collect();
         self.revoked = revoked;
         let replaced = quorate_disk::replace(&self.dir, REVOKED, lines.concat().as_bytes());
@@ -94,8 +150,8 @@ impl Directory {
     /// Replaces the identity file as a whole, durably.
     fn write(&self) -> Result<(), DirectoryError> {
         let text = print(self.disk_id, self.identity);
-        let replaced = quorate_disk::replace(&self.dir, OWNER.file, text.as_bytes());
-        Ok(replaced.map_err(DirError::at(&self.dir.join(OWNER.file)))?)
+        let replaced = quorate_disk::replace(&self.dir, self.owner.file, text.as_bytes());
+        Ok(replaced.map_err(DirError::at(&self.dir.join(self.owner.file)))?)
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -105,6 +161,19 @@ impl Directory {
     pub(crate) fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
+}
+
+/// What the observer of this directory has last saved of its cluster, if that can be read. It takes no lock.
+#[must_use]
+pub fn saved_news(dir: &Path) -> Option<News> {
+    let bytes = fs::read(dir.join(NEWS)).ok()?;
+    let intact = bytes.split_first_chunk().filter(|(sum, rest)| **sum == news_checksum(rest));
+    exact::decode(intact?.1)
+}
+
+/// It covers the version of the protocol, which decides the encoding.
+fn news_checksum(encoded: &[u8]) -> [u8; 4] {
+    crc32c::crc32c_append(PROTOCOL_VERSION.into(), encoded).to_le_bytes()
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The gateways of this process: their calls, and what they may know of the node without a call.
 
 use quorate_protocol::access::Principal;
-use quorate_transport::own_node::{FromGateway, Standing};
+use quorate_transport::own_node::{FromGateway, OwnNode, Standing};
 
 use super::Shell;
+use super::clients::Host;
 use super::inbox::Input;
 use crate::core::event::Event;
 use crate::driver;
@@ -20,33 +21,24 @@ impl Shell {
             }
         });
     }
+}
 
-    pub(super) fn publish_standing(&self) {
-        let node = self.driver.node();
-        let store = self.driver.caught_up_store();
-        if let Some(store) = store {
-            self.own.set_revision(store.revision());
-        }
-        let has_caught_up = store.is_some();
-        let is_current = has_caught_up && !self.driver.is_behind();
-        let is_published = self.own.with_standing(|it| {
-            let has_place =
-                (it.node, it.view.as_ref(), &it.nodes) == (node.node(), node.view(), node.nodes());
-            let has_state = (it.has_caught_up, it.is_current) == (has_caught_up, is_current);
-            has_place && has_state && it.settings.version == node.settings().version
-        });
-        if !is_published {
-            let (view, nodes) = (node.view().cloned(), node.nodes().clone());
-            let settings = node.settings().clone();
-            let node = node.node();
-            self.own.set_standing(Standing {
-                node,
-                view,
-                nodes,
-                settings,
-                has_caught_up,
-                is_current,
-            });
-        }
+pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
+    let store = host.caught_up_store();
+    if let Some(store) = store {
+        own.set_revision(store.revision());
+    }
+    let has_caught_up = store.is_some();
+    let is_current = has_caught_up && !host.is_behind();
+    let is_published = own.with_standing(|it| {
+        let has_place =
+            (it.node, it.view.as_ref(), &it.nodes) == (host.id(), host.view(), host.nodes());
+        let has_state = (it.has_caught_up, it.is_current) == (has_caught_up, is_current);
+        has_place && has_state && it.settings.version == host.settings().version
+    });
+    if !is_published {
+        let (view, nodes) = (host.view().cloned(), host.nodes().clone());
+        let (node, settings) = (host.id(), host.settings().clone());
+        own.set_standing(Standing { node, view, nodes, settings, has_caught_up, is_current });
     }
 }

@@ -7,65 +7,76 @@ use std::time::Instant;
 
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_transport::{Responder, Users};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{Error, PendingCall};
 use crate::driver;
 
-/// One thing for the core thread.
-pub(super) enum Input {
+/// One thing for the core thread. `D` is the input of its driver.
+pub(super) enum Input<D = driver::Input> {
     /// From a client.
     Kv(Principal, KvRequest, Responder<KvResponse>),
+    /// From an observer.
+    Source(SourceRequest, Responder<SourceResponse>),
     /// From a handshake: who has this name?
     Login(Name, oneshot::Sender<Option<User>>),
     /// From the server or another node, with the time until which it waits.
     Call(driver::Request, Instant, PendingCall),
     /// From our own threads and calls.
-    Driver(driver::Input),
+    Driver(D),
     /// The node cannot go on.
     Failed(Error),
 }
 
 /// The sending end; any thread may hold one.
-#[derive(Clone)]
-pub(crate) struct Inbox(mpsc::UnboundedSender<Input>);
+pub(crate) struct Inbox<D = driver::Input>(mpsc::UnboundedSender<Input<D>>);
 
-impl Inbox {
-    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Input>) {
+impl<D> Clone for Inbox<D> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<D> Inbox<D> {
+    pub(super) fn new() -> (Self, mpsc::UnboundedReceiver<Input<D>>) {
         let (sender, receiver) = mpsc::unbounded_channel();
         (Self(sender), receiver)
     }
 
-    pub(super) fn put(&self, input: Input) {
+    pub(super) fn put(&self, input: Input<D>) {
         // Fails if the core thread has ended. Then nobody needs the input.
         let _ = self.0.send(input);
     }
 
     /// Puts an input for the driver.
-    pub(crate) fn drive(&self, input: driver::Input) {
+    pub(crate) fn drive(&self, input: D) {
         self.put(Input::Driver(input));
     }
 
     /// Lets handshakes look up users in the state.
-    pub(super) fn users(&self) -> Users {
+    pub(super) fn users(&self) -> Users
+    where
+        D: Send + 'static,
+    {
         let inbox = self.clone();
         Box::new(move |name, found| inbox.put(Input::Login(name, found)))
     }
 
     /// A [`Sentinel`] for a thread or a task, to be kept as long as it runs.
-    pub(crate) fn sentinel(&self, of: impl Into<String>) -> Sentinel {
+    pub(crate) fn sentinel(&self, of: impl Into<String>) -> Sentinel<D> {
         Sentinel { inbox: self.clone(), of: of.into() }
     }
 }
 
 /// Ends the process if its thread or task panics. Otherwise the node would look alive to others but do nothing.
-pub(crate) struct Sentinel {
-    inbox: Inbox,
+pub(crate) struct Sentinel<D = driver::Input> {
+    inbox: Inbox<D>,
     of: String,
 }
 
-impl Drop for Sentinel {
+impl<D> Drop for Sentinel<D> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.inbox.put(Input::Failed(Error::Failed(format!(

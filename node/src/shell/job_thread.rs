@@ -14,10 +14,10 @@ pub(crate) struct JobThread<Job> {
 impl<Job: Send + 'static> JobThread<Job> {
     /// Starts the thread. `work` takes the jobs until there are no more, and reports a failure itself. A panic is
     /// reported here.
-    pub(crate) fn start(
+    pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
-        inbox: Inbox,
-        work: impl FnOnce(&Receiver<Job>, &Inbox) + Send + 'static,
+        inbox: Inbox<D>,
+        work: impl FnOnce(&Receiver<Job>, &Inbox<D>) + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, receiver) = channel();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -46,7 +46,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_panics_ends_the_node() {
-        let (inbox, mut inputs) = Inbox::new();
+        let (inbox, mut inputs) = <Inbox>::new();
         let thread = JobThread::start("log", inbox, |jobs, _| panic!("{:?}", jobs.recv())).unwrap();
         thread.take(1);
         let input = inputs.blocking_recv().unwrap();
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn a_closed_thread_reports_nothing() {
-        let (inbox, mut inputs) = Inbox::new();
+        let (inbox, mut inputs) = <Inbox>::new();
         let work = |jobs: &Receiver<u8>, _: &Inbox| assert_eq!(jobs.iter().count(), 1);
         let thread = JobThread::start("log", inbox, work).unwrap();
         thread.take(1);

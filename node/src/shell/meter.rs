@@ -14,7 +14,6 @@ use quorate_store::Store;
 use quorate_transport::Traced as _;
 
 use crate::core::event::Ticket;
-use crate::driver::Driver;
 
 /// How many batches, and how many log writes, are tracked at once.
 const TRACKED_MAX: usize = 1 << 12;
@@ -114,7 +113,13 @@ impl Meter {
     }
 
     /// The results, with figures of the node and the machine.
-    pub(super) fn results(&mut self, driver: &Driver, data: &Path) -> Metrics {
+    pub(super) fn results(
+        &mut self,
+        store: Option<&Store>,
+        watchers: usize,
+        state_room: u64,
+        data: &Path,
+    ) -> Metrics {
         self.forget_old();
         let disk = rustix::fs::statvfs(data);
         let requests = self.requests.iter();
@@ -123,14 +128,14 @@ impl Meter {
         });
         let counts = Counts {
             requests: requests.collect(),
-            watchers: driver.watchers() as u64,
-            leases: driver.store().map_or(0, |store| store.leases().len()) as u64,
-            state_bytes_max: driver.state_room(),
+            watchers: watchers as u64,
+            leases: store.map_or(0, |store| store.leases().len()) as u64,
+            state_bytes_max: state_room,
             ..self.meters.counts
         };
         Metrics {
             counts,
-            costliest: driver.store().map(Store::costliest).unwrap_or_default(),
+            costliest: store.map(Store::costliest).unwrap_or_default(),
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),

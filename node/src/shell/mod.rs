@@ -17,6 +17,7 @@
 //! * `ticks`: how often the driver gets a tick.
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections; `clients`: the calls of clients; `gateways`: those of this process.
+//! * [`observer`]: the same for an observer, from the same parts.
 //! * `trace`: spans, events and log lines; `meter`: how long things take.
 
 mod heartbeats;
@@ -35,30 +36,31 @@ mod checkpoint_thread;
 mod serve;
 mod ticks;
 mod trace;
+pub mod observer;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
-use quorate_protocol::access::Name;
+use quorate_protocol::access::Author;
 use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
-use quorate_protocol::rpc::kv::CursorCounts;
+use quorate_protocol::rpc::kv::KvRequest;
 use quorate_protocol::rpc::registry::Registered;
 use quorate_protocol::rpc::replica::{Append, ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
-use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::{KnownCluster, Link, Listener, OwnNode, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
-use self::clients::ClientCall;
+use self::clients::{Caller, ClientCall, Clients};
 use self::directory::Directory;
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
@@ -73,7 +75,7 @@ use crate::driver::{
     Request, Response,
 };
 
-pub use self::directory::DirectoryError;
+pub use self::directory::{DirectoryError, saved_news};
 pub use self::open::OpenFailed;
 pub use self::registry::RegisterFailed;
 pub use crate::log::disk::SEGMENT_BYTES_DEFAULT as LOG_SEGMENT_BYTES_DEFAULT;
@@ -85,7 +87,7 @@ const CALL_TIMEOUT: Duration = Duration::from_millis(2_000);
 /// The same for calls that wait for a large read or write.
 const LONG_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How to run a node.
+/// How to run a node, or an observer.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub servers: Vec<String>,
@@ -190,13 +192,13 @@ async fn run_once(
         started: Instant::now(),
         ticked_at: Instant::now(),
         stirred_at: Instant::now(),
-        cursor_counts: (Instant::now(), CursorCounts::default()),
+        clients: Clients::new(config),
         driver: Driver::new(Moment::default(), found),
         log_thread: JobThread::start("log", inbox.clone(), move |jobs, inbox| {
             log_thread::run(log, jobs, inbox);
         })?,
         checkpoint_thread: JobThread::start("checkpoint", inbox.clone(), move |steps, inbox| {
-            checkpoint_thread::run(steps, &dir, disk_id, inbox);
+            checkpoint_thread::run(steps, &dir, disk_id, inbox, driver::Input::CheckpointReply);
         })?,
         heartbeats: HeartbeatThread::start(inbox.clone(), cluster.clone())?,
         server,
@@ -204,12 +206,9 @@ async fn run_once(
         inbox,
         directory,
         own: config.own.clone(),
-        etcd_port: config.etcd_port,
-        mqtt_port: config.mqtt_port,
         links: BTreeMap::new(),
         source: None,
         pending_calls: BTreeMap::new(),
-        budgets: PerKey::default(),
         next_call: 1,
         timeline: Timeline::start(),
         is_short_of_memory: false,
@@ -241,6 +240,7 @@ enum PendingCall {
     Appoint(Responder<AppointeeResponse>),
     Kv(ClientCall),
     Bulk(Responder<BulkResponse>),
+    Source(Responder<SourceResponse>),
 }
 
 /// One running node.
@@ -250,8 +250,7 @@ struct Shell {
     ticked_at: Instant,
     /// When the last input came that was not routine.
     stirred_at: Instant,
-    /// The last count for the status, and its time.
-    cursor_counts: (Instant, CursorCounts),
+    clients: Clients,
     driver: Driver,
     log_thread: JobThread<LogJob>,
     checkpoint_thread: JobThread<(u64, CheckpointStep)>,
@@ -261,16 +260,12 @@ struct Shell {
     inbox: Inbox,
     directory: Directory,
     own: OwnNode,
-    etcd_port: Option<u16>,
-    mqtt_port: Option<u16>,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
     /// The connection to the node that a state is copied from, or was last.
     source: Option<Link<BulkRequest, BulkResponse>>,
     /// Bounded, because each connection has a bound on its unanswered requests.
     pending_calls: BTreeMap<CallId, PendingCall>,
-    /// What the pending calls of each user take.
-    budgets: PerKey<Option<Name>, Budget>,
     next_call: u64,
     timeline: Timeline,
     /// The state takes more memory than this machine has for it.
@@ -324,7 +319,7 @@ impl Shell {
             let outputs = self.driver.settle(&mut self.timeline);
             outputs.into_iter().for_each(|output| self.carry_out(output));
             self.heartbeats.beats.publish(self.driver.beat());
-            self.publish_standing();
+            gateways::publish_standing(&self.own, &self.driver);
             match self.failed.take() {
                 // Do not open the files again just to stop.
                 Some(Error::Damaged(_)) if self.driver.is_stopping() => return Ok(()),
@@ -355,8 +350,7 @@ impl Shell {
     }
 
     fn at(&self, instant: Instant) -> Moment {
-        let micros = instant.saturating_duration_since(self.started).as_micros();
-        Moment(u64::try_from(micros).unwrap_or(u64::MAX))
+        moment(self.started, instant)
     }
 
     fn now(&self) -> Moment {
@@ -370,7 +364,12 @@ impl Shell {
     fn take(&mut self, input: Input) {
         match input {
             Input::Call(request, deadline, caller) => self.request(request, deadline, caller),
-            Input::Kv(peer, request, responder) => self.client_call(&peer, request, responder),
+            Input::Kv(peer, mut request, responder) => {
+                let (author, deadline) =
+                    (Author::of(&peer, request.take_user()), responder.deadline());
+                self.client_call(author, request, deadline, Caller::Client(responder));
+            }
+            Input::Source(request, responder) => self.observer_call(request, responder),
             Input::Login(name, found) => {
                 // Without an answer, the client is told to come back later.
                 if let Some(store) = self.driver.caught_up_store() {
@@ -379,6 +378,38 @@ impl Shell {
             }
             Input::Driver(input) => self.drive(input),
             Input::Failed(error) => self.failed = Some(error),
+        }
+    }
+
+    fn client_call(
+        &mut self,
+        author: Author,
+        request: KvRequest,
+        deadline: Instant,
+        caller: Caller,
+    ) {
+        if let Some(call) = self.clients.admit(&author, &request, caller, &mut self.timeline.meter)
+        {
+            self.request(Request::Kv(author, request), deadline, PendingCall::Kv(call));
+        }
+    }
+
+    fn observer_call(&mut self, request: SourceRequest, responder: Responder<SourceResponse>) {
+        let deadline = responder.deadline();
+        match request {
+            SourceRequest::Forward { author, request } if request.needs_coordinator() => {
+                self.client_call(
+                    author.forwarded(),
+                    *request,
+                    deadline,
+                    Caller::Observer(responder),
+                );
+            }
+            // It does not read its answers.
+            SourceRequest::Follow { .. } | SourceRequest::Page { .. } if !responder.has_room() => {}
+            request => {
+                self.request(Request::Source(request), deadline, PendingCall::Source(responder));
+            }
         }
     }
 
@@ -395,9 +426,10 @@ impl Shell {
             (Some(PendingCall::Replica(to)), Response::Replica(response)) => to.send(response),
             (Some(PendingCall::Appoint(to)), Response::Appoint(response)) => to.send(response),
             (Some(PendingCall::Kv(call)), Response::Kv(response)) => {
-                self.answer_client(call, response);
+                self.clients.answer(call, response, &self.driver, &mut self.timeline.meter);
             }
             (Some(PendingCall::Bulk(to)), Response::Bulk(response)) => to.send(response),
+            (Some(PendingCall::Source(to)), Response::Source(response)) => to.send(response),
             (_, response) => tracing::error!(?response, "an answer without a call"),
         }
     }
@@ -532,22 +564,10 @@ impl Shell {
         self.drive(driver::Input::Tick);
         self.ticked_at = Instant::now();
         self.watch_memory();
-        if let Err(why) = self.follow_revocations() {
+        if let Err(why) =
+            self.directory.follow_revocations(self.cluster.credentials().tls.as_deref())
+        {
             self.failed.get_or_insert(Error::Failed(why));
-        }
-    }
-
-    /// Keeps the revoked certificates on disk: they must outlive the registry. Fails if our own is among them.
-    fn follow_revocations(&mut self) -> Result<(), String> {
-        let Some(tls) = &self.cluster.credentials().tls else { return Ok(()) };
-        if tls.revoked_count() != self.directory.revoked.len() {
-            self.directory.save_revoked(tls.revoked()).map_err(|error| error.to_string())?;
-        }
-        match self.driver.node().myself().certificate {
-            Some(ours) if self.directory.revoked.contains(&ours) && tls.serial() == Some(ours) => {
-                Err(quorate_transport::tls::OURS_IS_REVOKED.to_owned())
-            }
-            _ => Ok(()),
         }
     }
 
@@ -567,6 +587,12 @@ impl Shell {
         }
         self.is_short_of_memory = is_short;
     }
+}
+
+/// The time of a driver that has begun at `started`.
+fn moment(started: Instant, instant: Instant) -> Moment {
+    let micros = instant.saturating_duration_since(started).as_micros();
+    Moment(u64::try_from(micros).unwrap_or(u64::MAX))
 }
 
 fn random_u128() -> u128 {

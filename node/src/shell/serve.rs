@@ -8,7 +8,11 @@ use super::inbox::{Inbox, Input};
 use crate::driver::Request;
 
 /// Accepts connections for ever. Each is served by its own task, which ends when this future is dropped.
-pub(super) async fn accept(mut listener: Listener, inbox: Inbox, heartbeat: impl Fn(Accepted)) {
+pub(super) async fn accept<D: Send + 'static>(
+    mut listener: Listener,
+    inbox: Inbox<D>,
+    heartbeat: impl Fn(Accepted),
+) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {
@@ -22,9 +26,9 @@ pub(super) async fn accept(mut listener: Listener, inbox: Inbox, heartbeat: impl
     }
 }
 
-fn route(
+fn route<D: Send + 'static>(
     accepted: Accepted,
-    inbox: &Inbox,
+    inbox: &Inbox<D>,
     heartbeat: &impl Fn(Accepted),
     connections: &mut JoinSet<()>,
 ) {
@@ -45,26 +49,27 @@ fn route(
         Service::Bulk => {
             serve(accepted, inbox, connections, call(Request::Bulk, PendingCall::Bulk));
         }
+        Service::Source => serve(accepted, inbox, connections, Input::Source),
         Service::Unknown | Service::Registry | Service::Seat => drop(accepted),
     }
 }
 
 /// Makes an input of a call.
-fn call<Req, Resp>(
+fn call<Req, Resp, D>(
     request: fn(Req) -> Request,
     caller: fn(Responder<Resp>) -> PendingCall,
-) -> impl Fn(Req, Responder<Resp>) -> Input {
+) -> impl Fn(Req, Responder<Resp>) -> Input<D> {
     move |call, responder| {
         let deadline = responder.deadline();
         Input::Call(request(call), deadline, caller(responder))
     }
 }
 
-fn serve<Req: Message, Resp: Message>(
+fn serve<Req: Message, Resp: Message, D: Send + 'static>(
     accepted: Accepted,
-    inbox: &Inbox,
+    inbox: &Inbox<D>,
     connections: &mut JoinSet<()>,
-    input: impl Fn(Req, Responder<Resp>) -> Input + Send + Sync + 'static,
+    input: impl Fn(Req, Responder<Resp>) -> Input<D> + Send + Sync + 'static,
 ) {
     let (inbox, address) = (inbox.clone(), accepted.address());
     let connection = accepted.into_connection::<Req, Resp>();

@@ -24,7 +24,8 @@ impl Shell {
 
     pub(super) fn next_tick(&self) -> Instant {
         let soon = self.ticked_at + TICK;
-        if !self.is_calm() || self.pending_calls.len() > self.driver.watchers() {
+        let long_polls = self.driver.watchers() + self.driver.waiting_observers();
+        if !self.is_calm() || self.pending_calls.len() > long_polls {
             return soon;
         }
         let later = self.ticked_at + Duration::from(self.driver.rest()).clamp(TICK, REST_MAX);
@@ -35,7 +36,7 @@ impl Shell {
 /// Whether an input lets a node rest. What a call changes comes back as an input from the log, which does not.
 pub(super) fn is_routine(input: &Input) -> bool {
     match input {
-        Input::Kv(..) | Input::Login(..) => true,
+        Input::Kv(..) | Input::Login(..) | Input::Source(..) => true,
         Input::Call(request, ..) => {
             matches!(request, Request::Replica(ReplicaRequest::Append { .. }))
         }

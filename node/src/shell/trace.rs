@@ -25,7 +25,7 @@ use tracing::Span;
 use super::meter::Meter;
 use crate::core::effect::Effect;
 use crate::core::event::Event;
-use crate::driver::Observer;
+use crate::driver::Probe;
 
 /// How many spans of each kind may be open. Beyond that, there are no new ones.
 const OPEN_SPANS_MAX: usize = 1 << 16;
@@ -49,7 +49,7 @@ pub(super) struct Timeline {
     pub(super) meter: Meter,
 }
 
-impl Observer for Timeline {
+impl Probe for Timeline {
     fn node(&mut self, event: &Event) {
         if let Event::Persisted(ticket) = event {
             self.meter.log_is_written(*ticket);

@@ -13,6 +13,9 @@ use crate::time::Timestamp;
 /// The administrator, and the role that makes any user one.
 pub const ROOT: &str = "root";
 
+/// Owns the sessions, leases and cursors of observers. No user can have this name.
+const OBSERVER: &str = "quorate-observer";
+
 /// The longest name of a user or a role. A user's name becomes part of a DNS name in a certificate.
 pub const NAME_BYTES_MAX: usize = 32;
 
@@ -30,6 +33,12 @@ impl Name {
     #[must_use]
     pub fn is_root(&self) -> bool {
         self.0.as_bytes() == ROOT.as_bytes()
+    }
+
+    /// The account of all observers.
+    #[must_use]
+    pub fn observer() -> Self {
+        Self(OBSERVER.into())
     }
 
     #[must_use]
@@ -156,6 +165,8 @@ pub enum Principal {
     /// A process of the cluster.
     Machine,
     User(Arc<Identity>),
+    /// A process with the certificate of an observer. It reads everything, and acts for users.
+    Observer,
 }
 
 impl Principal {
@@ -169,21 +180,25 @@ impl Principal {
     pub fn name(&self) -> Option<&Name> {
         match self {
             Self::User(identity) => Some(&identity.name),
-            Self::Unknown | Self::Stranger | Self::Machine => None,
+            Self::Unknown | Self::Stranger | Self::Machine | Self::Observer => None,
         }
     }
 
     /// The user who owns what it makes, and pays for what it does. For a machine that is root.
     #[must_use]
     pub fn account(&self) -> Option<Name> {
-        if *self == Self::Machine { Some(Name::root()) } else { self.name().cloned() }
+        match self {
+            Self::Machine => Some(Name::root()),
+            Self::Observer => Some(Name::observer()),
+            _ => self.name().cloned(),
+        }
     }
 
     /// Whether it gets only a share of a process's memory and calls. The others could stop the cluster anyway.
     #[must_use]
     pub fn is_limited(&self) -> bool {
         match self {
-            Self::Unknown | Self::Machine => false,
+            Self::Unknown | Self::Machine | Self::Observer => false,
             Self::Stranger => true,
             Self::User(identity) => !identity.name.is_root(),
         }
@@ -195,6 +210,7 @@ impl fmt::Display for Principal {
         match self {
             Self::Unknown | Self::Stranger => f.write_str("a client without a user"),
             Self::Machine => f.write_str("a machine"),
+            Self::Observer => f.write_str("an observer"),
             Self::User(identity) => write!(f, "user {}", identity.name),
         }
     }
@@ -205,21 +221,55 @@ impl fmt::Display for Principal {
 pub struct Author {
     /// Its rights count.
     pub who: Principal,
-    /// A gateway made the request on behalf of `who`. The token is the gateway's.
-    pub via_gateway: bool,
+    pub via: Via,
+}
+
+/// Who has sent a request for its author.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Via {
+    /// The author has sent it.
+    #[default]
+    Direct,
+    /// A gateway of a machine. The token is the gateway's.
+    Gateway,
+    /// An observer has passed it on. The token is the author's.
+    Observer,
+    /// A gateway of an observer. The token is the gateway's.
+    ObserverGateway,
+}
+
+impl Via {
+    #[must_use]
+    pub fn is_gateway(self) -> bool {
+        matches!(self, Self::Gateway | Self::ObserverGateway)
+    }
 }
 
 impl Author {
     /// The author of the coordinator's own entries.
-    pub const MACHINE: Self = Self { who: Principal::Machine, via_gateway: false };
+    pub const MACHINE: Self = Self { who: Principal::Machine, via: Via::Direct };
 
     /// The author of a request from `peer`. Only a machine can call `on_behalf` of somebody else.
     #[must_use]
     pub fn of(peer: &Principal, on_behalf: Option<Principal>) -> Self {
         match on_behalf.filter(|_| *peer == Principal::Machine) {
-            Some(who) => Self { who, via_gateway: true },
-            None => Self { who: peer.clone(), via_gateway: false },
+            Some(who) => Self { who, via: Via::Gateway },
+            None => Self { who: peer.clone(), via: Via::Direct },
         }
+    }
+
+    /// What an observer's word counts for, if it names this author. It is no machine, and cannot speak for one.
+    #[must_use]
+    pub fn forwarded(self) -> Self {
+        let via = if self.via.is_gateway() { Via::ObserverGateway } else { Via::Observer };
+        let who = if self.who == Principal::Machine { Principal::Observer } else { self.who };
+        Self { who, via }
+    }
+
+    /// Whether an observer has made the request, or passed it on.
+    #[must_use]
+    pub fn involves_observer(&self) -> bool {
+        self.who == Principal::Observer || matches!(self.via, Via::Observer | Via::ObserverGateway)
     }
 }
 
@@ -243,6 +293,10 @@ pub enum Denial {
          `quorate shell --user NAME`), or let the administrator allow it with `quorate role allow`"
     )]
     NoRight { user: Name, what: String },
+    #[error(
+        "an observer may not {what}; send this to a machine of the cluster, with --server ADDR"
+    )]
+    Observer { what: String },
 }
 
 impl Denial {
@@ -254,6 +308,7 @@ impl Denial {
             Self::WrongPassword => self.to_string(),
             Self::LoginEnded { user } => format!("the login of user {user} is not valid"),
             Self::NoRight { user, what } => format!("user {user} may not {what}"),
+            Self::Observer { what } => format!("an observer may not {what}"),
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
-use crate::settings::REVOKED_MAX;
+use crate::settings::{REVOKED_MAX, Settings};
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, Members, NODES_MAX, View};
 
@@ -47,6 +47,8 @@ pub trait Kv {
     async fn cursors(user: Option<Principal>) -> Result<Cursors, Refused>;
     /// Tells a gateway what some users may do, on any node. For administrators only.
     async fn rights(of: Principals) -> Result<RightsReply, Refused>;
+    /// Returns the settings as far as this node knows them, for clients that cannot reach the server.
+    async fn settings() -> Box<Settings>;
 }
 
 /// The answer to a request for cursors.
@@ -109,6 +111,14 @@ impl Read {
     pub fn weak(txn: Txn) -> Self {
         Self { level: Level::Weak, ..Self::majority(txn) }
     }
+
+    /// Why no state would answer it, if so.
+    #[must_use]
+    pub fn flaw(&self) -> Option<Refused> {
+        let changes =
+            (!self.txn.is_read()).then(|| "a read changes nothing; send it as a change".to_owned());
+        changes.or_else(|| self.txn.flaw()).map(|why| Refused::Invalid { why })
+    }
 }
 
 /// The answer to a read.
@@ -121,13 +131,16 @@ pub enum ReadReply {
         applied: EntryId,
         /// The answering node.
         by: NodeId,
-        /// For a weak read, how long ago the node last knew that it had everything committed.
+        /// For a weak read, how long ago the node last knew that it had everything committed. May be [`AGE_UNKNOWN`].
         heard_ms_ago: Option<u64>,
         /// Empty for a weak read.
         agreement: Agreement,
     },
     Refused(Refused),
 }
+
+/// The age of a weak read at an observer that has started from its checkpoint, and has not caught up since.
+pub const AGE_UNKNOWN: Millis = Millis(u64::MAX);
 
 /// The members that confirmed a read. A read does not wait for more than a majority, so slower members are in neither
 /// list.
@@ -244,6 +257,15 @@ impl KvRequest {
         }
     }
 
+    /// Whether only the coordinator can answer it. An observer forwards these.
+    #[must_use]
+    pub fn needs_coordinator(&self) -> bool {
+        matches!(
+            self,
+            Self::Change { .. } | Self::KeepAlive { .. } | Self::Leases { .. } | Self::Committed {}
+        )
+    }
+
     /// About how much memory it takes when it is decoded, besides its keys and values.
     #[must_use]
     pub fn overhead(&self) -> usize {
@@ -267,7 +289,9 @@ impl KvRequest {
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
             Self::Rights { .. } => KvResponse::Rights(Err(why)),
             Self::Committed {} => KvResponse::Committed(Err(why)),
-            Self::Coordinator {} | Self::Status {} | Self::Metrics { .. } => return None,
+            Self::Coordinator {} | Self::Status {} | Self::Settings {} | Self::Metrics { .. } => {
+                return None;
+            }
         })
     }
 }
@@ -344,6 +368,9 @@ pub enum Refused {
     /// This node's state may be old, so it lets no watch wait. Ask another node.
     #[error("this node hears no coordinator, or is still catching up")]
     Behind,
+    /// This observer has no answer from the coordinator. Try again.
+    #[error("this observer cannot reach the coordinator; it still answers reads with --level weak")]
+    CutOff,
 }
 
 fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {
@@ -368,6 +395,8 @@ pub enum Role {
     TakingOver,
     /// It coordinates.
     Coordinator,
+    /// It is no node: it follows one, and has no vote.
+    Observer,
 }
 
 /// A node's status.
@@ -436,6 +465,31 @@ pub struct NodeStatus {
     pub is_behind: bool,
     /// The version of its program, such as `0.1.0`.
     pub version: String,
+    /// The observers that follow this node, or did lately. An observer names itself.
+    #[serde(deserialize_with = "list::at_most::<_, _, OBSERVERS_MAX>")]
+    pub observers: Vec<ObserverReport>,
+}
+
+/// The most observers that one node keeps reports of.
+pub const OBSERVERS_MAX: usize = 256;
+
+/// What an observer says of itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ObserverReport {
+    pub observer: NodeId,
+    /// The address for its clients.
+    pub address: String,
+    /// The node that it follows, or tries to.
+    pub source: Option<NodeId>,
+    pub revision: Revision,
+    /// How old its state may be, if it knows.
+    pub age: Option<Millis>,
+    /// The newest version of the rules that its program knows.
+    pub rules_known: u32,
+    /// Why it does not follow, if it does not.
+    pub problem: Option<String>,
+    /// How old this report is.
+    pub heard_ago: Millis,
 }
 
 /// The state of an MQTT gateway. It names nobody, because a status needs no login.

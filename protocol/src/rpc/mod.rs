@@ -7,7 +7,8 @@
 //! | [`Replica`](replica::Replica) | every node | the coordinator | `replica.rs` |
 //! | [`Bulk`](bulk::Bulk) | every node | nodes that copy a state | `bulk.rs` |
 //! | [`Heartbeat`](heartbeat::Heartbeat) | every node | all other nodes | `heartbeat.rs` |
-//! | [`Kv`](kv::Kv) | every node | clients | `kv.rs` |
+//! | [`Kv`](kv::Kv) | every node and observer | clients | `kv.rs` |
+//! | [`Source`](source::Source) | every node | observers | `source.rs` |
 //!
 //! Each service has its own connections. The crate `transport` opens them.
 
@@ -17,6 +18,7 @@ pub mod heartbeat;
 pub mod registry;
 pub mod replica;
 pub mod kv;
+pub mod source;
 
 use serde::{Deserialize, Serialize};
 

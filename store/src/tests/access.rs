@@ -16,7 +16,7 @@
 use quorate_golden_scripts::{Args, ScriptResult};
 use quorate_protocol::access::{
     AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Serial, SystemKey,
-    User, encode,
+    User, Via, encode,
 };
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::ClusterId;
@@ -54,7 +54,9 @@ pub(super) fn author(args: &mut Args<'_>, store: &Store) -> ScriptResult<Author>
             Principal::user(name, proof)
         }
     };
-    Ok(Author { who, via_gateway: args.flag("gateway") })
+    let via = if args.flag("gateway") { Via::Gateway } else { Via::Direct };
+    let author = Author { who, via };
+    Ok(if args.flag("observer") { author.forwarded() } else { author })
 }
 
 pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<AccessChange> {

@@ -17,6 +17,7 @@ use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
 use quorate_protocol::rpc::replica::{ReplicaRequest, ReplicaResponse};
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_traces::record::EVENT_BYTES_MAX;
 use quorate_traces::{Fields, Stamp};
 use quorate_transport::trace_context::LoggedMessage;
@@ -118,6 +119,8 @@ fuzz_target!(|data: &[u8]| {
         10 => check::<Call<KvRequest>>(&frame),
         11 => check::<Reply<KvResponse>>(&frame),
         12 => check_plain::<Stamp>(rest),
+        13 => check::<Call<SourceRequest>>(&frame),
+        14 => check::<Reply<SourceResponse>>(&frame),
         _ => {}
     }
 });

@@ -66,12 +66,7 @@ pub fn run_one(
     }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),
-        Err(why) => {
-            let text = why.downcast_ref::<String>().map(String::as_str);
-            let text = text.or_else(|| why.downcast_ref::<&str>().copied());
-            let what = text.unwrap_or("a panic").to_owned();
-            (Figures::default(), Some(Violation { checker: "assertions", what }), None)
-        }
+        Err(why) => (Figures::default(), Some(Violation::of_panic(&*why)), None),
     }
 }
 

@@ -22,7 +22,7 @@ use crate::address;
 use crate::check::Checks;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
-use crate::message::Response;
+use crate::message::{Endpoint, Response};
 use crate::plan::Plan;
 use crate::rng::RngExt;
 use crate::users::Actor;
@@ -73,6 +73,8 @@ impl Pending {
 pub(crate) struct Client {
     id: ClientId,
     pub(crate) actor: Actor,
+    /// How many of its attempts go to an observer.
+    observer_percent: u64,
     /// The number of the next change.
     next: u64,
     born: Option<Index>,
@@ -102,6 +104,7 @@ pub(crate) struct Env<'a> {
     pub(crate) stamp: u64,
     pub(crate) keys: u64,
     pub(crate) hosts: u32,
+    pub(crate) observers: u32,
     pub(crate) rng: &'a mut SeededRng,
     pub(crate) checks: &'a mut Checks,
     pub(crate) figures: &'a mut Figures,
@@ -109,18 +112,26 @@ pub(crate) struct Env<'a> {
 
 /// A request to send.
 pub(crate) struct Ask {
-    /// The host of a node. `None` is the server, which is only asked for the coordinator.
-    pub(crate) to: Option<u32>,
+    /// A node or an observer. `None` is the server, which is only asked for the coordinator.
+    pub(crate) to: Option<Endpoint>,
     pub(crate) author: Author,
     pub(crate) request: KvRequest,
     pub(crate) attempt: u64,
 }
 
 impl Client {
-    pub(crate) fn new(number: usize, plan: &Plan) -> Self {
+    pub(crate) fn new(number: usize, plan: &Plan, rng: &mut SeededRng) -> Self {
+        let actor = Actor::new(number, plan);
+        let observer_percent = match actor {
+            _ if plan.observers == 0 => 0,
+            Actor::Administrator(_) => 0,
+            _ if actor.is_same_through_observer() => rng.one_of(&[0, 50, 100]),
+            _ => rng.one_of(&[0, 100]),
+        };
         Self {
             id: ClientId(number as u128 + 1),
-            actor: Actor::new(number, plan),
+            actor,
+            observer_percent,
             next: 1,
             born: None,
             pending: None,
@@ -204,10 +215,16 @@ impl Client {
             Task::Watch(_) => false,
             _ => true,
         };
-        let to = if needs_coordinator { self.coordinator } else { Some(any_host) };
+        let to = if env.rng.percent(self.observer_percent) {
+            Some(Endpoint::Observer(env.rng.between(1, env.observers.into()) as u32))
+        } else if needs_coordinator {
+            self.coordinator.map(Endpoint::Host)
+        } else {
+            Some(Endpoint::Host(any_host))
+        };
         if to.is_none() {
             // Ask the server for the coordinator, and sometimes a node, in case the server is down.
-            let to = attempt.is_multiple_of(3).then_some(any_host);
+            let to = attempt.is_multiple_of(3).then_some(Endpoint::Host(any_host));
             return Some(Ask { to, author, request: KvRequest::Coordinator {}, attempt });
         }
         pending.is_unanswered = matches!(pending.task, Task::Change(_));
@@ -506,7 +523,7 @@ impl Client {
             ChangeReply::Expired { now } => {
                 env.figures.count("expired");
                 pending.is_uncertain = true;
-                self.born = self.born.max(Some(now));
+                self.born = Some(now);
                 self.give_up(env);
             }
             ChangeReply::Refused(refused) => self.follow_hint(&refused),

@@ -74,12 +74,14 @@ pub(crate) enum Fault {
     /// One node lags. Then a second one loses the end of its log, while a third one, which has the lost entries, is
     /// down. So a majority without these entries could form.
     Amnesia,
+    /// One node lags. Then the disks of a majority are lost, and the operator abandons their data.
+    AbandonData,
     /// All network faults end.
     Heal,
 }
 
 impl Fault {
-    /// Every kind.
+    /// Every kind but [`Self::AbandonData`], which the plan adds to some runs.
     pub(crate) const ALL: &'static [Self] = &[
         Self::Kill,
         Self::KillInTurn,
@@ -167,11 +169,65 @@ impl Fault {
             Self::RevertCheckpoint => "revert-checkpoint",
             Self::Wipe => "wipe",
             Self::Amnesia => "amnesia",
+            Self::AbandonData => "abandon-data",
             Self::Heal => "heal",
         }
     }
 
     pub(crate) fn is_damage(self) -> bool {
         Self::DAMAGE.contains(&self)
+    }
+}
+
+/// A kind of fault of an observer. Partitions and the loss of all power hit it too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ObserverFault {
+    Kill,
+    Power,
+    /// A planned stop, which saves the state.
+    Stop,
+    Pause,
+    /// Checkpoints fail for a while.
+    FullDisk,
+    /// A bit flips in a value in memory.
+    DamageRecord,
+    /// Its disk is replaced by an empty one.
+    Wipe,
+    /// Its link to one node fails in one direction.
+    Cut,
+    Clog,
+    Reset,
+    SlowLink,
+}
+
+impl ObserverFault {
+    pub(crate) const ALL: &'static [Self] = &[
+        Self::Kill,
+        Self::Power,
+        Self::Stop,
+        Self::Pause,
+        Self::FullDisk,
+        Self::DamageRecord,
+        Self::Wipe,
+        Self::Cut,
+        Self::Clog,
+        Self::Reset,
+        Self::SlowLink,
+    ];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "observer-kill",
+            Self::Power => "observer-power",
+            Self::Stop => "observer-stop",
+            Self::Pause => "observer-pause",
+            Self::FullDisk => "observer-full-disk",
+            Self::DamageRecord => "observer-damage-record",
+            Self::Wipe => "observer-wipe",
+            Self::Cut => "observer-cut",
+            Self::Clog => "observer-clog",
+            Self::Reset => "observer-reset",
+            Self::SlowLink => "observer-slow-link",
+        }
     }
 }

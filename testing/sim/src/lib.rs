@@ -17,15 +17,14 @@
 //!
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event queue; calls between processes; machines and clients; faults and their repair.
-//! * `host`, `server`, `client`: the processes, with shells as thin as the real ones.
+//! * `host`, `server`, `observer`, `client`: the processes, with shells as thin as the real ones.
 //! * `users`: who the clients are, and the administrator who changes their rights.
 //! * `fault`: the kinds of faults.
 //! * `check`: what must hold.
 //! * `mqtt`: a simulation of its own, of MQTT brokers and devices over one store.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
-//! Not simulated: threads, sockets and real files, which the tests with real processes cover; operators who
-//! abandon data, and so incarnations after the first; malicious nodes.
+//! Not simulated: threads, sockets and real files, which the tests with real processes cover; malicious nodes.
 
 mod address;
 mod batch;
@@ -37,6 +36,7 @@ mod figures;
 mod host;
 mod message;
 mod mqtt;
+mod observer;
 mod plan;
 mod server;
 mod trace;

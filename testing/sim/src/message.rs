@@ -1,6 +1,6 @@
 //! Calls between processes: their ends, purposes, requests and responses.
 
-use quorate_node::driver;
+use quorate_node::{driver, observer};
 use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::Beat;
 use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse};
@@ -15,6 +15,7 @@ pub(crate) enum Endpoint {
     Seat(u32),
     /// The host of a node.
     Host(u32),
+    Observer(u32),
     Client(usize),
 }
 
@@ -71,6 +72,9 @@ pub(crate) enum Purpose {
     Asked(AskId),
     Surveyed(SurveyId, NodeId),
     Appointed(Epoch),
+    // Calls by an observer.
+    Observer(observer::Purpose),
+    Find,
     /// Calls by a client: the number of its attempt.
     Client(u64),
 }

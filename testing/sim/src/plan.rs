@@ -21,6 +21,9 @@ pub(crate) struct Plan {
     pub(crate) seats: u32,
     /// How many of the first nodes are beside a server, so that they count from the first start.
     pub(crate) founders: u32,
+    pub(crate) observers: u32,
+    /// The longest time between two faults of observers.
+    pub(crate) observer_fault_gap_ms: u64,
     /// Clients, with the one that only keeps a lease alive, and the administrator.
     pub(crate) clients: usize,
     /// Clients are users, whose rights and passwords change.
@@ -87,11 +90,13 @@ impl Plan {
         };
         let seats = rng.one_of(&[1, nodes | 1, nodes | 1, 3, 5]);
         let has_users = rng.percent(35);
-        Self {
+        let mut plan = Self {
             nodes,
             nodes_max: nodes + 2,
             seats,
             founders: if rng.percent(70) { nodes.min(seats) } else { 0 },
+            observers: rng.one_of(&[0, 0, 0, 1, 1, 2]),
+            observer_fault_gap_ms: rng.one_of(&[400, 1_500, 5_000]),
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
             has_users,
             keys: rng.one_of(&[1, 2, 4]),
@@ -113,13 +118,18 @@ impl Plan {
             away_ms: rng.one_of(&[80, 600, 2_500]),
             faults: if loses_data { damage_faults(rng) } else { faults(rng) },
             think_ms: rng.one_of(&[2, 10, 40]),
+        };
+        // The checker of rights knows only one history.
+        if !has_users && rng.percent(if plan.observers > 0 { 40 } else { 10 }) {
+            let weight = plan.faults.len().div_ceil(4);
+            plan.faults.extend(std::iter::repeat_n(Fault::AbandonData, weight));
         }
+        plan
     }
-}
 
-impl Plan {
-    pub(crate) fn jumps_clocks(&self) -> bool {
-        self.faults.contains(&Fault::ClockJump)
+    /// Whether all clocks run at the same rate, and none jumps.
+    pub(crate) fn has_steady_clocks(&self) -> bool {
+        !self.clocks_drift && !self.faults.contains(&Fault::ClockJump)
     }
 }
 

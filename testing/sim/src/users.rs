@@ -1,7 +1,7 @@
 //! Who the clients are. In a run with users, an administrator keeps taking rights away and giving them back.
 
 use quorate_protocol::access::{
-    AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof,
+    AccessChange, Author, Grant, Name, Password, PasswordHash, Principal, Proof, Via,
 };
 use quorate_protocol::command::{Command, Range};
 use quorate_protocol::record::Key;
@@ -47,6 +47,11 @@ impl Actor {
         }
     }
 
+    /// Whether its requests have the same session through an observer as without one.
+    pub(crate) fn is_same_through_observer(&self) -> bool {
+        matches!(self, Self::Anybody | Self::User { via_gateway: false, .. })
+    }
+
     /// A user who is not logged in tries without a login.
     pub(crate) fn author(&self) -> Author {
         match self {
@@ -54,7 +59,10 @@ impl Actor {
             Self::Machine | Self::Administrator(_) => Author::MACHINE,
             Self::User { name, login, via_gateway } => {
                 let who = login.map(|proof| Principal::user(name.clone(), proof));
-                Author { who: who.unwrap_or_default(), via_gateway: *via_gateway }
+                Author {
+                    who: who.unwrap_or_default(),
+                    via: if *via_gateway { Via::Gateway } else { Via::Direct },
+                }
             }
         }
     }

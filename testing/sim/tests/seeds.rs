@@ -22,11 +22,21 @@ fn a_few_seeds_run_without_a_violation() {
     let figures = &batch.figures;
     assert!(figures.acknowledged > 5_000 && figures.reads > 5_000, "{figures}");
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
-    let seen = |event| figures.events.get(event).copied().unwrap_or(0);
+    let seen = |event: &str| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
     assert!(seen("rights of a reader checked") > 500, "{figures}");
+    for answer in
+        ["weak read at", "majority read at", "watch at", "change through", "keepalive through"]
+    {
+        assert!(seen(&format!("{answer} an observer")) > 100, "{answer}: {figures}");
+    }
+    assert!(
+        seen("age of an observer checked") > 30 && seen("copied by an observer") > 10,
+        "{figures}"
+    );
+    assert!(seen("applied entries abandoned") > 2 && seen("older history kept") > 0, "{figures}");
 }
 
 #[test]

@@ -175,6 +175,15 @@ impl Cluster {
         Process::start_command(command_on(host, args.chain(small)), &self.log_path(host)).await
     }
 
+    /// Starts an observer on a host that has no node.
+    pub(crate) async fn observe(&self, host: Host) -> Process {
+        let (listen, servers) = (self.network.listen_address(host), self.servers().join(","));
+        let data = self.dir.path().join(format!("observer-{}", host.0));
+        let args = ["observe", &servers, "--listen", &listen, "--data"].map(OsString::from);
+        let command = command_on(host, args.into_iter().chain([data.into()]));
+        Process::start_command(command, &self.log_path(host)).await
+    }
+
     pub(crate) fn is_up(&mut self, host: Host) -> bool {
         self.slot(host).is_some()
     }

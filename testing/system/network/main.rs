@@ -23,6 +23,7 @@
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
 //! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
 //! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
+//! * [`observers`]: observers behind a slow link.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs are for people")]
@@ -45,6 +46,7 @@ mod mqtt_client;
 #[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
 #[path = "../cluster/process.rs"]
 mod process;
+mod observers;
 mod promises;
 mod proxy;
 mod scenarios;
@@ -118,10 +120,11 @@ macro_rules! small_segments {
     };
 }
 
-const SHORT: [Scenario; 24] = [
+const SHORT: [Scenario; 25] = [
     scenario!(promises::the_promise_of_two_copies_holds_while_nodes_fail_in_turn),
     scenario!(promises::the_promise_of_short_pauses_holds_for_every_kind_of_request),
     scenario!(mqtt::the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition),
+    by_proxy!(observers::weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one),
     scenario!(mqtt::devices_lose_nothing_through_fifty_faults),
     scenario!(scenarios::any_one_process_may_be_killed),
     scenario!(scenarios::all_processes_may_be_killed_at_once),

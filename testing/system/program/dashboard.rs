@@ -4,7 +4,7 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::Child;
+use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::browser;
@@ -435,4 +435,29 @@ fn the_dashboard_shows_devices_their_messages_and_cursors() {
     assert!(get("messages?filter=lamp/%2B&after=1").contains("<i>on"));
     assert!(get("messages?filter=a%23").starts_with("HTTP/1.1 400"));
     assert!(!get("cursors").contains("quorate.mqtt"));
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_dashboards_of_a_machine_and_of_its_observer_show_the_observer() {
+    let [at_machine, at_observer, listen] = free_pairs().map(|port| format!("127.0.0.1:{port}"));
+    let mut fleet = Fleet::new(1);
+    fleet.start(0, 1, &["--http", &at_machine]);
+    fleet.wait_whole(1);
+    let Some(mut browser) = open(&at_machine, "") else { return };
+    let browser = &mut browser;
+    let args = ["observe", &fleet.addresses[0], "--listen", &listen, "--http", &at_observer];
+    // It stops when its standard input closes, so also if the test fails.
+    let mut command = quorate(fleet.dir(), &args);
+    let mut observer = command.arg("--parent-pipe").stdin(Stdio::piped()).spawn().unwrap();
+    see(browser, "#observers td", "following");
+    see(browser, "#observers td", &listen);
+
+    browser.call("Page.navigate", &json!({ "url": format!("http://{at_observer}/") }));
+    see(browser, ".summary", "This is an observer");
+    fleet.kill(0);
+    see(browser, "#alarm.bad", "This observer does not follow the cluster");
+    see(browser, "#observers td", "behind");
+    save_picture(browser, "observer");
+    observer.wait().unwrap();
 }

@@ -173,7 +173,8 @@ fn the_scripts_that_the_protocol_names_exist() {
         .filter_map(|word| word.split_once('/'))
         .filter(|(core, name)| {
             let is_name = |letter: char| letter.is_ascii_lowercase() || letter == '_';
-            ["server", "coordinator", "node", "store"].contains(core) && name.chars().all(is_name)
+            ["server", "coordinator", "node", "observer", "store"].contains(core)
+                && name.chars().all(is_name)
         })
         .collect();
     assert!(named.len() > 50, "only {} scripts were found in the table", named.len());
@@ -182,12 +183,12 @@ fn the_scripts_that_the_protocol_names_exist() {
 }
 
 fn is_script(package: &str, name: &str) -> bool {
-    let dir = if matches!(package, "store" | "coordinator") {
-        "src/testscripts"
-    } else {
-        "src/core/testscripts"
+    let dir = match package {
+        "store" | "coordinator" => format!("{package}/src/testscripts"),
+        "observer" => "node/src/observer/testscripts".to_owned(),
+        _ => format!("{package}/src/core/testscripts"),
     };
-    root().join(package).join(dir).join(name).is_file()
+    root().join(dir).join(name).is_file()
 }
 
 /// The names of all tests below `dir`: functions with a test attribute, and the scenarios in `testing/system/network/`.
@@ -195,9 +196,10 @@ fn tests(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in sources(dir) {
         let text = fs::read_to_string(&file).unwrap();
-        let is_scenario = ["scenarios.rs", "promises.rs", "network/mqtt.rs"]
-            .iter()
-            .any(|name| file.ends_with(name));
+        let is_scenario =
+            ["scenarios.rs", "promises.rs", "network/mqtt.rs", "network/observers.rs"]
+                .iter()
+                .any(|name| file.ends_with(name));
         let mut is_test = false;
         for line in text.lines().map(str::trim) {
             let function = line.trim_start_matches("pub(crate) ").trim_start_matches("async ");

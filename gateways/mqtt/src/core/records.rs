@@ -163,6 +163,11 @@ pub(crate) fn router_key() -> Key {
     key(&[b"router"])
 }
 
+/// An observer writes it for its first device, so that the gateways of the machines start.
+pub(crate) fn wanted_key() -> Key {
+    key(&[b"wanted"])
+}
+
 pub(crate) fn log_key(number: u64) -> Key {
     key(&[b"log/", &number.to_be_bytes()])
 }

@@ -102,6 +102,8 @@ impl Router {
         }
         if self.may_call(mirror) {
             let txn = match mirror.router() {
+                // It could not publish everybody's will.
+                None if shared.node.is_observer() => None,
                 None => Some(campaign(shared)),
                 Some(_) => self.route(shared),
             };

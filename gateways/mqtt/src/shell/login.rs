@@ -40,7 +40,7 @@ pub(super) async fn log_in(
     }
     let password = std::str::from_utf8(password).map_err(|_| Reason::BadUserNameOrPassword)?;
     match client.log_in((name, password), from, options).await.map_err(unavailable)? {
-        Some((who, _)) => Ok(who),
+        Some((who, ..)) => Ok(who),
         None => Err(Reason::BadUserNameOrPassword),
     }
 }

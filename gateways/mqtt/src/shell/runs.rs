@@ -3,8 +3,10 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::command::{Get, KeyChange, Range, WatchPosition, WatchScope};
+use quorate_client::command::{Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope};
 use quorate_client::{Error, Lease, Level, Polled, ReadOptions, Revision};
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
 use quorate_protocol::settings::Settings;
 use quorate_transport::own_node::Standing;
@@ -12,9 +14,9 @@ use rmqtt_codec::v5::DisconnectReasonCode;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::calls::TIMEOUT;
+use super::calls::{TIMEOUT, call};
 use super::hub::Gateway;
-use crate::core::{Broker, Input, LogLimits, Mirror, records};
+use crate::core::{Broker, Input, LogLimits, Mirror, Request, records};
 
 /// A dead gateway's devices count as online for this long, and if it was the router, the log waits as long. A gateway
 /// keeps its devices through an outage of two thirds of it.
@@ -25,6 +27,12 @@ const BEHIND_MAX: Duration = Duration::from_secs(4);
 
 /// How often a gateway without devices looks whether another has had any. Then it stands by as a router.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long an observer waits for the first router before it warns. A machine's gateway needs one [`LOOK_INTERVAL`].
+const ROUTER_WAIT: Duration = Duration::from_millis(2_500);
+
+/// An observer sends its devices away if there has been no router for so long.
+const ROUTER_ABSENT_MAX: Duration = Duration::from_secs(5);
 
 /// How long a planned stop waits for the last transactions of the connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
@@ -51,6 +59,9 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
     }
     loop {
         wait_for(&mut standing, |it| it.is_current).await;
+        if is_observer(gateway) {
+            wait_for_router(gateway).await;
+        }
         if let Ok(mut lease) = gateway.client.lease(LEASE_TTL).await {
             let mut leaving = gateway.leaving();
             let why = tokio::select! {
@@ -105,13 +116,50 @@ async fn report(gateway: &Gateway) -> Infallible {
 }
 
 async fn is_in_use(gateway: &Gateway) -> bool {
-    if !gateway.node.with_standing(|it| it.has_caught_up) {
-        return false;
-    }
+    gateway.node.with_standing(|it| it.has_caught_up) && has_key(gateway, records::all_keys()).await
+}
+
+/// Whether our own state has a key of the broker in this range.
+async fn has_key(gateway: &Gateway, range: Range) -> bool {
     let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
-    let head =
-        gateway.client.list(Get::system(Range::Key(records::head_key())), options).all().await;
-    head.is_ok_and(|found| !found.is_empty())
+    let get = Get { limit: Some(1), keys_only: true, ..Get::system(range) };
+    let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
+    found.is_ok_and(|found| found.result.item().is_some())
+}
+
+fn is_observer(gateway: &Gateway) -> bool {
+    gateway.node.with_standing(|it| it.node.is_some_and(NodeId::is_observer))
+}
+
+/// An observer is never the router, so it needs the gateway of a machine. Until one routes, its devices are refused.
+async fn wait_for_router(gateway: &Gateway) {
+    let mut warn_at = Some(Instant::now() + ROUTER_WAIT);
+    while !has_key(gateway, Range::Key(records::router_key())).await {
+        // The gateways of machines rest until the broker has a key.
+        if !has_key(gateway, records::all_keys()).await {
+            let txn = Txn::of([records::put(records::wanted_key(), &())]);
+            let request = Request::Change { who: Principal::Machine, txn, needs_room: false };
+            let _ = call(&gateway.client, request).await;
+        }
+        if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+            tracing::error!(
+                "MQTT clients are refused: an observer needs the gateway of a machine, and none \
+                 runs; start the machines with --mqtt too"
+            );
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Completes when there has been no router for too long. Without one, no will is published and no message is logged.
+async fn miss_router(gateway: &Gateway) {
+    let mut seen_at = Instant::now();
+    while seen_at.elapsed() < ROUTER_ABSENT_MAX {
+        sleep(REPORT_INTERVAL).await;
+        if gateway.lock().broker.as_ref().is_none_or(|it| it.mirror().router().is_some()) {
+            seen_at = Instant::now();
+        }
+    }
 }
 
 /// Returns why it has ended.
@@ -138,6 +186,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
     tokio::select! {
         ended = serve => ended.map_or_else(|error| error.to_string(), str::to_owned),
         never = report(gateway) => match never {},
+        () = miss_router(gateway), if node.is_observer() => "no machine has a gateway".to_owned(),
         () = lease.ended() => "its lease may have ended".to_owned(),
         why = follow_standing(gateway, standing) => why.to_owned(),
     }

@@ -59,9 +59,10 @@ async function poll() {
     latest = await ask('cluster')
     document.body.classList.remove('stale')
     const [warning] = latest.warnings
-    if (!latest.serves) showState('bad', 'Outage', ['The cluster does not serve', sentence(latest.outage)])
+    if (!latest.serves && latest.only_observers) showState('bad', 'Behind', ['This observer does not follow the cluster', sentence(latest.outage)])
+    else if (!latest.serves) showState('bad', 'Outage', ['The cluster does not serve', sentence(latest.outage)])
     else if (warning) showState('warn', 'Needs attention', ['The cluster serves, but needs attention', sentence(warning)])
-    else showState('good', 'Serving')
+    else showState('good', latest.only_observers ? 'Following' : 'Serving')
     refresh()
   } catch (error) {
     document.body.classList.add('stale')

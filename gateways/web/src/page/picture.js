@@ -4,11 +4,12 @@ import { svg } from './ui.js'
 
 const WIDTH = 440, HEIGHT = 300
 
-export const nameOf = node => node.id ? 'n' + node.id : '?'
+export const nameOf = node => node.role === 'observer' ? 'obs' : node.id ? 'n' + node.id : '?'
 
 // The tone and the words for a node. During an outage, no node looks healthy.
 export function stateOf(node, cluster) {
   if (!node.reachable) return { tone: 'bad', label: 'does not answer' }
+  if (node.role === 'observer') return { tone: cluster.serves ? 'good' : 'warn', label: 'observer' }
   if (!cluster.serves) return { tone: 'warn', label: 'not serving' }
   if (node.role === 'coordinator') return { tone: 'lead', label: 'coordinator' }
   if (node.role === 'member') return { tone: 'good', label: 'member' }

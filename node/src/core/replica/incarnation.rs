@@ -133,6 +133,8 @@ impl Replica {
         let mut ops = Vec::new();
         if other {
             ops.push(LogOp::Incarnation(incarnation));
+            // What the old incarnation has committed says nothing about the entries that follow.
+            self.committed = snapshot;
         }
         if other || !self.log.epochs.holds(snapshot) {
             // An empty log after the snapshot replaces ours. Steps in flight make no entry of the new one durable.

@@ -21,7 +21,8 @@ fn watch(driver: &mut Driver, call: u64, key: &str, after: u64, eager: bool) {
         eager,
         scope: WatchScope::Changes,
     };
-    driver.watch(CallId(call), Principal::Machine, watch, driver.now + Millis(60_000));
+    let deadline = driver.now + Millis(60_000);
+    driver.reader().watch(CallId(call), Principal::Machine, watch, deadline);
 }
 
 fn put(key: &str) -> Command {

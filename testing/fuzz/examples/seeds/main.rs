@@ -13,7 +13,7 @@ use quorate_fuzz::{directory, snapshot};
 use quorate_node::log::disk::{DiskLog, DiskOptions};
 use quorate_node::log::{Keep, LogOp};
 use quorate_node::shell::identity::print;
-use quorate_protocol::access::{AccessChange, Author, Grant, Name, Principal, Proof, Serial};
+use quorate_protocol::access::{AccessChange, Author, Grant, Name, Principal, Proof, Serial, Via};
 use quorate_protocol::command::{
     Barrier, Command, Compare, Delete, Get, Operation, Put, Range, Relation, Target, Txn,
 };
@@ -117,7 +117,7 @@ fn entry(index: u64) -> Entry {
         done: RequestNumber(1),
         born: Index(1),
     };
-    let (time, author) = (Timestamp(1_000 + index), Author { who: user(), via_gateway: true });
+    let (time, author) = (Timestamp(1_000 + index), Author { who: user(), via: Via::Gateway });
     Entry { id: entry_id(index), time, author, token: Some(token), command: Command::Txn(txn()) }
 }
 

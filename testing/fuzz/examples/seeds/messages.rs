@@ -2,10 +2,12 @@
 
 use bytes::BytesMut;
 use quorate_fuzz::snapshot;
+use quorate_protocol::access::{Author, Via};
 use quorate_protocol::command::{
     Answer, CommandError, GetResult, Item, KeyChange, OperationResult, Range, Txn, TxnResult,
     WatchPosition, WatchScope,
 };
+use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{
     ClusterId, DiskId, Epoch, Fingerprint, Incarnation, LeaseId, NodeId, ProcessId, Revision,
@@ -20,8 +22,8 @@ use quorate_protocol::rpc::bulk::{
 };
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{
-    Change, ChangeReply, KeepAliveReply, KvRequest, KvResponse, Level, Read, ReadReply, Refused,
-    Watch, WatchReply,
+    Change, ChangeReply, KeepAliveReply, KvRequest, KvResponse, Level, ObserverReport, Read,
+    ReadReply, Refused, Watch, WatchReply,
 };
 use quorate_protocol::rpc::registry::{
     CoordinatorInfo, Identity as Known, Live, Proposal, RegisterRequest, Registered, RegistryError,
@@ -31,6 +33,7 @@ use quorate_protocol::rpc::replica::{
     Append, Appended, Confirmed, CopyOrder, Holds, Prepare, Prepared, Pull, Pulled, ReplicaRequest,
     ReplicaResponse, RoundReply,
 };
+use quorate_protocol::rpc::source::{Follow, Followed, News, Offer, SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Millis, Timestamp};
 use quorate_protocol::view::Members;
@@ -158,6 +161,7 @@ pub(crate) fn requests(seeds: &Seeds) {
     );
     request(seeds, 8, vec![HeartbeatRequest::Beat { beat: beat() }]);
     kv_requests(seeds);
+    source_requests(seeds);
     let mut clock = VectorClock::new();
     let host = Host::new("n1").expect("a name");
     clock.tick(&host);
@@ -181,12 +185,54 @@ fn kv_requests(seeds: &Seeds) {
         KvRequest::KeepAlive { lease: LeaseId(5), renew: true, user: None },
         KvRequest::Committed {},
         KvRequest::Status {},
+        KvRequest::Settings {},
     ];
     requests.extend(entries(1).into_iter().map(|entry| {
         let token = entry.token.expect("it has one");
         KvRequest::Change { change: Change { token, command: entry.command }, user: None }
     }));
     request(seeds, 10, requests);
+}
+
+fn source_requests(seeds: &Seeds) {
+    let observer = NodeId::of_observer(DiskId(2));
+    let problem = Some("its source lags behind it".to_owned());
+    let report = ObserverReport { observer, problem, ..ObserverReport::default() };
+    let follow = Follow { observer, after: Store::new().position(), bytes_max: 65_536 };
+    let author = Author { who: user(), via: Via::Gateway };
+    let Entry { token, command, .. } = entry(8);
+    let change = Change { token: token.expect("it has one"), command };
+    let forwarded = Box::new(KvRequest::Change { change, user: None });
+    request(
+        seeds,
+        13,
+        vec![
+            SourceRequest::CheckIn { report },
+            SourceRequest::Follow { follow },
+            SourceRequest::Open { observer },
+            SourceRequest::Page { observer, session: 4, page: 1 },
+            SourceRequest::Close { observer },
+            SourceRequest::Confirm {},
+            SourceRequest::Forward { author, request: forwarded },
+        ],
+    );
+}
+
+fn source_answers(seeds: &Seeds) {
+    let news = News { view: Some(view()), nodes: nodes(), ..News::default() };
+    let (offer, source) = (Offer::Entries(batch(&[entry(8)])), Store::new().position());
+    let followed = Followed { offer, source, age: Some(Millis(20)), waited: Millis(5) };
+    answer(
+        seeds,
+        14,
+        vec![
+            SourceResponse::CheckIn(Ok(Box::new(news))),
+            SourceResponse::Follow(Ok(followed)),
+            SourceResponse::Open(Ok((4, source))),
+            SourceResponse::Confirm(Err(Refused::CutOff)),
+            SourceResponse::Forward(Box::new(KvResponse::Change(ChangeReply::Unknown))),
+        ],
+    );
 }
 
 fn beat() -> Beat {
@@ -349,6 +395,7 @@ pub(crate) fn answers(seeds: &Seeds) {
     );
     answer(seeds, 9, vec![HeartbeatResponse::Beat(beat())]);
     kv_answers(seeds);
+    source_answers(seeds);
 }
 
 fn kv_answers(seeds: &Seeds) {

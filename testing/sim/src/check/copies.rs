@@ -18,6 +18,8 @@ pub(crate) struct Copies {
     pub(super) wrong: FirstViolation,
     /// The setting `one_copy` gives up this promise.
     pub(crate) is_enabled: bool,
+    /// The next incarnation has only the machines that take part in it.
+    pub(super) is_abandoning: bool,
     /// The machines of the cluster.
     pub(crate) machines: BTreeSet<u32>,
     /// The machine of each node that ever ran.
@@ -35,6 +37,10 @@ impl Copies {
 
     /// A majority of the seats has this state on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
+        let is_new = self.registry.as_ref().is_some_and(|it| it.incarnation < state.incarnation);
+        if is_new && std::mem::take(&mut self.is_abandoning) {
+            self.machines.clear();
+        }
         let (members, is_first) = (state.members(), self.registry.is_none());
         for (node, known) in state.directory.iter() {
             let Some(host) = host_of(&known.address) else { continue };

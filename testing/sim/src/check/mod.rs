@@ -9,6 +9,7 @@
 //! * [`promises`]: a node's promises never go back, even over restarts.
 //! * [`floors`]: the server's floors never go back, and never exceed what the node had on disk.
 //! * [`epochs`]: one node serves in an epoch, and only in a view that the server activated.
+//! * [`observers`]: an observer takes only what is committed, never goes back, and knows its age.
 
 pub(crate) mod applied;
 pub(crate) mod copies;
@@ -16,9 +17,12 @@ pub(crate) mod durable;
 pub(crate) mod epochs;
 pub(crate) mod floors;
 pub(crate) mod leases;
+pub(crate) mod observers;
 pub(crate) mod order;
 pub(crate) mod promises;
 pub(crate) mod rights;
+
+use std::any::Any;
 
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
@@ -26,7 +30,7 @@ use quorate_coordinator::event::Event as CoordinatorEvent;
 use quorate_node::core::Core;
 use quorate_node::core::effect::Effect;
 use quorate_node::core::event::Event;
-use quorate_node::driver::Observer;
+use quorate_node::driver::Probe;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::Entry;
 use quorate_protocol::ids::NodeId;
@@ -44,6 +48,14 @@ pub struct Violation {
     pub checker: &'static str,
     /// What it found.
     pub what: String,
+}
+
+impl Violation {
+    pub(crate) fn of_panic(why: &dyn Any) -> Self {
+        let text = why.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| why.downcast_ref::<&str>().copied());
+        Self { checker: "assertions", what: text.unwrap_or("a panic").to_owned() }
+    }
 }
 
 /// The first violation that a checker found.
@@ -72,6 +84,7 @@ pub(crate) struct Checks {
     pub(crate) promises: promises::Promises,
     pub(crate) floors: floors::Floors,
     pub(crate) epochs: epochs::Epochs,
+    pub(crate) observers: observers::Observers,
     /// A bit was flipped in the memory of a node. Only then may a node replace a state that differs from the others.
     pub(crate) may_differ: bool,
     pub(crate) fingerprints: FirstViolation,
@@ -80,7 +93,8 @@ pub(crate) struct Checks {
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 10] = [
+        let found: [(&'static str, &FirstViolation); 11] = [
+            ("observers", &self.observers.wrong),
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
             ("copies", &self.copies.wrong),
@@ -104,23 +118,35 @@ impl Checks {
         self.epochs.registry_lost();
     }
 
-    /// Checks what can only be checked after the run. `empty` is the initial state of a store.
-    pub(crate) fn end(&mut self, empty: Store, figures: &mut Figures) {
+    /// A majority of the nodes is lost, and the operator will continue without it. A lock may be lost with it.
+    pub(crate) fn data_lost(&mut self) {
+        self.applied.forks_left += 1;
+        self.copies.is_abandoning = true;
+        self.leases.is_enabled = false;
+    }
+
+    /// Checks what can only be checked after the run. `empty` gives the initial state of a store.
+    pub(crate) fn end(&mut self, empty: impl Fn() -> Store, figures: &mut Figures) {
         self.applied.end();
-        self.order.end(self.applied.entries(), empty);
+        let histories = self.applied.histories();
+        if histories.len() > 1 {
+            figures.count("applied entries abandoned");
+        }
+        self.order.end(&histories, empty);
+        figures.add(&self.observers.seen);
         self.rights.end(self.applied.results(), figures);
     }
 }
 
 /// Feeds the checkers and the trace while a node's driver handles an input.
-pub(crate) struct NodeObserver<'a> {
+pub(crate) struct NodeProbe<'a> {
     checks: &'a mut Checks,
     node: NodeId,
     /// Whether the node had a state before this input. A node without one may be told to discard it again.
     has_state: bool,
 }
 
-impl<'a> NodeObserver<'a> {
+impl<'a> NodeProbe<'a> {
     pub(crate) fn new(checks: &'a mut Checks, core: &Core) -> Self {
         let (node, has_state) = (core.node().unwrap_or_default(), core.replica().has_state());
         Self { checks, node, has_state }
@@ -132,7 +158,7 @@ impl<'a> NodeObserver<'a> {
     }
 }
 
-impl Observer for NodeObserver<'_> {
+impl Probe for NodeProbe<'_> {
     fn node(&mut self, event: &Event) {
         if !matches!(event, Event::Tick) {
             self.log(|| format!("<- {event:?}"));
@@ -169,8 +195,8 @@ impl Observer for NodeObserver<'_> {
         }
     }
 
-    fn applies(&mut self, _: &Store, entry: &Entry) {
-        let is_first = self.checks.applied.begins(entry);
+    fn applies(&mut self, store: &Store, entry: &Entry) {
+        let is_first = self.checks.applied.begins(store.applied(), entry);
         if is_first {
             // Answers, reads and watches all come from applied entries.
             self.checks.copies.shown(entry.id, &self.checks.durable);
@@ -190,7 +216,23 @@ impl Observer for NodeObserver<'_> {
     }
 }
 
-impl NodeObserver<'_> {
+/// Feeds the checkers while an observer's driver handles an input.
+pub(crate) struct ObserverProbe<'a>(pub(crate) &'a mut Checks);
+
+impl Probe for ObserverProbe<'_> {
+    fn applies(&mut self, store: &Store, entry: &Entry) {
+        let is_first = self.0.applied.begins(store.applied(), entry);
+        self.0.observers.applies(entry.id, is_first);
+    }
+
+    fn applied(&mut self, store: &Store, result: &ApplyResult) {
+        if !store.is_damaged() {
+            self.0.applied.ends(store, result);
+        }
+    }
+}
+
+impl NodeProbe<'_> {
     fn state_replaced(&mut self) {
         let (may_differ, node) = (self.checks.may_differ, self.node);
         self.checks

@@ -6,13 +6,15 @@
 //! * An operation that began after another had ended comes after it.
 //! * A store that applies the log entry by entry gives every read the same answer at its place.
 //! * Each watch got exactly the changes of its range between two positions, in order.
+//!
+//! If the operator has abandoned data, this holds for each history, and nothing current comes from an older one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::{Answer, KeyChange, Range, Txn, WatchPosition, WatchScope};
 use quorate_protocol::entry::Entry;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Index, Revision};
+use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::Watch;
 use quorate_store::Store;
 
@@ -37,26 +39,26 @@ pub(crate) struct Watched {
 #[derive(Debug, Default)]
 pub(crate) struct Order {
     pub(super) wrong: FirstViolation,
-    /// The place of each operation: the index of an entry, and whether it comes right after that entry.
-    places: Vec<(Span, (Index, bool))>,
-    reads: BTreeMap<Index, Vec<(Txn, Answer)>>,
+    /// The place of each operation: an entry, and whether it comes right after that entry.
+    places: Vec<(Span, (EntryId, bool))>,
+    reads: BTreeMap<EntryId, Vec<(Txn, Answer)>>,
     watched: Vec<Watched>,
 }
 
 impl Order {
     /// A change was acknowledged as this entry.
     pub(crate) fn changed_at(&mut self, span: Span, entry_id: EntryId) {
-        self.places.push((span, (entry_id.index, false)));
+        self.places.push((span, (entry_id, false)));
     }
 
     /// A read that must be current was answered right after this entry.
     pub(crate) fn read_at(&mut self, span: Span, applied: EntryId) {
-        self.places.push((span, (applied.index, true)));
+        self.places.push((span, (applied, true)));
     }
 
     /// A read got this answer, right after this entry.
     pub(crate) fn read(&mut self, applied: EntryId, txn: Txn, answer: Answer) {
-        self.reads.entry(applied.index).or_default().push((txn, answer));
+        self.reads.entry(applied).or_default().push((txn, answer));
     }
 
     /// A read asked for a minimal revision.
@@ -72,11 +74,25 @@ impl Order {
         self.places.len()
     }
 
-    pub(super) fn end<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>, mut store: Store) {
-        self.check_real_time();
+    pub(super) fn end(&mut self, histories: &[Vec<&Entry>], empty: impl Fn() -> Store) {
+        let mut expected = Vec::new();
+        for history in histories {
+            self.check_real_time(history);
+            expected = self.replay(history, empty());
+        }
+        self.wrong.unless(self.reads.is_empty(), || {
+            format!("reads were answered after entries that do not exist: {:?}", self.reads)
+        });
+        self.wrong.unless(self.watched.is_empty(), || {
+            format!("{:?} should have got {expected:?}", self.watched[0])
+        });
+    }
+
+    /// Takes out the reads and watches that a history explains. Returns what the first other watch would get from it.
+    fn replay(&mut self, history: &[&Entry], mut store: Store) -> Vec<KeyChange> {
         self.check_reads(&store);
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
-        for entry in entries.cloned() {
+        for entry in history.iter().copied().cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
             let mut result = store.apply(entry);
             while result.is_none() {
@@ -90,21 +106,18 @@ impl Order {
             }
             self.check_reads(&store);
         }
-        self.wrong.unless(self.reads.is_empty(), || {
-            format!("reads were answered after entries that do not exist: {:?}", self.reads)
+        let expected = |it: &Watched| expected_changes(&changes, &it.watch, it.up_to);
+        self.watched.retain(|it| {
+            let is_beyond = it.up_to > it.watch.after && it.up_to.revision > store.revision();
+            is_beyond || it.changes != expected(it)
         });
-        for watched in &self.watched {
-            let expected = expected_changes(&changes, &watched.watch, watched.up_to);
-            self.wrong.unless(watched.changes == expected, || {
-                format!("{watched:?} should have got {expected:?}")
-            });
-        }
+        self.watched.first().map(expected).unwrap_or_default()
     }
 
     /// Checks the reads that were answered from this state.
     fn check_reads(&mut self, store: &Store) {
         let entry_id = store.applied();
-        for (txn, answer) in self.reads.remove(&entry_id.index).into_iter().flatten() {
+        for (txn, answer) in self.reads.remove(&entry_id).into_iter().flatten() {
             let expected = store.read(&txn);
             self.wrong.unless(answer == expected, || {
                 format!("after {entry_id}, {txn:?} got {answer:?} instead of {expected:?}")
@@ -112,14 +125,19 @@ impl Order {
         }
     }
 
-    /// Checks that an operation that began after another had ended comes after it.
-    fn check_real_time(&mut self) {
-        let mut ended: Vec<_> = self.places.iter().map(|(span, at)| (span.ended, *at)).collect();
+    /// Checks that an operation that began after another had ended comes after it. Later histories come after this one.
+    fn check_real_time(&mut self, history: &[&Entry]) {
+        let ids: BTreeSet<_> = history.iter().map(|entry| entry.id).collect();
+        let mut places = self.places.clone();
+        places.retain(|(_, (at, _))| {
+            ids.contains(at) || Some(at) > ids.last() || *at == EntryId::ZERO
+        });
+        let mut ended: Vec<_> = places.iter().map(|(span, at)| (span.ended, *at)).collect();
         ended.sort_unstable();
-        self.places.sort_unstable_by_key(|(span, _)| span.begun);
+        places.sort_unstable_by_key(|(span, _)| span.begun);
         let mut ended = ended.into_iter().peekable();
-        let mut furthest = (Index(0), false);
-        for (span, place) in &self.places {
+        let mut furthest = (EntryId::ZERO, false);
+        for (span, place) in &places {
             while let Some((_, at)) = ended.next_if(|(end, _)| *end < span.begun) {
                 furthest = furthest.max(at);
             }

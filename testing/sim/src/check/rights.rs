@@ -58,7 +58,14 @@ impl Rules {
     }
 
     fn allow(&self, who: &Principal, needs: &[Need]) -> bool {
-        let Principal::User(user) = who else { return *who == Principal::Machine || !self.is_on };
+        let user = match who {
+            Principal::User(user) => user,
+            Principal::Machine => return true,
+            Principal::Observer if !needs.iter().any(|it| matches!(it, Need::Write(_))) => {
+                return true;
+            }
+            _ => return !self.is_on,
+        };
         let roles = self.held.iter().filter(|(holder, _)| *holder == user.name);
         let grants: Vec<_> = roles.filter_map(|(_, role)| self.grants.get(role)).collect();
         // No range of a client reaches beyond the grant in which it begins.

@@ -1,6 +1,7 @@
 //! The machine of a node: a disk that tears writes, a clock of its own, and at most one process.
 
 pub(crate) mod process;
+pub(crate) mod saver;
 
 use quorate_faulty_disk::TornDisk;
 use quorate_node::checkpoint;
@@ -14,7 +15,7 @@ use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId, ProcessId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
-use quorate_store::{Loading, Store};
+use quorate_store::Store;
 
 use crate::address::address;
 use crate::plan::Plan;
@@ -165,7 +166,7 @@ impl Host {
         let opened = DiskLog::open(self.disk.files(), options);
         let (mut log, report) = opened.map_err(|why| why.to_string())?;
         // A damaged checkpoint is ignored.
-        let state = self.checkpoint.as_deref().and_then(load);
+        let state = self.checkpoint.as_deref().and_then(|bytes| saver::load(bytes).ok());
         let state = state.unwrap_or_else(|| Store::with_limits(plan.session_limits));
         let recovered =
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
@@ -307,12 +308,6 @@ impl Host {
 /// The length of a segment without the zeros at its end.
 fn written_bytes(bytes: &[u8]) -> usize {
     bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at + 1)
-}
-
-fn load(checkpoint: &[u8]) -> Option<Store> {
-    let mut loading = Loading::default();
-    loading.take(checkpoint).ok()?;
-    loading.finish().ok()
 }
 
 fn new_disk_id(rng: &mut SeededRng) -> DiskId {

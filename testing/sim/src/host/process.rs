@@ -1,12 +1,12 @@
 //! The process of a node: the real driver, with simulated threads for the log and the checkpoints.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use quorate_faulty_disk::TornFiles;
 use quorate_node::core::event::{Event, Ticket};
 use quorate_node::driver::{
-    self, CallId as NodeCall, CheckpointReply, CheckpointStep, Driver, InitialState, Input, LogJob,
-    Output,
+    self, CallId as NodeCall, CheckpointReply, Driver, InitialState, Input, LogJob, Output,
+    ReadPurpose,
 };
 use quorate_node::log::disk::DiskLog;
 use quorate_node::log::{LogOp, ReadError};
@@ -17,16 +17,17 @@ use quorate_protocol::rpc::registry::{
     RegisterRequest, RegistryError, RegistryRequest, RegistryResponse,
 };
 use quorate_protocol::rpc::replica::ReplicaRequest;
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment, Timestamp};
-use quorate_store::Loading;
 
-use crate::check::{Checks, NodeObserver};
+use super::saver::{self, Saver, Stepped};
+use crate::check::{Checks, NodeProbe};
 use crate::message::{CallId, Purpose, Request, Response};
 use crate::rng::RngExt;
 
 /// The deadline of a client's request.
-const REQUEST_MS: u64 = 1_000;
+pub(crate) const REQUEST_MS: u64 = 1_000;
 /// The timeout of a call to another node.
 const CALL_MS: u64 = 2_000;
 const RESIGN_RETRIES_MAX: u32 = 20;
@@ -72,13 +73,6 @@ pub(crate) enum Out {
     Count(&'static str),
 }
 
-/// An unfinished checkpoint.
-#[derive(Default)]
-struct PartialCheckpoint {
-    bytes: Vec<u8>,
-    copied: Option<Loading>,
-}
-
 /// A running node.
 pub(crate) struct Process {
     name: ProcessId,
@@ -88,8 +82,9 @@ pub(crate) struct Process {
     /// How many jobs of `log_work` are in progress.
     log_busy: usize,
     log_base: EntryId,
-    saving: Option<PartialCheckpoint>,
-    save_steps: VecDeque<(u64, CheckpointStep)>,
+    saver: Saver,
+    /// The calls that an observer has forwarded, and that have no answer yet.
+    forwarded: BTreeSet<NodeCall>,
     out: Vec<Out>,
     pub(super) failed: bool,
 }
@@ -109,8 +104,8 @@ impl Process {
             log_work: VecDeque::new(),
             log_busy: 0,
             log_base,
-            saving: None,
-            save_steps: VecDeque::new(),
+            saver: Saver::default(),
+            forwarded: BTreeSet::new(),
             out: Vec::new(),
             failed: false,
         };
@@ -129,8 +124,8 @@ impl Process {
 
     pub(crate) fn take(&mut self, now: Moment, input: Input, checks: &mut Checks) {
         if !self.failed {
-            let mut observer = NodeObserver::new(checks, self.driver.node());
-            self.driver.take(now, input, &mut observer);
+            let mut probe = NodeProbe::new(checks, self.driver.node());
+            self.driver.take(now, input, &mut probe);
         }
     }
 
@@ -144,7 +139,15 @@ impl Process {
         match request {
             Request::Node(request) => {
                 let (call, deadline) = (NodeCall(call.0), now + Millis(REQUEST_MS));
-                self.take(now, Input::Request { call, request: *request, deadline }, checks);
+                let request = match *request {
+                    driver::Request::Source(SourceRequest::Forward { author, request }) => {
+                        assert!(request.needs_coordinator(), "an observer forwards {request:?}");
+                        self.forwarded.insert(call);
+                        driver::Request::Kv(author.forwarded(), *request)
+                    }
+                    request => request,
+                };
+                self.take(now, Input::Request { call, request, deadline }, checks);
             }
             Request::Beat(beat) => {
                 let own = self.driver.beat().map(|beat| Response::Beat(Box::new(beat)));
@@ -217,8 +220,8 @@ impl Process {
 
     /// Begins a planned stop.
     pub(crate) fn stop(&mut self, now: Moment, checks: &mut Checks) {
-        let mut observer = NodeObserver::new(checks, self.driver.node());
-        self.driver.stop(now, &mut observer);
+        let mut probe = NodeProbe::new(checks, self.driver.node());
+        self.driver.stop(now, &mut probe);
     }
 
     /// Finishes a batch of inputs. Returns the effects to carry out.
@@ -227,20 +230,29 @@ impl Process {
         let outputs = if rng.percent(5) {
             self.driver.outputs()
         } else {
-            let mut observer = NodeObserver::new(checks, self.driver.node());
-            self.driver.settle(&mut observer)
+            let mut probe = NodeProbe::new(checks, self.driver.node());
+            self.driver.settle(&mut probe)
         };
         for output in outputs {
             if !self.failed {
-                self.carry_out(output);
+                self.carry_out(output, checks);
             }
         }
         std::mem::take(&mut self.out)
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn carry_out(&mut self, output: Output, checks: &mut Checks) {
         match output {
             Output::Answer { call, response } => {
+                if let driver::Response::Source(SourceResponse::Follow(Ok(followed))) = &response {
+                    checks.observers.offered(followed, checks.now);
+                }
+                let response = match response {
+                    driver::Response::Kv(response) if self.forwarded.remove(&call) => {
+                        driver::Response::Source(SourceResponse::Forward(Box::new(response)))
+                    }
+                    response => response,
+                };
                 self.out.push(Out::Answer(CallId(call.0), Response::Node(Box::new(response))));
             }
             Output::Forget(_) => {}
@@ -269,7 +281,7 @@ impl Process {
                 self.begin_log_work();
             }
             Output::CheckpointStep(number, step) => {
-                self.save_steps.push_back((number, step));
+                self.saver.steps.push_back((number, step));
                 self.out.push(Out::SaveBusy);
             }
             Output::Identify(cluster, node) => self.out.push(Out::Identify(cluster, node)),
@@ -352,7 +364,7 @@ impl Process {
     }
 
     /// The disk has finished the current jobs.
-    pub(crate) fn log_done(&mut self, now: Moment, checks: &mut Checks) {
+    pub(crate) fn log_done(&mut self, now: Moment, checks: &mut Checks, rng: &mut SeededRng) {
         let busy = std::mem::take(&mut self.log_busy);
         let mut group = Vec::new();
         let mut last = None;
@@ -361,6 +373,10 @@ impl Process {
                 LogJob::Write { ticket, ops } => {
                     group.extend(ops);
                     last = Some(ticket);
+                }
+                // As if the log was shortened first. Few short runs get that far, so observers would rarely copy.
+                LogJob::Read { then: then @ ReadPurpose::Follow { .. }, .. } if rng.percent(2) => {
+                    self.take(now, Input::LogRead { then, batch: None }, checks);
                 }
                 LogJob::Read { after, bytes_max, then } => {
                     // A small limit, so that reading the log takes several steps.
@@ -423,48 +439,21 @@ impl Process {
 impl Process {
     /// A step of a checkpoint is done.
     pub(crate) fn save_done(&mut self, now: Moment, checks: &mut Checks) {
-        let Some((number, step)) = self.save_steps.pop_front() else { return };
-        let result = match step {
-            CheckpointStep::Begin => {
-                self.saving = Some(PartialCheckpoint::default());
-                CheckpointReply::More
-            }
-            CheckpointStep::Part { part, .. } => {
-                if let Some(saving) = &mut self.saving {
-                    part.encode(&mut saving.bytes);
+        let Some((number, stepped)) = self.saver.step(false) else { return };
+        let result = match stepped {
+            Stepped::Nothing => return,
+            Stepped::Reply(reply) => reply,
+            Stepped::Complete { bytes, at, copied } => {
+                self.check_snapshot(&bytes, checks);
+                if let Some(node) = self.driver.node().node() {
+                    checks.durable.saved(node, at);
                 }
-                CheckpointReply::More
+                self.out.push(Out::Saved(bytes));
+                self.out.push(Out::Count("checkpoint"));
+                CheckpointReply::Done { at, copied }
             }
-            CheckpointStep::Copied(parts) => {
-                let Some(saving) = &mut self.saving else { return };
-                saving.bytes.extend_from_slice(&parts);
-                match saving.copied.get_or_insert_default().take(&parts) {
-                    Ok(()) => CheckpointReply::More,
-                    Err(why) => CheckpointReply::Failed(why.to_string()),
-                }
-            }
-            CheckpointStep::End(at) => match self.saving.take() {
-                None => return,
-                Some(PartialCheckpoint { bytes, copied }) => {
-                    match copied.map(Loading::finish).transpose() {
-                        Ok(copied) => {
-                            self.check_snapshot(&bytes, checks);
-                            if let Some(node) = self.driver.node().node() {
-                                checks.durable.saved(node, at);
-                            }
-                            self.out.push(Out::Saved(bytes));
-                            self.out.push(Out::Count("checkpoint"));
-                            CheckpointReply::Done { at, copied: copied.map(Box::new) }
-                        }
-                        Err(why) => CheckpointReply::Failed(why.to_string()),
-                    }
-                }
-            },
-            CheckpointStep::GiveUp => {
-                self.saving = None;
-                return;
-            }
-            CheckpointStep::Discard => return self.out.push(Out::Discard),
+            Stepped::Keep => unreachable!("only observers keep a checkpoint"),
+            Stepped::Discard => return self.out.push(Out::Discard),
         };
         self.take(now, Input::CheckpointReply(number, result), checks);
     }
@@ -472,9 +461,7 @@ impl Process {
     /// Reports a snapshot that does not load, unless a bit was flipped in memory. The nodes themselves refuse it and
     /// make another one, so no other check would notice.
     fn check_snapshot(&mut self, bytes: &[u8], checks: &Checks) {
-        let mut loading = Loading::default();
-        let outcome = loading.take(bytes).and_then(|()| loading.finish());
-        if let Err(why) = outcome
+        if let Err(why) = saver::load(bytes)
             && !checks.may_differ
         {
             self.out.push(Out::Broken(format!("a snapshot is wrong: {why}")));

@@ -2,7 +2,7 @@
 
 use quorate_mqtt::core::{Failure, Reply, Request, records};
 use quorate_protocol::access::{
-    AccessChange, Author, Denial, Grant, Name, Password, PasswordHash, Principal, Proof,
+    AccessChange, Author, Denial, Grant, Name, Password, PasswordHash, Principal, Proof, Via,
 };
 use quorate_protocol::command::{
     Answer, Command, CommandError, Get, GetResult, Item, KeyChange, Operation, OperationResult,
@@ -92,7 +92,7 @@ impl Cluster {
         if self.is_full && command.grows() {
             return Err(Failure::Full);
         }
-        match self.apply(Author { who, via_gateway: true }, command) {
+        match self.apply(Author { who, via: Via::Gateway }, command) {
             ApplyResult::Denied(Denial::NoRight { .. }) => Err(Failure::Denied),
             ApplyResult::Denied(_) => Err(Failure::LoginEnded),
             ApplyResult::Answer(stored) => match &stored.answer {

@@ -5,6 +5,7 @@ use quorate_node::driver::{self, Input};
 use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
+use quorate_protocol::rpc::source::SourceRequest;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_server::core::event::{Event as ServerEvent, NotAppointed, Silence};
 use quorate_server::seat::Event as SeatEvent;
@@ -29,6 +30,10 @@ impl World {
             Endpoint::Host(host) => {
                 let host = &self.hosts[&host];
                 host.process.is_some() && host.life == caller.life
+            }
+            Endpoint::Observer(observer) => {
+                let observer = &self.observers[&observer];
+                observer.driver.is_some() && observer.life == caller.life
             }
         }
     }
@@ -73,7 +78,7 @@ impl World {
     }
 
     #[expect(clippy::needless_pass_by_value, reason = "a message is handed over when it is sent")]
-    fn call(
+    pub(super) fn call(
         &mut self,
         caller: Caller,
         (to, node): (Endpoint, NodeId),
@@ -96,7 +101,11 @@ impl World {
         let disk_id = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
-        let arrivals = self.net.arrivals(self.now, caller.end, to, &mut self.rng);
+        let mut arrivals = self.net.arrivals(self.now, caller.end, to, &mut self.rng);
+        // No real connection repeats a call. An observer counts on that when it passes on a refusal.
+        if is_forwarded(&request) {
+            arrivals.truncate(1);
+        }
         if let (Endpoint::Client(client), 2..) = (caller.end, arrivals.len()) {
             self.clients[client].request_duplicated();
         }
@@ -112,7 +121,7 @@ impl World {
         let directory = match caller.end {
             Endpoint::Seat(seat) => &self.servers[&seat].state()?.directory,
             Endpoint::Host(host) => self.hosts[&host].process.as_ref()?.driver.node().nodes(),
-            Endpoint::Client(_) => return None,
+            Endpoint::Observer(_) | Endpoint::Client(_) => return None,
         };
         directory.get(&node).map(|known| known.disk_id)
     }
@@ -122,6 +131,7 @@ impl World {
             Endpoint::Client(_) => 0,
             Endpoint::Seat(seat) => self.servers.get(&seat).map_or(0, |server| server.life),
             Endpoint::Host(host) => self.hosts.get(&host).map_or(0, |host| host.life),
+            Endpoint::Observer(observer) => self.observers[&observer].life,
         }
     }
 
@@ -144,6 +154,10 @@ impl World {
                 Some(host) => (host.process.is_some(), host.is_off),
                 None => (false, false),
             },
+            Endpoint::Observer(observer) => {
+                let observer = &self.observers[&observer];
+                (observer.driver.is_some(), observer.is_off)
+            }
             Endpoint::Client(_) => return,
         };
         if is_off {
@@ -183,6 +197,9 @@ impl World {
                 self.with(host, |process, checks, now, _| {
                     process.request(now, call, request, checks);
                 });
+            }
+            (Endpoint::Observer(observer), request) => {
+                self.observer_is_called(observer, call, request);
             }
             _ => {}
         }
@@ -302,6 +319,7 @@ impl World {
         }
         match context.caller.end {
             Endpoint::Seat(seat) => self.server_receives(seat, then, outcome),
+            Endpoint::Observer(observer) => self.observer_receives(observer, &then, outcome),
             Endpoint::Client(client) => {
                 if let Purpose::Client(attempt) = then {
                     self.client_receives(client, attempt, outcome.ok());
@@ -372,10 +390,11 @@ impl World {
     }
 
     /// The end of a machine's pause, if it is paused now.
-    fn paused_until(&self, end: Endpoint) -> Option<Moment> {
+    pub(super) fn paused_until(&self, end: Endpoint) -> Option<Moment> {
         let until = match end {
             Endpoint::Seat(seat) => self.servers.get(&seat)?.paused_until,
             Endpoint::Host(host) => self.hosts.get(&host)?.paused_until,
+            Endpoint::Observer(observer) => Some(self.observers[&observer].paused_until),
             Endpoint::Client(_) => None,
         };
         until.filter(|until| *until > self.now)
@@ -396,6 +415,11 @@ fn appointee_response(response: Response) -> Option<AppointeeResponse> {
         },
         _ => None,
     }
+}
+
+fn is_forwarded(request: &Request) -> bool {
+    let Request::Node(request) = request else { return false };
+    matches!(**request, driver::Request::Source(SourceRequest::Forward { .. }))
 }
 
 /// Whether a request is valid whichever disk the receiver has.

@@ -30,6 +30,7 @@ impl World {
             stamp: self.stamp,
             keys: self.plan.keys,
             hosts: self.hosts.len() as u32,
+            observers: self.plan.observers,
             rng: &mut self.rng,
             checks: &mut self.checks,
             figures: &mut self.figures,
@@ -57,10 +58,9 @@ impl World {
         let caller = Caller { end: Endpoint::Client(client), life: 0 };
         let then = Purpose::Client(ask.attempt);
         match ask.to {
-            Some(host) => {
-                let to = crate::address::address(host);
+            Some(to) => {
                 let request = Request::Node(Box::new(driver::Request::Kv(ask.author, ask.request)));
-                self.call_node(caller, &to, NodeId(0), request, then, CLIENT_TIMEOUT_MS);
+                self.call(caller, (to, NodeId(0)), request, then, CLIENT_TIMEOUT_MS);
             }
             None => {
                 let request = RegistryRequest::Coordinator {};

@@ -55,7 +55,7 @@ impl World {
         true
     }
 
-    fn random_host(&mut self) -> u32 {
+    pub(super) fn random_host(&mut self) -> u32 {
         let hosts: Vec<u32> = self.hosts.keys().copied().collect();
         self.rng.one_of(&hosts)
     }
@@ -66,6 +66,7 @@ impl World {
         let Some(state) = self.registry() else { return false };
         let Some(view) = &state.active else { return false };
         let settled = self.registry_is_durable()
+            && self.abandoning.is_none()
             && state.proposed.is_none()
             && state.directory.values().all(|it| !it.lost_data && !it.removed);
         let since = self.damaged.unwrap_or_default();
@@ -76,7 +77,7 @@ impl World {
                     && node.is_registered()
                     && !replica.lost_data()
                     && replica.has_state()
-                    && replica.durable_applied().index >= since.index
+                    && replica.durable_applied() >= since
                     && process.driver.store().is_some_and(|store| !store.is_damaged())
                     && !process.driver.is_stopping()
             })
@@ -99,6 +100,7 @@ impl World {
                 self.hosts.keys().copied().collect::<Vec<_>>().into_iter().for_each(|host| {
                     self.kill(host, true);
                 });
+                (1..=self.plan.observers).for_each(|observer| self.end_observer(observer, true));
                 true
             }
             Fault::KillAll => {
@@ -156,6 +158,7 @@ impl World {
             | Fault::RegistryLoss
             | Fault::RemoveSeat
             | Fault::ServerCut => self.inject_server_fault(fault),
+            Fault::AbandonData => self.isolate_survivor(host),
             Fault::Join => self.join(),
             Fault::Heal => {
                 self.net.heal();
@@ -314,7 +317,13 @@ impl World {
 
     fn ends(&self) -> Vec<Endpoint> {
         let servers = self.servers.keys().map(|seat| Endpoint::Seat(*seat));
-        self.hosts.keys().map(|host| Endpoint::Host(*host)).chain(servers).collect()
+        let observers = self.observers.keys().copied().map(Endpoint::Observer);
+        self.hosts
+            .keys()
+            .map(|host| Endpoint::Host(*host))
+            .chain(servers)
+            .chain(observers)
+            .collect()
     }
 
     /// Cuts the links between hosts that are not neighbours on a ring.
@@ -378,5 +387,6 @@ impl World {
             self.server(seat).paused_until = None;
             self.start_server(seat);
         }
+        self.heal_observers();
     }
 }

@@ -18,7 +18,7 @@ const RECOVERY_MS: u64 = 120_000;
 impl World {
     /// Takes a minority away, and waits until a new change is acknowledged.
     pub(super) fn run_with_majority(&mut self) -> Option<Violation> {
-        if self.rebuilding.is_some() {
+        if self.rebuilding.is_some() || self.abandoning.is_some() {
             return None;
         }
         let minority: Vec<_> = [self.spare_hosts(), self.spare_seats()].concat();
@@ -54,7 +54,7 @@ impl World {
         match end {
             Endpoint::Host(host) => drop(self.kill_for(host, false, 1)),
             Endpoint::Seat(seat) => drop(self.kill_server(seat, 1)),
-            Endpoint::Client(_) => {}
+            Endpoint::Observer(_) | Endpoint::Client(_) => {}
         }
     }
 

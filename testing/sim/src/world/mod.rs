@@ -2,7 +2,7 @@
 //!
 //! A run has three phases. First, faults are injected while clients work. Then a bare majority must serve. At last all
 //! faults end, and within a time limit the cluster must be whole again: every node is a member, one serves, and all
-//! states are equal.
+//! states are equal, also those of the observers.
 //! Each client reads every key once more, so that the checkers see any change that was lost.
 
 mod calls;
@@ -11,17 +11,19 @@ mod faults;
 mod machines;
 mod majority;
 mod net;
+mod observers;
 mod operator;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_coordinator::Core as Coordinator;
 use quorate_node::driver::{Driver, Input};
 use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Get, Operation, Range, Txn, WatchPosition};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::DiskId;
+use quorate_protocol::ids::{DiskId, Incarnation};
 use quorate_protocol::rpc::registry::RegistryRequest;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -33,9 +35,11 @@ use crate::client::Client;
 use crate::figures::Figures;
 use crate::host::Host;
 use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
+use crate::observer::Observer;
 use crate::plan::Plan;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
+use crate::world::observers::ObserverDue;
 use crate::world::operator::Rebuilding;
 pub(crate) use net::Net;
 
@@ -121,6 +125,19 @@ pub(crate) enum Due {
     },
     Rebuild,
     AddSeats,
+    LoseMajority {
+        survivor: u32,
+    },
+    Abandon,
+    Observer {
+        observer: u32,
+        life: u64,
+        due: ObserverDue,
+    },
+    ObserverStart {
+        observer: u32,
+    },
+    ObserverFault,
 }
 
 /// What is known of a call beside its request.
@@ -167,6 +184,7 @@ pub(crate) struct World {
     pub(crate) net: Net,
     pub(crate) hosts: BTreeMap<u32, Host>,
     pub(crate) servers: BTreeMap<u32, Server>,
+    pub(crate) observers: BTreeMap<u32, Observer>,
     pub(crate) written: Written,
     /// Which server each process asks first.
     pub(super) preferred_server: BTreeMap<Endpoint, u32>,
@@ -182,6 +200,8 @@ pub(crate) struct World {
     pub(crate) damages: u64,
     /// The registry is lost, and the operator is rebuilding it.
     pub(crate) rebuilding: Option<Rebuilding>,
+    /// A majority of the nodes is lost, and the operator is abandoning this incarnation.
+    pub(crate) abandoning: Option<Incarnation>,
     /// The machines that the operator removed, until their nodes have ended.
     pub(crate) removed: BTreeSet<u32>,
     /// How often the operator removed a seat.
@@ -215,7 +235,9 @@ pub(crate) struct Outcome {
 /// Runs one seed.
 pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     let mut world = World::new(seed, is_traced);
-    let violation = world.run();
+    // The trace of a run that panics is kept.
+    let violation = catch_unwind(AssertUnwindSafe(|| world.run()))
+        .unwrap_or_else(|why| Some(Violation::of_panic(&*why)));
     let mut figures = std::mem::take(&mut world.figures);
     figures.seeds = 1;
     figures.entries = world.checks.applied.len() as u64;
@@ -236,6 +258,9 @@ impl World {
             now: Moment(0),
             net: Net::new(plan.network.clone()),
             servers: (1..=plan.seats).map(|seat| (seat, Server::new(seat, &plan))).collect(),
+            observers: (1..=plan.observers)
+                .map(|it| (it, Observer::new(it, &plan, &mut rng)))
+                .collect(),
             written: Written::default(),
             preferred_server: BTreeMap::new(),
             server_calls: BTreeMap::new(),
@@ -245,11 +270,12 @@ impl World {
             damaged: None,
             damages: 0,
             rebuilding: None,
+            abandoning: None,
             removed: BTreeSet::new(),
             removed_seats: 0,
             kept_down: BTreeSet::new(),
             next_beat: BTreeMap::new(),
-            clients: (0..plan.clients).map(|number| Client::new(number, &plan)).collect(),
+            clients: (0..plan.clients).map(|number| Client::new(number, &plan, &mut rng)).collect(),
             wakes: vec![0; plan.clients],
             queue: BinaryHeap::new(),
             next_item: 0,
@@ -262,7 +288,8 @@ impl World {
             plan,
             rng,
         };
-        world.checks.leases.is_enabled = !world.plan.clocks_drift && !world.plan.jumps_clocks();
+        world.checks.leases.is_enabled = world.plan.has_steady_clocks();
+        world.checks.observers.checks_ages = world.plan.has_steady_clocks();
         world.checks.copies.is_enabled = !world.plan.settings.one_copy;
         world.checks.copies.machines.extend(1..=world.plan.founders);
         for seat in 1..=world.plan.seats {
@@ -275,6 +302,13 @@ impl World {
             world.wake(client, 150);
         }
         world.after_ms(700, Due::Fault);
+        for observer in 1..=world.plan.observers {
+            let start_ms = world.rng.below(1_000);
+            world.after_ms(start_ms, Due::ObserverStart { observer });
+        }
+        if world.plan.observers > 0 {
+            world.after_ms(700, Due::ObserverFault);
+        }
         world
     }
 
@@ -304,7 +338,7 @@ impl World {
             return Some(Violation { checker: "liveness", what });
         }
         self.compare_states();
-        self.checks.end(Store::with_limits(self.plan.session_limits), &mut self.figures);
+        self.checks.end(|| Store::with_limits(self.plan.session_limits), &mut self.figures);
         self.violation()
     }
 
@@ -367,7 +401,8 @@ impl World {
             }
             Due::LogDone { host, life } => {
                 self.when_awake(host, life, Due::LogDone { host, life }, |world| {
-                    world.with(host, |process, checks, now, _| process.log_done(now, checks));
+                    world
+                        .with(host, |process, checks, now, rng| process.log_done(now, checks, rng));
                 });
             }
             Due::SaveDone { host, life } => {
@@ -410,6 +445,11 @@ impl World {
             Due::ServerStart { seat } => self.start_server(seat),
             Due::Rebuild => self.rebuild(),
             Due::AddSeats => self.add_seats(),
+            Due::LoseMajority { survivor } => self.lose_majority(survivor),
+            Due::Abandon => self.abandon(),
+            Due::Observer { observer, life, due } => self.observer_due(observer, life, due),
+            Due::ObserverStart { observer } => self.start_observer(observer),
+            Due::ObserverFault => self.observer_fault(),
         }
     }
 
@@ -472,7 +512,7 @@ impl World {
         })
     }
 
-    /// Whether every node is a member, one serves, and all have applied the whole log.
+    /// Whether every node is a member, one serves, and all nodes and observers have applied the whole log.
     fn is_whole(&self) -> bool {
         let Some(view) = self.registry().and_then(|state| state.active.as_ref()) else {
             return false;
@@ -491,9 +531,13 @@ impl World {
                     && driver.node().replica().epochs().last() == tail
                     && driver.store().is_some_and(|it| it.applied() == tail && !it.is_damaged())
             })
+            && self.observers.values().all(|observer| {
+                let current = observer.driver.as_ref().filter(|it| !it.is_behind());
+                current.is_some_and(|it| it.store().applied() == tail)
+            })
     }
 
-    /// All nodes must have the same keys, history and leases.
+    /// All nodes and observers must have the same keys, history and leases.
     fn compare_states(&mut self) {
         let state = |store: &Store| {
             let all = Range::all();
@@ -505,7 +549,8 @@ impl World {
             // These reads may be the first to notice damage. A damaged store answers no client, so skip it.
             (!store.is_damaged()).then_some(state)
         };
-        let mut states = self.drivers().filter_map(Driver::store).filter_map(state);
+        let observed = self.observers.values().filter_map(|it| Some(it.driver.as_ref()?.store()));
+        let mut states = self.drivers().filter_map(Driver::store).chain(observed).filter_map(state);
         let Some(first) = states.next() else { return };
         if let Some(other) = states.find(|other| *other != first) {
             drop(states);
@@ -528,6 +573,7 @@ impl World {
         for server in self.servers.values() {
             lines.push(server.describe());
         }
+        lines.extend(self.observers.values().map(Observer::describe));
         lines.join("\n  ")
     }
 }

@@ -1,5 +1,5 @@
-//! An operator who removes and adds machines, and rebuilds the registry from the nodes after the disks of all servers
-//! are lost. Takes the same steps as `quorate machine` and `quorate rebuild`.
+//! An operator who removes and adds machines, rebuilds the registry after the disks of all servers are lost, and abandons
+//! the data of a lost majority. Takes the same steps as `quorate machine`, `rebuild` and `abandon-data`.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,7 @@ use quorate_server::rebuild;
 use quorate_server::seat::Event;
 
 use super::{Due, World};
+use crate::message::Endpoint;
 use crate::rng::RngExt;
 use crate::server::{self, CLUSTER, Server, Written};
 
@@ -85,9 +86,61 @@ impl World {
         }
     }
 
+    /// The first part of [`Fault::AbandonData`](crate::fault::Fault::AbandonData): the node that will survive lags.
+    pub(super) fn isolate_survivor(&mut self, host: u32) -> bool {
+        if self.hosts.len() < 3 || self.abandoning.is_some() {
+            return false;
+        }
+        self.isolate(Endpoint::Host(host));
+        let after_ms = self.rng.between(1, 400);
+        self.after_ms(after_ms, Due::LoseMajority { survivor: host });
+        true
+    }
+
+    /// The other nodes get empty disks, if that ends the history. The operator must not abandon one that can continue.
+    pub(super) fn lose_majority(&mut self, survivor: u32) {
+        let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
+        let Some(state) = self.registry().filter(|it| it.active.is_some()) else { return };
+        let is_settled = state.proposed.is_none() && self.registry_is_durable();
+        let is_member = self.hosts[&survivor].node().is_some_and(|it| state.members().contains(it));
+        let could_continue = is_member && state.members().len() < 3;
+        if self.healed || is_busy || !is_settled || could_continue {
+            return;
+        }
+        self.abandoning = Some(state.incarnation);
+        self.damaged = Some(self.frontier());
+        self.damages += 1;
+        self.checks.data_lost();
+        let now = self.now;
+        self.checks.trace.log(|| format!("{now} all disks but that of h{survivor} are lost"));
+        for host in (1..=self.hosts.len() as u32).filter(|host| *host != survivor) {
+            self.kill(host, true);
+            let Self { hosts, rng, .. } = self;
+            hosts.get_mut(&host).expect("hosts are never removed").wipe(rng);
+        }
+        // Otherwise an empty node may begin the new history.
+        if self.rng.percent(80) {
+            self.net.heal();
+        }
+        let after_ms = self.rng.between(1, 1_000);
+        self.after_ms(after_ms, Due::Abandon);
+    }
+
+    /// Repeats the command until a majority of the seats has the new incarnation.
+    pub(super) fn abandon(&mut self) {
+        let Some(incarnation) = self.abandoning else { return };
+        if self.checks.copies.registry.as_ref().is_some_and(|it| it.incarnation > incarnation) {
+            self.abandoning = None;
+            return self.figures.count("data abandoned");
+        }
+        self.command(&AdminCommand::AbandonData { incarnation });
+        self.after_ms(10 * ASK_MS, Due::Abandon);
+    }
+
     /// Every server gets an empty disk. The coordinator does not notice.
     pub(crate) fn lose_registry(&mut self) -> bool {
-        if self.rebuilding.is_some() || self.registry().is_none_or(|it| it.active.is_none()) {
+        let is_busy = self.rebuilding.is_some() || self.abandoning.is_some();
+        if is_busy || self.registry().is_none_or(|it| it.active.is_none()) {
             return false;
         }
         for seat in 1..=self.plan.seats {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::access::{Author, Denial};
+use quorate_protocol::access::{Author, Denial, Via};
 use quorate_protocol::command::{
     Answer, COMMAND_BYTES_MAX, Command, CommandError, Get, GetResult, Operation, OperationResult,
     Range, Txn, WatchPosition, WatchScope,
@@ -218,7 +218,7 @@ impl Rig {
         if self.is_full && command.grows() {
             return Err(Failure::Full);
         }
-        match self.apply(Author { who, via_gateway: true }, command) {
+        match self.apply(Author { who, via: Via::Gateway }, command) {
             ApplyResult::Denied(Denial::NoRight { .. }) => Err(Failure::Denied),
             ApplyResult::Denied(_) => Err(Failure::LoginEnded),
             ApplyResult::Answer(stored) => match &stored.answer {
@@ -244,7 +244,7 @@ impl Rig {
 
     /// Applies a command of a machine.
     pub(super) fn command(&mut self, command: Command) {
-        self.apply(Author { via_gateway: true, ..Author::MACHINE }, command);
+        self.apply(Author { via: Via::Gateway, ..Author::MACHINE }, command);
     }
 
     fn apply(&mut self, author: Author, command: Command) -> ApplyResult {

@@ -5,6 +5,7 @@ import { nameOf, picture, stateOf } from '../picture.js'
 import { bytes, card, count, duration, empty, fill, h, number, pill, revisionOf, table, time } from '../ui.js'
 
 const SLOW_MAX = 4
+const OBSERVER_TONES = { following: 'good', 'catching up': 'warn', behind: 'warn', silent: 'bad' }
 const PHASES = [['queue_us', 'waiting'], ['commit_us', "a majority's disks"], ['apply_us', 'applying']]
 
 function open(root) {
@@ -14,14 +15,17 @@ function open(root) {
   const times = chart('Latency of changes', [['p50_us', '50% within'], ['p99_us', '99% within']], duration, 2000)
   const legend = h('div.legend', h('span.heard', h('i'), 'heartbeats arrive'), h('span.unheard', h('i'), 'silent'))
   const phases = h('div.legend', PHASES.map(([, label], at) => h('span.series-' + at, h('i'), label)))
+  const observers = h('section.card.wide', { id: 'observers' })
   root.append(
     h('section.card.hero', summary, h('figure', drawing, legend)), card('What happened', events),
     rates.element, times.element, card('Machines', machines),
-    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow))
+    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow), observers)
   return cluster => {
     fill(drawing, picture(cluster))
-    fill(summary, summarize(cluster))
-    fill(machines, listMachines(cluster))
+    fill(summary, cluster.only_observers ? summarizeObserver(cluster) : summarize(cluster))
+    fill(machines, cluster.only_observers ? describeView(cluster) : listMachines(cluster))
+    fill(observers, h('h2', 'Observers'), listObservers(cluster))
+    observers.hidden = !cluster.observers.length
     fill(events, cluster.events.length
       ? cluster.events.map(event => h('li.event.' + event.tone, h('i'), h('span', event.what), time(event.at_ms)))
       : h('li', empty('This machine has seen no outage or failover.')))
@@ -45,6 +49,36 @@ function summarize(cluster) {
     h('p', serves ? margin : 'Reads and writes fail.'),
     h('dl', facts.map(([name, value]) => h('div', h('dt', name), h('dd', value)))),
   ]
+}
+
+const ageOf = observer => observer.age_ms == null ? 'unknown' : duration(observer.age_ms * 1000)
+const sourceOf = observer => observer.source ? 'n' + observer.source : '–'
+
+function summarizeObserver({ serves, nodes: [node], observers: [observer] }) {
+  const facts = [
+    ['Age of its data', ageOf(observer)], ['Source', sourceOf(observer)],
+    ['Keys', number(node.keys)], ['Revision', number(node.revision)],
+  ]
+  return [
+    h('h1.' + (serves ? 'good' : 'bad'), serves ? 'Following' : 'Behind'),
+    h('p', serves ? 'This is an observer: a copy without a vote.' : 'Weak reads get the data that this observer has.'),
+    h('dl', facts.map(([name, value]) => h('div', h('dt', name), h('dd', value)))),
+  ]
+}
+
+function describeView({ coordinator, members }) {
+  const known = coordinator
+    ? `When it last heard, n${coordinator} coordinated, and the members were ${members.map(id => 'n' + id).join(', ')}.`
+    : 'It has not reached its cluster yet.'
+  return empty(`An observer does not see the machines; their own dashboards do. ${known}`)
+}
+
+function listObservers(cluster) {
+  const rows = cluster.observers.map(it => [
+    h('b', it.id), pill(OBSERVER_TONES[it.state], it.state), h('code', it.address), sourceOf(it), number(it.lag), ageOf(it),
+    it.state === 'silent' ? `no report for ${duration(it.last_heard_ms * 1000)}` : it.problem ?? '–',
+  ])
+  return table(['Observer', 'State', 'Address', 'Source', 'Revisions behind', 'Age', 'Problem'], rows)
 }
 
 function listMachines(cluster) {

@@ -1,6 +1,6 @@
 //! Watches: calls that wait for the changes of a range.
 //!
-//! A watch only sees applied entries, and those are committed. If our state is [behind](Driver::is_behind), no watch
+//! A watch only sees applied entries, and those are committed. If our state is behind, no watch
 //! waits here: the changes may never come.
 //!
 //! The waiting watches are indexed by their ranges. A change wakes those of its key, and costs the others nothing. They
@@ -19,7 +19,8 @@ use quorate_protocol::rpc::kv::{KvResponse, Refused, Watch, WatchReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::{Action, Store};
 
-use super::{CallId, Driver, Response};
+use super::Reader;
+use crate::core::event::CallId;
 
 /// How many watches may wait here. Others are refused with `Busy`, unless they are a machine's own.
 const WAITING_MAX: usize = 1 << 16;
@@ -39,7 +40,7 @@ struct Watcher {
 
 /// The watches that wait.
 #[derive(Debug, Default)]
-pub(super) struct Watches {
+pub(crate) struct Watches {
     waiting: BTreeMap<CallId, Watcher>,
     /// By the keys that wake them.
     index: RangeIndex<CallId>,
@@ -65,7 +66,21 @@ impl Watcher {
 }
 
 impl Watches {
-    pub(super) fn next_deadline(&self) -> Option<Moment> {
+    pub(crate) fn len(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Lets the store free what watchers have had time to fetch. Call it at each tick.
+    pub(crate) fn free_history(&mut self, now: Moment, store: &mut Store) {
+        if now >= self.sample.0 + KEEP_CHANGES {
+            self.kept_after = self.sample.1;
+            self.sample = (now, store.revision());
+        }
+        store.keep_for_watchers(self.kept_after);
+        store.free_history();
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<Moment> {
         self.deadlines.first().map(|(deadline, _)| *deadline)
     }
 
@@ -109,14 +124,8 @@ impl Watches {
     }
 }
 
-impl Driver {
-    /// How many watches wait for changes.
-    #[must_use]
-    pub fn watchers(&self) -> usize {
-        self.watches.waiting.len()
-    }
-
-    pub(super) fn watch(&mut self, call: CallId, who: Principal, watch: Watch, deadline: Moment) {
+impl Reader<'_> {
+    pub(crate) fn watch(&mut self, call: CallId, who: Principal, watch: Watch, deadline: Moment) {
         let user = who.account();
         let refused = if watch.range.first().is_system() {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
@@ -125,10 +134,12 @@ impl Driver {
             None
         } else if watch.scope == WatchScope::Layers {
             Some(Refused::Invalid { why: SYSTEM_KEYS_ARE_RESERVED.to_owned() })
-        } else if self.watchers() >= WAITING_MAX || self.reads.shares.must_wait(&user, self.now) {
+        } else if self.waiting.watches.len() >= WAITING_MAX
+            || self.waiting.shares.must_wait(&user, self.now)
+        {
             Some(Refused::Busy)
         } else {
-            self.caught_up_store().is_none().then_some(Refused::Behind)
+            (!self.has_caught_up).then_some(Refused::Behind)
         };
         if let Some(refused) = refused {
             return self.answer_watch(call, WatchReply::Refused(refused));
@@ -136,29 +147,29 @@ impl Driver {
         // An empty answer must arrive before the caller's timeout.
         let deadline = self.now + Millis(deadline.since(self.now).0 * 4 / 5);
         // It pays for searching the past. Later changes cost it little.
-        let cost = |driver: &Self| driver.store.as_ref().map_or(0, Store::cost);
+        let cost = |reader: &Self| reader.store.map_or(0, Store::cost);
         let (cost_before, pays) = (cost(self), who != Principal::Machine);
         self.answer_or_wait(call, Watcher { who, watch, deadline, checked_at: None });
         if pays {
-            self.reads.shares.charge(&user, cost(self) - cost_before, self.now);
+            self.waiting.shares.charge(&user, cost(self) - cost_before, self.now);
         }
     }
 
     fn answer_watch(&mut self, call: CallId, reply: WatchReply) {
-        self.answer(call, Response::Kv(KvResponse::Watch(reply)));
+        self.out.answer(call, KvResponse::Watch(reply));
     }
 
     fn answer_or_wait(&mut self, call: CallId, mut watcher: Watcher) {
         match self.changes(&mut watcher) {
             Ok(Some(reply)) => self.answer_watch(call, reply),
-            Ok(None) => self.watches.insert(call, watcher),
+            Ok(None) => self.waiting.watches.insert(call, watcher),
             Err(refused) => self.answer_watch(call, WatchReply::Refused(refused)),
         }
     }
 
     /// The reply to a watch, if there is anything new for it. Advances its position.
     fn changes(&self, watcher: &mut Watcher) -> Result<Option<WatchReply>, Refused> {
-        let store = self.store.as_ref().ok_or(Refused::Damaged)?;
+        let store = self.store.ok_or(Refused::Damaged)?;
         let wants_any_revision = watcher.wants_any_revision();
         let Watcher { who, watch, checked_at, .. } = watcher;
         let has_waited = checked_at.is_some();
@@ -199,37 +210,31 @@ impl Driver {
 
     /// Our state has applied more, or was replaced.
     pub(super) fn wake_watchers(&mut self) {
-        let watches = &mut self.watches;
+        let watches = &mut self.waiting.watches;
         if !watches.waiting.is_empty() {
-            let concerned = self.store.as_ref().and_then(|store| watches.concerned(store));
+            let concerned = self.store.and_then(|store| watches.concerned(store));
             for call in concerned.unwrap_or_else(|| watches.waiting.keys().copied().collect()) {
-                let watcher = self.watches.remove(call);
+                let watcher = self.waiting.watches.remove(call);
                 self.answer_or_wait(call, watcher);
             }
         }
-        self.watches.revision = self.store.as_ref().map_or(Revision(0), Store::revision);
+        self.waiting.watches.revision = self.store.map_or(Revision(0), Store::revision);
     }
 
-    /// Answers idle watches with their position, and lets the store free what watchers have had time to fetch.
+    /// Answers idle watches with their position.
     pub(super) fn expire_watches(&mut self) {
-        if self.watchers() > 0 && self.is_behind() {
-            while let Some(&(_, call)) = self.watches.deadlines.first() {
-                self.watches.remove(call);
+        if self.waiting.watches.len() > 0 && self.is_behind {
+            while let Some(&(_, call)) = self.waiting.watches.deadlines.first() {
+                self.waiting.watches.remove(call);
                 self.answer_watch(call, WatchReply::Refused(Refused::Behind));
             }
         }
-        let Some(store) = &mut self.store else { return };
-        let watches = &mut self.watches;
-        if self.now >= watches.sample.0 + KEEP_CHANGES {
-            watches.kept_after = watches.sample.1;
-            watches.sample = (self.now, store.revision());
-        }
-        store.keep_for_watchers(watches.kept_after);
+        let Some(store) = self.store else { return };
         let access_changed = store.access_changed();
-        while let Some(&(deadline, call)) = self.watches.deadlines.first()
+        while let Some(&(deadline, call)) = self.waiting.watches.deadlines.first()
             && self.now >= deadline
         {
-            let (changes, up_to) = (Vec::new(), self.watches.remove(call).watch.after);
+            let (changes, up_to) = (Vec::new(), self.waiting.watches.remove(call).watch.after);
             self.answer_watch(call, WatchReply::Changes { changes, up_to, access_changed });
         }
     }

@@ -1,0 +1,62 @@
+//! The arguments of `quorate sink`.
+
+use std::time::Duration;
+
+use clap::builder::FalseyValueParser;
+use clap::{Args, Subcommand};
+
+use super::{ConnectArgs, Format, parse_duration};
+
+const EXAMPLES: &str = "Examples:
+  quorate sink postgres postgres://sink@localhost/history --prefix sensors/
+  quorate sink postgres postgres://sink@localhost/history --prefix mqtt/ --time-field time --keep 90d \\
+      --fill-from 'postgres://reader@db.other.example/history?sslrootcert=ca.pem'
+
+The password comes from PGPASSWORD, else from the file PGPASSFILE or ~/.pgpass. It is refused in a URL.
+A database on another machine must have TLS and a valid certificate, unless the URL has another sslmode.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum SinkCommand {
+    /// Keep every change and event of a prefix in PostgreSQL, exactly once
+    ///
+    /// Creates the tables `changes`, `current`, `gaps` and `sink`, and the view `readings`. Runs until it is stopped,
+    /// and waits while the database or the cluster is away.
+    #[command(after_help = EXAMPLES)]
+    Postgres(PostgresSink),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PostgresSink {
+    // The URLs are parsed later, because an error of clap would repeat a password.
+    /// The database, such as postgres://sink@localhost/history
+    #[arg(env = "QUORATE_DATABASE", hide_env_values = true)]
+    pub(crate) url: String,
+    /// The keys to follow; '' is all of them
+    #[arg(long)]
+    pub(crate) prefix: String,
+    /// The database of another sink with this prefix, for changes that the cluster no longer has. May be repeated
+    #[arg(long, env = "QUORATE_FILL_FROM", hide_env_values = true, value_name = "URL")]
+    #[arg(value_delimiter = ' ')]
+    pub(crate) fill_from: Vec<String>,
+    /// Take the device's time from this field of a JSON value: a date with an offset, or seconds or milliseconds since
+    /// 1970 [default: the time that `quorate spool` sends]
+    #[arg(long, env = "QUORATE_TIME_FIELD", value_name = "NAME")]
+    pub(crate) time_field: Option<String>,
+    /// Delete changes that are older than this, such as 90d [default: keep all]
+    #[arg(long, env = "QUORATE_KEEP", value_name = "TIME", value_parser = parse_duration)]
+    pub(crate) keep: Option<Duration>,
+    /// Stop once the database has caught up
+    #[arg(long, env = "QUORATE_ONCE", value_parser = FalseyValueParser::new())]
+    pub(crate) once: bool,
+    /// Serve health checks and metrics for Prometheus here, such as 127.0.0.1:4781
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
+    pub(crate) http: Option<String>,
+    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub(crate) log: String,
+    /// The format of the log
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    pub(crate) log_format: Format,
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
+}

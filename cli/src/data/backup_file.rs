@@ -1,0 +1,101 @@
+//! The file that a backup is written to. It gets its name when it is complete, so there is never half a backup.
+
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+
+use quorate_client::Revision;
+
+use crate::common::exit::Failure;
+use crate::common::output::{print_message, progress};
+
+/// Dropping it removes what is not complete.
+pub(super) struct BackupFile<'a> {
+    path: &'a Path,
+    force: bool,
+    /// The file under its temporary name. `None` for standard output.
+    partial: Option<(PathBuf, File)>,
+}
+
+impl<'a> BackupFile<'a> {
+    /// `-` is standard output.
+    pub(super) fn create(path: &'a Path, force: bool) -> Result<Self, Failure> {
+        let mut made = Self { path, force, partial: None };
+        if path.as_os_str() != "-" {
+            check_replaceable(path, force)?;
+            let mut name = path.as_os_str().to_owned();
+            name.push(format!(".{}.partial", std::process::id()));
+            // It has all values, so only its owner may read it.
+            let opened =
+                File::options().create(true).truncate(true).write(true).mode(0o600).open(&name);
+            made.partial = Some((name.into(), opened.map_err(|error| made.cannot(&error))?));
+        }
+        Ok(made)
+    }
+
+    /// `keys` is how many it has with these lines.
+    pub(super) fn write(&mut self, lines: &[u8], keys: u64) -> Result<(), Failure> {
+        let written = match &mut self.partial {
+            Some((_, file)) => file.write_all(lines),
+            None => io::stdout().write_all(lines),
+        };
+        progress(&format!("{keys} keys"));
+        written.map_err(|error| self.cannot(&error))
+    }
+
+    /// Makes it durable under its name, and says what it has.
+    pub(super) fn finish(
+        self,
+        keys: u64,
+        revision: Revision,
+        expiring: u64,
+    ) -> Result<(), Failure> {
+        if let Some((name, file)) = &self.partial {
+            file.sync_all().map_err(|error| self.cannot(&error))?;
+            // The file may have appeared meanwhile.
+            check_replaceable(self.path, self.force)?;
+            std::fs::rename(name, self.path).map_err(|error| self.cannot(&error))?;
+            // Otherwise, a power loss could undo the rename. Ignore errors: we may not have the right to open the
+            // directory.
+            let _ = quorate_disk::sync(quorate_disk::parent(self.path));
+        }
+        drop(self);
+        print_message(&format!("{keys} keys as of revision {revision}{}", left_out(expiring)));
+        Ok(())
+    }
+
+    fn cannot(&self, error: &io::Error) -> Failure {
+        Failure::unavailable(format!("cannot write {}: {error}", self.path.display()))
+    }
+}
+
+impl Drop for BackupFile<'_> {
+    fn drop(&mut self) {
+        progress("");
+        if let Some((name, _)) = &self.partial {
+            // It is gone if it was renamed.
+            let _ = std::fs::remove_file(name);
+        }
+    }
+}
+
+/// The end of a summary.
+pub(super) fn left_out(expiring: u64) -> String {
+    match expiring {
+        0 => String::new(),
+        _ => format!("; {expiring} that expire were left out"),
+    }
+}
+
+/// Refuses to replace data without `--force`. An empty file, as from `mktemp`, has none.
+fn check_replaceable(file: &Path, force: bool) -> Result<(), Failure> {
+    let why = match file.metadata() {
+        Ok(found) if !found.is_file() => {
+            "is not a regular file; name one, or - for standard output"
+        }
+        Ok(found) if found.len() > 0 && !force => "exists; add --force to overwrite it",
+        _ => return Ok(()),
+    };
+    Err(Failure::usage(format!("{} {why}", file.display())))
+}

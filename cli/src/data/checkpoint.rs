@@ -1,0 +1,101 @@
+//! `quorate backup --checkpoint`: a backup from an observer's files, for the day on which the cluster is gone.
+
+use std::path::Path;
+
+use quorate_client::BackupWriter;
+use quorate_client::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
+use quorate_node::checkpoint::load_file;
+use quorate_node::shell::saved_news;
+use quorate_protocol::access::SystemKey;
+
+use super::backup_file::BackupFile;
+use super::keys::prefix_range;
+use crate::args::{Backup, Data};
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+/// How much is read from the state at once.
+const PAGE_BYTES: u32 = 1 << 20;
+
+/// Runs a `backup` or an `export` that has `--checkpoint`. `None` for all other commands, which need a cluster.
+pub(super) fn backup_if_named(command: &Data) -> Option<Result<(), Failure>> {
+    let (Data::Backup(args) | Data::Export(args)) = command else { return None };
+    let is_plain = matches!(command, Data::Export(_));
+    Some(backup(args.checkpoint.as_deref()?, args, is_plain))
+}
+
+fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
+    let path = if named.is_dir() { named.join("checkpoint") } else { named.to_owned() };
+    let dir = quorate_disk::parent(&path);
+    let mut to = BackupFile::create(&args.file, args.force)?;
+    let loaded = load_file(&path, None).map_err(|why| {
+        Failure::refused(why)
+            .hint("if its observer runs, stop that first: it may have replaced the file")
+    })?;
+    let store = loaded.ok_or_else(|| {
+        let shown = path.display();
+        Failure::usage(format!(
+            "there is no {shown}; name the data directory of an observer that has caught up once"
+        ))
+    })?;
+    let read = |get| store.read(&Txn::of([Operation::Get(get)]));
+    let mut writer = BackupWriter::default();
+    if !is_plain {
+        writer.begin(store.revision());
+    }
+    each_page(&read, Get::of(prefix_range(&args.prefix)), |items| {
+        writer.keys(items);
+        to.write(&writer.take_lines(), writer.key_count())
+    })?;
+    let has_setup = !is_plain && args.prefix.is_empty();
+    let news = saved_news(dir).filter(|_| has_setup);
+    if has_setup {
+        each_page(&read, Get::system(SystemKey::all()), |items| {
+            writer.users(items);
+            Ok(())
+        })?;
+    }
+    if let Some(news) = &news {
+        writer.settings(&news.settings);
+    }
+    if !is_plain {
+        writer.end();
+    }
+    to.write(&writer.take_lines(), writer.key_count())?;
+    to.finish(writer.key_count(), store.revision(), writer.expiring())?;
+    if has_setup && news.is_none() {
+        print_message(
+            "warning: it has users and roles, but no settings: an observer keeps those beside its checkpoint",
+        );
+    }
+    if dir.join("log").is_dir() {
+        print_message(
+            "warning: this is a node's checkpoint, and its log may have many newer writes; see `quorate rebuild`",
+        );
+    }
+    Ok(())
+}
+
+/// Reads a range page by page.
+fn each_page(
+    read: &impl Fn(Get) -> Answer,
+    mut get: Get,
+    mut take: impl FnMut(&[Item]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    get.bytes_max = Some(PAGE_BYTES);
+    loop {
+        let page = match read(get.clone()) {
+            Answer::Txn(mut found) => found.results.pop(),
+            Answer::Failed(why) => return Err(Failure::refused(why)),
+            Answer::Done => None,
+        };
+        let Some(OperationResult::Get(page)) = page else {
+            unreachable!("a store answers a read with its result")
+        };
+        take(&page.items)?;
+        match (page.next, &mut get.range) {
+            (Some(next), Range::Span(from, _)) => *from = next,
+            _ => return Ok(()),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! Reads standard input into the queue, on a thread of its own.
+//!
+//! The lines of one read share one sync. While that takes, the next lines gather in the pipe.
+
+use std::io::{self, Read};
+use std::mem;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use super::files::disk_failure;
+use super::segment::LINE_BYTES_MAX;
+use super::shared::Shared;
+use crate::args::WhenFull;
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+use crate::data::time::span;
+
+/// The most bytes of one read: what a pipe holds.
+const READ_BYTES_MAX: usize = 64 << 10;
+
+/// A clock that is this far behind the last line gets a warning.
+const CLOCK_BEHIND_US_MAX: u64 = 1_000_000;
+
+/// Returns at the end of the input.
+pub(super) fn read(mut from: impl Read, to: &Shared, when_full: WhenFull) -> Result<(), Failure> {
+    let mut writer = Writer { shared: to, when_full, is_full: false, is_clock_behind: false };
+    let mut splitter = Splitter::default();
+    let mut buffer = vec![0; READ_BYTES_MAX];
+    loop {
+        let length = match from.read(&mut buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            read => read.map_err(Failure::cannot("read standard input"))?,
+        };
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let found = if length == 0 { splitter.end() } else { splitter.split(&buffer[..length]) };
+        for _ in found.iter().filter(|line| line.is_none()) {
+            to.lock().leave_out("a line is longer than 1 MiB, and is dropped");
+        }
+        let lines: Vec<_> = found.into_iter().flatten().collect();
+        writer.write(&lines, now.as_micros() as u64).map_err(disk_failure(&to.dir))?;
+        if length == 0 {
+            return Ok(());
+        }
+    }
+}
+
+struct Writer<'a> {
+    shared: &'a Shared,
+    when_full: WhenFull,
+    /// These two say that the warning was given, and still holds.
+    is_full: bool,
+    is_clock_behind: bool,
+}
+
+impl Writer<'_> {
+    fn write(&mut self, mut lines: &[Vec<u8>], now_us: u64) -> io::Result<()> {
+        while !lines.is_empty() {
+            self.make_room()?;
+            let mut queue = self.shared.lock_with_room();
+            self.check_clock(queue.last().time_us.saturating_sub(now_us));
+            lines = &lines[queue.append(lines, now_us)?..];
+            self.shared.news.notify_one();
+        }
+        Ok(())
+    }
+
+    fn make_room(&mut self) -> io::Result<()> {
+        let mut queue = self.shared.lock();
+        self.is_full &= queue.waiting() > 0;
+        while queue.is_full() && self.when_full == WhenFull::DropOldest {
+            queue.drop_oldest("the spool is full; see --bytes-max")?;
+        }
+        if queue.is_full() && !mem::replace(&mut self.is_full, true) {
+            print_message(
+                "warning: the spool is full, and reads only as fast as it publishes; see --bytes-max and --when-full",
+            );
+        }
+        Ok(())
+    }
+
+    fn check_clock(&mut self, behind_us: u64) {
+        let was_behind = mem::replace(&mut self.is_clock_behind, behind_us > CLOCK_BEHIND_US_MAX);
+        if self.is_clock_behind && !was_behind {
+            print_message(&format!(
+                "warning: the clock is {} behind the last line; until it catches up, lines are one microsecond apart",
+                span(behind_us / 1_000)
+            ));
+        }
+    }
+}
+
+/// Finds the lines in a stream of bytes. `None` stands for a line that is too long.
+#[derive(Default)]
+struct Splitter {
+    /// The beginning of the next line. It is cut once it is certainly too long.
+    partial: Vec<u8>,
+}
+
+impl Splitter {
+    fn split(&mut self, bytes: &[u8]) -> Vec<Option<Vec<u8>>> {
+        let mut lines = Vec::new();
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            self.partial.extend(piece.strip_suffix(b"\n").unwrap_or(piece));
+            self.partial.truncate(LINE_BYTES_MAX + b"\r\n".len());
+            if piece.ends_with(b"\n") {
+                self.partial.pop_if(|byte| *byte == b'\r');
+                lines.push(self.take());
+            }
+        }
+        lines
+    }
+
+    /// The last line needs no newline.
+    fn end(&mut self) -> Vec<Option<Vec<u8>>> {
+        if self.partial.is_empty() { Vec::new() } else { vec![self.take()] }
+    }
+
+    fn take(&mut self) -> Option<Vec<u8>> {
+        Some(mem::take(&mut self.partial)).filter(|line| line.len() <= LINE_BYTES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lines(input: &[u8], read_bytes: usize) -> Vec<Option<Vec<u8>>> {
+        let mut splitter = Splitter::default();
+        let mut lines: Vec<_> =
+            input.chunks(read_bytes).flat_map(|it| splitter.split(it)).collect();
+        lines.extend(splitter.end());
+        lines
+    }
+
+    #[test]
+    fn lines_do_not_depend_on_how_they_arrive() {
+        let expected =
+            [b"a".as_slice(), b"", b"\xff\0", b"b\rc", b"last"].map(|it| Some(it.to_vec()));
+        for read_bytes in 1..20 {
+            assert_eq!(lines(b"a\n\n\xff\0\r\nb\rc\nlast", read_bytes), expected);
+        }
+    }
+
+    #[test]
+    fn a_line_that_is_too_long_is_left_out_whole() {
+        let longest = vec![b'x'; LINE_BYTES_MAX];
+        for (end, length) in [("\r\n", Some(LINE_BYTES_MAX)), ("x\n", None), ("\r\rmore\n", None)] {
+            let found = lines(&[&longest, end.as_bytes(), b"next\n"].concat(), READ_BYTES_MAX);
+            let lengths: Vec<_> = found.iter().map(|line| line.as_ref().map(Vec::len)).collect();
+            assert_eq!(lengths, [length, Some(4)]);
+        }
+    }
+}

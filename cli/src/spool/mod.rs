@@ -1,0 +1,177 @@
+//! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
+//! order. See `docs/sites.md`.
+//!
+//! * `input` reads lines into the `queue`, and `publisher` takes them out. They meet in `shared`.
+//! * `hooks`: the commands for going offline and online.
+//! * `status`: what waits.
+//! * `files`, `segment`: the directory, and the format of its files.
+//!
+//! Nothing that the cluster does stops the input: a refusal is waited out like an outage, for as long as lines may come.
+
+mod input;
+mod publisher;
+mod hooks;
+mod status;
+mod shared;
+mod queue;
+mod files;
+mod segment;
+
+use std::cell::Cell;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use tokio::sync::{Notify, oneshot};
+use tokio::time::{sleep, timeout};
+
+use self::hooks::Hooks;
+use self::publisher::{Publisher, Setback};
+use self::queue::Queue;
+use self::shared::Shared;
+use crate::args::Spool;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::print_message;
+use crate::common::signals::Signals;
+use crate::connect::Target;
+
+/// The longest pause after a failed step.
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// How long the spool goes on after a signal. The program that writes its lines often gets the same signal, and its last
+/// lines are still in the pipe.
+const STOP_GRACE: Duration = Duration::from_secs(1);
+
+pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
+    let Some(key) = args.key.as_deref().filter(|_| !args.status) else {
+        return status::status(&args.dir, args.output.format()).map(|()| Code::Done);
+    };
+    let position_key = args.position_key.clone().unwrap_or_else(|| format!("{key}.spool"));
+    if key.is_empty() || position_key.is_empty() || position_key == key {
+        return Err(Failure::usage(
+            "KEY and --position-key must be two different keys, and not empty",
+        ));
+    }
+    let cluster = Target::with_login(&args.connect)?;
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    let (identity, _lock) = files::claim(&args.dir, key)?;
+    let queue = Queue::open(&args.dir, args.bytes_max).map_err(files::disk_failure(&args.dir))?;
+    let shared = Shared::new(args.dir.clone(), queue);
+    let publisher = Publisher::new(shared.clone(), identity, position_key, cluster, args.timeout)?;
+    let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
+    let run = Run {
+        shared,
+        served: Notify::new(),
+        has_input_ended: Cell::new(false),
+        input_failure: Cell::new(None),
+        is_stopping: Cell::new(false),
+    };
+    let stop = async {
+        signals.next().await;
+        run.is_stopping.set(true);
+        sleep(STOP_GRACE).await;
+    };
+    let ended = tokio::select! {
+        biased;
+        () = hooks.run(&run.served) => unreachable!("the hooks run until they are dropped"),
+        ended = run.publish(publisher, args.offline_after / 4) => ended,
+        failure = run.read(&args) => Err(failure),
+        () = stop => Ok(()),
+    };
+    hooks.finish().await;
+    run.conclude(ended)
+}
+
+/// What the tasks of a running spool share.
+struct Run {
+    shared: Arc<Shared>,
+    /// The cluster has served the spool.
+    served: Notify,
+    has_input_ended: Cell<bool>,
+    input_failure: Cell<Option<Failure>>,
+    /// A signal has come.
+    is_stopping: Cell<bool>,
+}
+
+impl Run {
+    /// Reads the input to its end. Returns only if `--wait` is over after that.
+    async fn read(&self, args: &Spool) -> Failure {
+        let (sender, ended) = oneshot::channel();
+        let (shared, when_full) = (self.shared.clone(), args.when_full);
+        // Not a task of the runtime, which would wait for the blocked read when it ends.
+        std::thread::spawn(move || sender.send(input::read(std::io::stdin(), &shared, when_full)));
+        // What is durable is still published. On a full disk, that makes room for the next start.
+        if let Err(failure) = ended.await.expect("the input's thread does not panic") {
+            print_message(&format!("warning: no more lines are read: {failure}"));
+            self.input_failure.set(Some(failure));
+        }
+        self.has_input_ended.set(true);
+        self.shared.news.notify_one();
+        let Some(wait) = args.wait else { return pending().await };
+        sleep(wait).await;
+        Failure::unavailable("--wait is over")
+    }
+
+    /// Returns once the input has ended, and all is published or the cluster refuses.
+    async fn publish(&self, mut publisher: Publisher, idle: Duration) -> Result<(), Failure> {
+        // Each outage gets one line in the log, and so does each new refusal.
+        let mut reported: Option<Setback> = None;
+        loop {
+            let is_last = self.has_input_ended.get();
+            if is_last && self.waiting().await? == 0 {
+                // Lets the hooks see the last answer.
+                tokio::task::yield_now().await;
+                return Ok(());
+            }
+            let Err(setback) = publisher.step().await else {
+                reported = None;
+                self.served.notify_one();
+                if self.waiting().await? == 0 && !self.has_input_ended.get() {
+                    let _ = timeout(idle, self.shared.news.notified()).await;
+                }
+                continue;
+            };
+            match (&setback, &reported) {
+                (Setback::Silence(_), Some(Setback::Silence(_))) => {}
+                (Setback::Refusal(why), _) if is_last => return Err(Failure::refused(why)),
+                (Setback::Refusal(why), Some(Setback::Refusal(before))) if why == before => {}
+                (Setback::Silence(why) | Setback::Refusal(why), _) => {
+                    print_message(&format!("cannot publish, and will keep trying: {why}"));
+                }
+                (Setback::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
+            }
+            reported = Some(setback);
+            // New lines do not cut the pause short, but the end of the input does.
+            let input_ends = async {
+                while self.has_input_ended.get() == is_last {
+                    self.shared.news.notified().await;
+                }
+            };
+            let _ = timeout(idle.min(RETRY_PAUSE_MAX), input_ends).await;
+        }
+    }
+
+    async fn waiting(&self) -> Result<u64, Failure> {
+        self.shared.with(|queue| Ok(queue.waiting())).await
+    }
+
+    /// Says what is left, and decides the exit code.
+    fn conclude(&self, ended: Result<(), Failure>) -> Result<Code, Failure> {
+        let queue = self.shared.lock();
+        let dir = self.shared.dir.display();
+        let left = format!("lines that wait in {dir} for the next start: {}", queue.waiting());
+        if let Some(failure) = self.input_failure.take().or(ended.err()) {
+            return Err(failure.hint(left));
+        }
+        if queue.waiting() > 0 {
+            print_message(&left);
+        }
+        match queue.left_out() {
+            count if count == 0 || self.is_stopping.get() => Ok(Code::Done),
+            count => {
+                Err(Failure::refused(format!("lines left out: {count}; all others are published")))
+            }
+        }
+    }
+}

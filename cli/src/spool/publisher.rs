@@ -1,0 +1,305 @@
+//! Publishes the lines that wait, exactly once and in order.
+//!
+//! The *position key* names the spool and its last published line. Each batch is one transaction: if that key still has
+//! the value that we know, publish the lines and raise it. After any failure the key is read again. So it does not matter
+//! whether a batch without an answer was applied, or will be: of two batches from the same position, only one succeeds.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_client::command::{Compare, Operation, Publish, Put, Range, Relation, Target, Txn};
+use quorate_client::{
+    ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time, put_bytes,
+};
+use serde_json::json;
+
+use super::files::{self, Identity, REFUSED};
+use super::queue::Line;
+use super::segment::Mark;
+use super::shared::Shared;
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+use crate::connect;
+use crate::data::time::utc_micros;
+
+/// The most lines of one transaction.
+const BATCH_LINES_MAX: usize = 1_024;
+
+/// How the coordinator begins its refusal of a value that is too long or does not match the pattern.
+const INVALID_VALUE: &str = "invalid value";
+
+/// Why a step failed.
+#[derive(Debug)]
+pub(super) enum Setback {
+    /// Try again.
+    Silence(String),
+    /// Trying again helps once an operator has done something.
+    Refusal(String),
+    /// The spool cannot go on.
+    Fatal(Failure),
+}
+
+impl From<Error> for Setback {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Unavailable { why } | Error::Unknown { why, .. } => Self::Silence(why),
+            Error::Expired { .. } => Self::Silence(error.to_string()),
+            Error::Refused(refused @ Refused::NoMajority { .. }) => {
+                Self::Silence(refused.to_string())
+            }
+            error => Self::Refusal(error.to_string()),
+        }
+    }
+}
+
+impl From<Failure> for Setback {
+    fn from(failure: Failure) -> Self {
+        Self::Fatal(failure)
+    }
+}
+
+/// The value of the position key: `IDLnumberCsum`. It has only letters and digits, as a cluster's pattern may demand.
+#[derive(Debug, PartialEq, Eq)]
+struct Position {
+    id: String,
+    number: u64,
+    sum: u32,
+}
+
+impl Position {
+    fn parse(value: &Value) -> Option<Self> {
+        let (id, rest) = std::str::from_utf8(value.as_bytes()).ok()?.split_once('L')?;
+        let (number, sum) = rest.split_once('C')?;
+        let sum = u32::from_str_radix(sum, 16).ok()?;
+        Some(Self { id: id.to_owned(), number: number.parse().ok()?, sum })
+    }
+}
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}L{}C{:08x}", self.id, self.number, self.sum)
+    }
+}
+
+pub(super) struct Publisher {
+    shared: Arc<Shared>,
+    identity: Identity,
+    position_key: String,
+    cluster: connect::Target,
+    client: Client,
+    timeout: Duration,
+    /// Holds while the position key is as we last saw it. `None`: the key must be read.
+    expected: Option<Target>,
+    /// Halved when a batch fails: the link may be slow, or one of its lines invalid. Doubled when one succeeds.
+    batch_lines: usize,
+    /// The last line in the file `refused`.
+    refused: u64,
+    /// The line at which we last warned that the position key is behind.
+    warned_at: u64,
+}
+
+impl Publisher {
+    pub(super) fn new(
+        shared: Arc<Shared>,
+        identity: Identity,
+        position_key: String,
+        cluster: connect::Target,
+        timeout: Duration,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            client: cluster.client_of(&cluster.addresses)?,
+            shared,
+            identity,
+            position_key,
+            cluster,
+            timeout,
+            expected: None,
+            batch_lines: BATCH_LINES_MAX,
+            refused: 0,
+            warned_at: 0,
+        })
+    }
+
+    /// Publishes one batch. If no line waits, it only reads the position key. Success shows that the cluster serves us.
+    pub(super) async fn step(&mut self) -> Result<(), Setback> {
+        loop {
+            let known = self.expected.take();
+            let is_fresh = known.is_none();
+            let expected = match known {
+                Some(expected) => expected,
+                None => self.read_position().await?,
+            };
+            let lines_max = self.batch_lines;
+            let lines = self.shared.with(move |queue| queue.peek(lines_max)).await?;
+            if !lines.is_empty() {
+                self.publish(expected, &lines).await?;
+            } else if is_fresh {
+                self.expected = Some(expected);
+            }
+            if self.expected.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Sets `expected` if the position has moved past these lines.
+    async fn publish(&mut self, expected: Target, lines: &[Line]) -> Result<(), Setback> {
+        let last = lines.last().expect("a batch has lines");
+        let mut sent = self.send(expected.clone(), lines, last.place.mark).await;
+        let mut refusal = None;
+        if let Err(error) = &sent {
+            self.batch_lines = lines.len().div_ceil(2);
+            if let Error::Refused(Refused::Invalid { why }) = error
+                && why.starts_with(INVALID_VALUE)
+            {
+                if lines.len() > 1 {
+                    return Ok(());
+                }
+                // If it is the position that is invalid, this fails too, and the line stays.
+                self.keep_refused(last, why).await?;
+                refusal = Some(why.clone());
+                sent = self.send(expected, &[], last.place.mark).await;
+            }
+        }
+        let Some(position) = sent? else { return Ok(()) };
+        let place = last.place;
+        self.shared.with(move |queue| queue.finish(place)).await?;
+        self.expected = Some(Target::Value(position));
+        let Some(why) = refusal else {
+            self.batch_lines = (self.batch_lines * 2).min(BATCH_LINES_MAX);
+            return Ok(());
+        };
+        let file = self.shared.dir.join(REFUSED);
+        let why =
+            format!("line {} is refused, and kept in {}: {why}", place.mark.number, file.display());
+        let counted = self.shared.with(move |queue| {
+            queue.leave_out(&why);
+            Ok(())
+        });
+        Ok(counted.await?)
+    }
+
+    /// Publishes `lines`, and moves the position to `to`. Returns its new value, or `None` if it was not as expected.
+    async fn send(
+        &self,
+        expected: Target,
+        lines: &[Line],
+        to: Mark,
+    ) -> Result<Option<Value>, Error> {
+        let key = self.position_key.as_str();
+        let position = Position { id: self.identity.id.clone(), number: to.number, sum: to.sum };
+        let position = Value::from(position.to_string());
+        let events = lines.iter().map(|line| {
+            Operation::Publish(Publish {
+                key: self.identity.key.as_str().into(),
+                value: line.bytes.clone().into(),
+                headers: device_time::encode(line.place.mark.time_us),
+            })
+        });
+        let range = Range::Key(key.into());
+        let txn = Txn {
+            compares: vec![Compare { range, relation: Relation::Equal, target: expected }],
+            then: events.chain([Operation::Put(Put::of(key.into(), position.clone()))]).collect(),
+            otherwise: Vec::new(),
+        };
+        let options = ChangeOptions::default().timeout(self.timeout);
+        Ok(self.client.txn_with(txn, options).await?.result.succeeded.then_some(position))
+    }
+
+    async fn keep_refused(&mut self, line: &Line, why: &str) -> Result<(), Failure> {
+        let Mark { number, time_us, .. } = line.place.mark;
+        if std::mem::replace(&mut self.refused, number) == number {
+            return Ok(());
+        }
+        let mut json = json!({ "line": number, "device_time": utc_micros(time_us), "why": why });
+        put_bytes(&mut json, "value", &line.bytes);
+        let dir = self.shared.dir.clone();
+        self.shared.with(move |_| files::keep_refused(&dir, &json.to_string())).await
+    }
+
+    /// Reads the position key, and finishes the lines that it covers. Returns the condition that it has not changed.
+    async fn read_position(&mut self) -> Result<Target, Setback> {
+        let Some(value) = self.read_key().await? else {
+            self.follow(0, Mark::default().sum).await?;
+            return Ok(Target::Created(Revision(0)));
+        };
+        match Position::parse(&value) {
+            Some(position) if position.id == self.identity.id => {
+                self.follow(position.number, position.sum).await?;
+                Ok(Target::Value(value))
+            }
+            Some(_) => Err(self.conflict("another spool")),
+            None => Err(self.conflict("another program")),
+        }
+    }
+
+    async fn read_key(&mut self) -> Result<Option<Value>, Setback> {
+        let key = self.position_key.as_str();
+        let options = ReadOptions::default().timeout(self.timeout);
+        match self.client.read_with(key, options).await {
+            // A client keeps to the first cluster that it met. A cluster that was restored from a backup is a new one.
+            // The old client stays until a new one gets an answer, because it knows more addresses.
+            Err(error @ Error::Unavailable { .. }) => {
+                let client = self.cluster.client_of(&self.cluster.addresses)?;
+                let reading = client.read_with(key, options).await.map_err(|_| error)?;
+                self.client = client;
+                Ok(reading.value)
+            }
+            reading => Ok(reading?.value),
+        }
+    }
+
+    /// Acts on a position of this spool's id.
+    async fn follow(&mut self, number: u64, sum: u32) -> Result<(), Setback> {
+        let done = self.shared.with(move |queue| {
+            let is_ours = if number > queue.last().number {
+                false
+            } else if number > queue.done().number {
+                let place = queue.find(number)?;
+                // The sum of a damaged line is not known.
+                let is_ours = place.mark.number != number || place.mark.sum == sum;
+                if is_ours {
+                    queue.finish(place)?;
+                }
+                is_ours
+            } else {
+                number < queue.done().number || sum == queue.done().sum
+            };
+            Ok(is_ours.then(|| queue.done().number))
+        });
+        let done = done.await?.ok_or_else(|| self.conflict("a copy of this spool's directory"))?;
+        if number < done && std::mem::replace(&mut self.warned_at, done) != done {
+            print_message(&format!(
+                "warning: {} does not cover lines {} to {done}. They were dropped, or published before that key was \
+                 deleted or the cluster was replaced. The spool goes on after them",
+                self.position_key,
+                number + 1
+            ));
+        }
+        Ok(())
+    }
+
+    fn conflict(&self, writer: &str) -> Setback {
+        let key = &self.position_key;
+        Setback::Refusal(format!(
+            "{writer} has written {key}; if that is gone for good, run `quorate delete {key}`, or else give this \
+             spool its own --position-key"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_position_has_a_fixed_form() {
+        let position = Position { id: "00c0ffee".to_owned(), number: 17, sum: 0xabc };
+        assert_eq!(position.to_string(), "00c0ffeeL17C00000abc");
+        assert_eq!(Position::parse(&position.to_string().into()), Some(position));
+        for other in ["", "21.5", "aLCb", "aL1C"] {
+            assert_eq!(Position::parse(&other.into()), None, "{other}");
+        }
+    }
+}

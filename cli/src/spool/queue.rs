@@ -1,0 +1,251 @@
+//! The lines that wait, on the local disk.
+//!
+//! Lines are appended to the newest segment, and read from the oldest. A segment is deleted when none of its lines waits.
+//! Damage costs the rest of one segment, and never stops the spool: a device has no operator at hand.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use super::files::{self, DAMAGED, DONE, Segment};
+use super::segment::{LINE_BYTES_MAX, Mark, Place, RECORD_HEAD_BYTES, records};
+use crate::common::output::print_message;
+
+/// The size at which a new segment begins. A small spool has smaller ones, so that it has at least [`SEGMENTS_MIN`].
+const SEGMENT_BYTES_MAX: u64 = 1 << 20;
+const SEGMENTS_MIN: u64 = 8;
+
+/// The most bytes of one [`Queue::peek`], unless its first line is longer.
+const BATCH_BYTES_MAX: u64 = 128 << 10;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Line {
+    /// The place after it.
+    pub(super) place: Place,
+    pub(super) bytes: Vec<u8>,
+}
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    dir: PathBuf,
+    bytes_max: u64,
+    /// Oldest first. Never empty.
+    segments: VecDeque<Segment>,
+    /// The newest durable line. It ends the newest segment.
+    last: Mark,
+    /// After the last line that no longer waits. Always in the oldest segment.
+    done: Place,
+    done_file: File,
+    /// How many lines were dropped, refused or damaged since the start.
+    left_out: u64,
+}
+
+impl Queue {
+    /// The caller has claimed the directory.
+    pub(super) fn open(dir: &Path, bytes_max: u64) -> io::Result<Self> {
+        let done = files::read_done(dir);
+        let mut segments = VecDeque::new();
+        for path in files::segment_paths(dir)? {
+            match Segment::open(&path)? {
+                Some(segment) => segments.push_back(segment),
+                None => {
+                    fs::rename(&path, dir.join(DAMAGED))?;
+                    let path = path.display();
+                    print_message(&format!("warning: {path} is damaged; its lines are lost"));
+                }
+            }
+        }
+        let last = segments.back_mut().map(|newest| recover(dir, newest)).transpose()?;
+        // After damage, the numbers and times of published lines must not be used again.
+        let last = match last.filter(|last| last.number >= done.number) {
+            Some(last) => last,
+            None => {
+                segments.push_back(Segment::create(dir, done)?);
+                done
+            }
+        };
+        // The last process may have been killed before it synced the name of a new segment.
+        quorate_disk::sync(dir)?;
+        let mut options = File::options();
+        options.write(true).create(true).truncate(false).mode(0o600);
+        let mut queue = Self {
+            dir: dir.to_owned(),
+            bytes_max,
+            last,
+            done: Place::first(segments[0].before),
+            done_file: options.open(dir.join(DONE))?,
+            segments,
+            left_out: 0,
+        };
+        let place = queue.find(done.number.max(queue.done.mark.number))?;
+        queue.advance(place)?;
+        Ok(queue)
+    }
+
+    pub(super) fn last(&self) -> Mark {
+        self.last
+    }
+
+    pub(super) fn done(&self) -> Mark {
+        self.done.mark
+    }
+
+    pub(super) fn waiting(&self) -> u64 {
+        self.last.number - self.done.mark.number
+    }
+
+    pub(super) fn left_out(&self) -> u64 {
+        self.left_out
+    }
+
+    /// The newest segment cannot be deleted, so it never makes the queue full on its own.
+    pub(super) fn is_full(&self) -> bool {
+        let bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
+        bytes >= self.bytes_max && self.segments.len() > 1
+    }
+
+    /// Makes the first of `lines` durable, and as many more as fit into its segment, with one sync. Returns how many.
+    /// After an error, nothing more may be appended.
+    pub(super) fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
+        let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
+        if self.newest().bytes >= segment_bytes {
+            self.begin_segment()?;
+        }
+        let offset = self.newest().bytes;
+        let mut last = self.last;
+        let mut bytes = Vec::new();
+        for line in lines {
+            last = last.append(line, now_us, &mut bytes);
+            if offset + bytes.len() as u64 >= segment_bytes {
+                break;
+            }
+        }
+        let file = File::options().write(true).open(&self.newest().path)?;
+        if let Err(error) = file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()) {
+            // The next start must not find these lines in the page cache, and take them for durable.
+            let _ = file.set_len(offset);
+            return Err(error);
+        }
+        self.newest().bytes += bytes.len() as u64;
+        let count = last.number - self.last.number;
+        self.last = last;
+        Ok(count as usize)
+    }
+
+    /// The oldest lines that wait, at most `lines_max`. Empty only if none waits.
+    pub(super) fn peek(&mut self, lines_max: usize) -> io::Result<Vec<Line>> {
+        while self.waiting() > 0 {
+            for length in [BATCH_BYTES_MAX, (RECORD_HEAD_BYTES + LINE_BYTES_MAX) as u64] {
+                let bytes = self.segments[0].read(self.done.offset, length)?;
+                let lines = records(&bytes, self.done).take(lines_max);
+                let lines: Vec<_> =
+                    lines.map(|(place, line)| Line { place, bytes: line.to_vec() }).collect();
+                if !lines.is_empty() {
+                    return Ok(lines);
+                }
+            }
+            keep_damaged(&self.dir, &self.segments[0], self.done.offset);
+            self.drop_oldest("the disk has damaged them")?;
+        }
+        Ok(Vec::new())
+    }
+
+    /// The lines up to `place` no longer wait. They may have been dropped since they were read.
+    pub(super) fn finish(&mut self, place: Place) -> io::Result<()> {
+        if place.mark.number <= self.done.mark.number {
+            return Ok(());
+        }
+        self.advance(place)
+    }
+
+    /// The place after line `number`, which is from `done` to `last`. If that line is damaged, the next place that is known.
+    pub(super) fn find(&self, number: u64) -> io::Result<Place> {
+        let index = self.segments.partition_point(|segment| segment.before.number <= number) - 1;
+        let place = self.segments[index].seek(number)?;
+        if place.mark.number == number {
+            return Ok(place);
+        }
+        Ok(match self.segments.get(index + 1) {
+            Some(next) => Place::first(next.before),
+            None => Place { mark: self.last, offset: self.segments[index].bytes },
+        })
+    }
+
+    /// Gives up the lines of the oldest segment.
+    pub(super) fn drop_oldest(&mut self, why: &str) -> io::Result<()> {
+        if self.segments.len() == 1 {
+            self.begin_segment()?;
+        }
+        let next = Place::first(self.segments[1].before);
+        let (from, to) = (self.done.mark.number + 1, next.mark.number);
+        print_message(&format!("warning: lines {from} to {to} are dropped: {why}"));
+        self.left_out += next.mark.number - self.done.mark.number;
+        self.advance(next)
+    }
+
+    /// Counts a line that will not be published. Reports the 1st, 2nd, 4th, 8th and so on, to bound the log.
+    pub(super) fn leave_out(&mut self, why: &str) {
+        self.left_out += 1;
+        if self.left_out.is_power_of_two() {
+            print_message(&format!("warning: {why} (left out so far: {})", self.left_out));
+        }
+    }
+
+    fn newest(&mut self) -> &mut Segment {
+        self.segments.back_mut().expect("there is always a segment")
+    }
+
+    fn begin_segment(&mut self) -> io::Result<()> {
+        self.segments.push_back(Segment::create(&self.dir, self.last)?);
+        self.advance(self.done)
+    }
+
+    fn advance(&mut self, place: Place) -> io::Result<()> {
+        assert!(place.mark.number <= self.last.number, "only durable lines are published");
+        self.done = place;
+        while let Some(next) = self.segments.get(1)
+            && next.before.number <= place.mark.number
+        {
+            if next.before.number == place.mark.number {
+                self.done = Place::first(next.before);
+            }
+            fs::remove_file(&self.segments[0].path)?;
+            self.segments.pop_front();
+        }
+        // No sync: the cluster's position key is the truth. This mark only counts if that key is lost.
+        self.done_file.write_all_at(&self.done.mark.encode(), 0)
+    }
+}
+
+/// Cuts an incomplete write off the newest segment. Returns its last line.
+fn recover(dir: &Path, newest: &mut Segment) -> io::Result<Mark> {
+    let end = newest.seek(u64::MAX)?;
+    let file = File::options().write(true).open(&newest.path)?;
+    if end.offset < newest.bytes {
+        keep_damaged(dir, newest, end.offset);
+        print_message(&format!(
+            "warning: {} bytes after line {} are incomplete or damaged, and are cut off",
+            newest.bytes - end.offset,
+            end.mark.number
+        ));
+        file.set_len(end.offset)?;
+        newest.bytes = end.offset;
+    }
+    // A line that was published and then lost in a power cut would give its number to another one.
+    file.sync_all()?;
+    Ok(end.mark)
+}
+
+/// Saves the rest of a segment for people to look at. Ignores errors: the disk may be full.
+fn keep_damaged(dir: &Path, segment: &Segment, offset: u64) {
+    if let Ok(bytes) = segment.read(offset, u64::MAX)
+        && !bytes.is_empty()
+    {
+        let _ = fs::write(dir.join(DAMAGED), bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests;

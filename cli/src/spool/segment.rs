@@ -1,0 +1,102 @@
+//! The format of the spool's files. Integers are little-endian.
+//!
+//! ```text
+//! segment := mark record*                         the mark is that of the line before the first record
+//! mark    := number:u64 time:u64 sum:u32 crc:u32
+//! record  := sum:u32 length:u32 time:u64 bytes
+//! ```
+//!
+//! The `sum` of a record is a CRC-32C of its other fields that continues the sum of the line before. So it finds damage,
+//! and it also tells two copies of a directory apart once they have read different lines.
+
+use crc32c::{crc32c, crc32c_append};
+
+pub(super) const MARK_BYTES: usize = 24;
+
+/// What a record takes besides its line.
+pub(super) const RECORD_HEAD_BYTES: usize = 16;
+
+/// The longest line. The default of the setting `value_bytes_max` allows it.
+pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
+
+/// Identifies a line. The default is the mark before the first line.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Mark {
+    /// The first line has number 1.
+    pub(super) number: u64,
+    /// When it was read, in microseconds since 1970. Later than the time of the line before.
+    pub(super) time_us: u64,
+    /// The checksum of all lines up to this one.
+    pub(super) sum: u32,
+}
+
+impl Mark {
+    pub(super) fn encode(self) -> Vec<u8> {
+        let mut bytes = self.number.to_le_bytes().to_vec();
+        bytes.extend(self.time_us.to_le_bytes());
+        bytes.extend(self.sum.to_le_bytes());
+        bytes.extend(crc32c(&bytes).to_le_bytes());
+        bytes
+    }
+
+    /// The mark at the start of `bytes`; `None` if it is damaged.
+    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+        let (number, rest) = bytes.split_first_chunk()?;
+        let (time, rest) = rest.split_first_chunk()?;
+        let mark = Self {
+            number: u64::from_le_bytes(*number),
+            time_us: u64::from_le_bytes(*time),
+            sum: u32::from_le_bytes(*rest.first_chunk()?),
+        };
+        bytes.starts_with(&mark.encode()).then_some(mark)
+    }
+
+    /// Adds the record of the next line to `out`, and returns its mark.
+    pub(super) fn append(self, line: &[u8], now_us: u64, out: &mut Vec<u8>) -> Self {
+        assert!(line.len() <= LINE_BYTES_MAX, "the input leaves out longer lines");
+        let next = self.next(line, now_us.max(self.time_us + 1));
+        out.extend(next.sum.to_le_bytes());
+        out.extend((line.len() as u32).to_le_bytes());
+        out.extend(next.time_us.to_le_bytes());
+        out.extend(line);
+        next
+    }
+
+    fn next(self, line: &[u8], time_us: u64) -> Self {
+        let sum = crc32c_append(self.sum, &(line.len() as u32).to_le_bytes());
+        let sum = crc32c_append(crc32c_append(sum, &time_us.to_le_bytes()), line);
+        Self { number: self.number + 1, time_us, sum }
+    }
+}
+
+/// A place in a segment: just after the line of `mark`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Place {
+    pub(super) mark: Mark,
+    pub(super) offset: u64,
+}
+
+impl Place {
+    /// Before the first record of the segment that begins with `mark`.
+    pub(super) fn first(mark: Mark) -> Self {
+        Self { mark, offset: MARK_BYTES as u64 }
+    }
+}
+
+/// The lines in `bytes`, which begin at `from`, each with the place after it. Ends at the first record that is
+/// incomplete or damaged.
+pub(super) fn records(mut bytes: &[u8], mut from: Place) -> impl Iterator<Item = (Place, &[u8])> {
+    std::iter::from_fn(move || {
+        let (sum, rest) = bytes.split_first_chunk()?;
+        let (length, rest) = rest.split_first_chunk()?;
+        let (time, rest) = rest.split_first_chunk()?;
+        let (line, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
+        let mark = from.mark.next(line, u64::from_le_bytes(*time));
+        if mark.sum != u32::from_le_bytes(*sum) || mark.time_us <= from.mark.time_us {
+            return None;
+        }
+        from = Place { mark, offset: from.offset + (RECORD_HEAD_BYTES + line.len()) as u64 };
+        bytes = rest;
+        Some((from, line))
+    })
+}

@@ -1,0 +1,49 @@
+//! The queue, shared between the thread that reads the input and the task that publishes.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+
+use tokio::sync::Notify;
+
+use super::files::disk_failure;
+use super::queue::Queue;
+use crate::common::exit::Failure;
+
+const NO_PANIC: &str = "no thread panics while it has the queue";
+
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) dir: PathBuf,
+    queue: Mutex<Queue>,
+    room: Condvar,
+    /// Wakes the publisher: there are new lines, or the input has ended.
+    pub(super) news: Notify,
+}
+
+impl Shared {
+    pub(super) fn new(dir: PathBuf, queue: Queue) -> Arc<Self> {
+        Arc::new(Self { dir, queue: Mutex::new(queue), room: Condvar::new(), news: Notify::new() })
+    }
+
+    /// Blocks while another thread waits for the disk.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().expect(NO_PANIC)
+    }
+
+    /// Also blocks while the queue is full.
+    pub(super) fn lock_with_room(&self) -> MutexGuard<'_, Queue> {
+        self.room.wait_while(self.lock(), |queue| queue.is_full()).expect(NO_PANIC)
+    }
+
+    /// Uses the queue on another thread, so that a slow disk does not delay `--on-offline`.
+    pub(super) async fn with<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&mut Queue) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Failure> {
+        let shared = Arc::clone(self);
+        let result = tokio::task::spawn_blocking(move || work(&mut shared.lock())).await;
+        self.room.notify_one();
+        result.expect(NO_PANIC).map_err(disk_failure(&self.dir))
+    }
+}

@@ -1,0 +1,64 @@
+//! `quorate spool --status`: what waits in a directory. It takes no lock and changes nothing.
+
+use std::io;
+use std::path::Path;
+
+use serde_json::json;
+
+use super::files::{self, Identity, Segment};
+use super::segment::Mark;
+use crate::args::Format;
+use crate::common::exit::Failure;
+use crate::common::output::{print_data, table};
+use crate::data::time::utc_micros;
+
+/// How often to look again, if a running spool deletes a segment while we read.
+const ATTEMPTS_MAX: usize = 10;
+
+#[derive(Default)]
+struct Contents {
+    last: Mark,
+    waiting: u64,
+    oldest: Option<Mark>,
+    bytes: u64,
+}
+
+pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
+    let Identity { id, key, .. } = Identity::read(dir)?;
+    let contents =
+        (1..ATTEMPTS_MAX).find_map(|_| contents(dir).ok()).map_or_else(|| contents(dir), Ok);
+    let Contents { last, waiting, oldest, bytes } = contents.map_err(files::disk_failure(dir))?;
+    let oldest = oldest.map(|mark| utc_micros(mark.time_us));
+    if format == Format::Json {
+        let json = json!({
+            "key": key, "id": id, "read": last.number, "waiting": waiting, "oldest": oldest, "bytes": bytes,
+        });
+        return print_data(format!("{json}\n"));
+    }
+    let since = oldest.map(|time| format!(", since {time}")).unwrap_or_default();
+    let rows = [
+        ("key", key),
+        ("id", id),
+        ("lines read", last.number.to_string()),
+        ("lines waiting", format!("{waiting}{since}")),
+        ("bytes on disk", bytes.to_string()),
+    ];
+    print_data(table(&rows.map(|(name, value)| [name.to_owned(), value])))
+}
+
+fn contents(dir: &Path) -> io::Result<Contents> {
+    let done = files::read_done(dir).number;
+    let mut segments = Vec::new();
+    for path in files::segment_paths(dir)? {
+        segments.extend(Segment::open(&path)?);
+    }
+    let Some(newest) = segments.last() else { return Ok(Contents::default()) };
+    let last = newest.seek(u64::MAX)?.mark;
+    let done = done.max(segments[0].before.number);
+    let oldest = match segments.iter().rfind(|segment| segment.before.number <= done) {
+        Some(segment) if done < last.number => Some(segment.seek(done + 1)?.mark),
+        _ => None,
+    };
+    let bytes = segments.iter().map(|segment| segment.bytes).sum();
+    Ok(Contents { last, waiting: last.number.saturating_sub(done), oldest, bytes })
+}

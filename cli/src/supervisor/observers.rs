@@ -1,0 +1,94 @@
+//! The observers of a cluster on this machine. The cluster does not depend on them, so they start once it serves.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use quorate_client::Client;
+
+use super::cluster::{ASK_TIMEOUT, Cluster};
+use super::process::{POLL_INTERVAL, Process};
+use super::runtime::ObserverEntry;
+use super::{child, ports};
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+/// How long to wait for the observers to catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Cluster {
+    /// Starts the observers with these numbers, and waits until they follow the cluster.
+    ///
+    /// If an existing one fails to start, that is only reported. If a new one does, the start fails.
+    pub(crate) async fn start_observers(
+        &mut self,
+        client: &Client,
+        slots: impl IntoIterator<Item = u32>,
+    ) -> Result<(), Failure> {
+        let mut addresses = Vec::new();
+        for slot in slots {
+            let _port_lock = ports::lock().await;
+            let was_here = self.files().join(format!("observer-{slot}")).is_dir();
+            match self.start_observer(slot) {
+                Ok(address) => addresses.push((slot, address)),
+                Err(failure) if was_here => print_message(&failure.to_string()),
+                Err(failure) => return Err(failure),
+            }
+        }
+        let deadline = Instant::now() + CATCH_UP_TIMEOUT;
+        for (slot, address) in addresses {
+            if let Err(why) = self.wait_following(client, slot, &address, deadline).await {
+                print_message(&why);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns its address.
+    fn start_observer(&mut self, slot: u32) -> Result<String, Failure> {
+        let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
+        let (files, name) = (self.files().to_owned(), format!("observer-{slot}"));
+        let machines = self.runtime.addresses();
+        let before = self.runtime.observers.iter().find(|it| it.slot == slot);
+        let listen = ports::for_observer(slot, before.map(|it| it.address.clone()), &machines)?;
+        let mut command = Command::new(program);
+        command.args(["observe", &machines.join(","), "--listen", &listen]);
+        command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);
+        if let Some(dir) = &self.runtime.trace {
+            command.arg("--trace").arg(dir).args(["--trace-name", &name]);
+        }
+        let log = files.join(format!("{name}.log"));
+        let (started, address) = child::start("observer", slot, command, log, self.detached)?;
+        let process = Process::of(started.child.id());
+        self.observers.push(started);
+        self.runtime.observers.retain(|it| it.slot != slot);
+        self.runtime.observers.push(ObserverEntry { slot, address: address.clone(), process });
+        self.runtime.observers.sort_by_key(|it| it.slot);
+        self.runtime.write(&self.dir)?;
+        Ok(address)
+    }
+
+    /// The error says why it does not follow.
+    async fn wait_following(
+        &mut self,
+        client: &Client,
+        slot: u32,
+        address: &str,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        loop {
+            if let Some(started) = self.observers.iter_mut().find(|it| it.slot == slot) {
+                started.check().map_err(|failure| failure.to_string())?;
+            }
+            let status = client.status_of(address, ASK_TIMEOUT).await.ok();
+            if status.as_ref().is_some_and(|status| !status.is_behind) {
+                return Ok(());
+            }
+            if Instant::now() >= deadline {
+                let problem = status.and_then(|mut status| status.observers.pop()?.problem);
+                let why = problem.as_deref().unwrap_or("it is still catching up");
+                return Err(format!("observer {slot} does not follow the cluster yet: {why}"));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}

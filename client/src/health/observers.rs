@@ -1,0 +1,182 @@
+//! Observers. No list of them exists: each reports to the node that it follows, and that remembers it for a while.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport, Role};
+use quorate_protocol::time::Millis;
+use serde_json::{Value as Json, json};
+
+use super::Health;
+use super::margin::Warning;
+use crate::operator::{ClusterStatus, NodeReport};
+
+/// An observer reports about once a second. After this long without a report, it is silent.
+const SILENT_AFTER: Millis = Millis(5_000);
+
+/// An observer with an older state is behind, even if it names no problem.
+const AGE_MAX: Millis = Millis(5_000);
+
+/// The most observers that one warning names.
+const NAMED_MAX: usize = 3;
+
+/// An observer, by its newest report.
+#[derive(Clone, Debug)]
+pub struct Observer {
+    pub report: ObserverReport,
+    pub state: ObserverState,
+    /// How many revisions it lacks. `None` if no node answers.
+    pub lag: Option<u64>,
+}
+
+/// Whether an observer keeps up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ObserverState {
+    Following,
+    /// It has started, and knows of no problem.
+    CatchingUp,
+    /// It reports, but its state is old.
+    Behind,
+    /// It has stopped, or is cut off.
+    Silent,
+}
+
+impl ObserverState {
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Following => "following",
+            Self::CatchingUp => "catching up",
+            Self::Behind => "behind",
+            Self::Silent => "silent",
+        }
+    }
+
+    /// `own` is the observer's status, if we asked it.
+    fn of(report: &ObserverReport, own: Option<&NodeStatus>) -> Self {
+        let is_old = |age| own.map_or(age > AGE_MAX, |status| status.is_behind);
+        match report.age {
+            _ if report.heard_ago > SILENT_AFTER => Self::Silent,
+            _ if report.problem.is_some() => Self::Behind,
+            None => Self::CatchingUp,
+            Some(age) if is_old(age) => Self::Behind,
+            Some(_) => Self::Following,
+        }
+    }
+}
+
+impl Observer {
+    /// How old its state may be. `None` if it does not know, or is silent.
+    #[must_use]
+    pub fn age(&self) -> Option<Millis> {
+        self.report.age.filter(|_| self.state != ObserverState::Silent)
+    }
+
+    /// Its id with its address.
+    #[must_use]
+    pub fn name(&self) -> String {
+        format!("{} at {}", self.report.observer, self.report.address)
+    }
+
+    /// Why it does not follow, if it does not.
+    #[must_use]
+    pub fn trouble(&self) -> Option<String> {
+        let ObserverReport { problem, heard_ago, .. } = &self.report;
+        Some(match self.state {
+            ObserverState::Following => return None,
+            ObserverState::CatchingUp => "it has not caught up since it started".to_owned(),
+            ObserverState::Behind => problem.as_deref().unwrap_or("it cannot keep up").to_owned(),
+            ObserverState::Silent => format!("it has not reported for {} s", heard_ago.0 / 1_000),
+        })
+    }
+
+    pub(super) fn json(&self) -> Json {
+        let report = &self.report;
+        json!({
+            "id": report.observer.to_string(),
+            "address": report.address,
+            "state": self.state.name(),
+            "source": report.source.map(|node| node.0),
+            "revision": report.revision.0,
+            "lag": self.lag,
+            "age_ms": self.age().map(|age| age.0),
+            "last_heard_ms": report.heard_ago.0,
+            "problem": report.problem,
+            "rules_known": report.rules_known,
+        })
+    }
+}
+
+impl Health {
+    /// Whether only observers answered. They are then in `found.nodes`, and nothing is known about the machines.
+    pub fn is_of_observers(&self) -> bool {
+        has_only_observers(&self.found)
+    }
+
+    /// Why none of the observers that answered follows the cluster; `None` if one does.
+    pub(super) fn observers_outage(&self) -> Option<String> {
+        let troubles: Option<Vec<_>> = self.observers.iter().map(Observer::trouble).collect();
+        troubles?.into_iter().next()
+    }
+
+    /// Warns of the observers that are silent or behind.
+    pub(super) fn observer_warnings(&self) -> impl Iterator<Item = Warning> {
+        // With only observers, that is an outage.
+        let states = [ObserverState::Silent, ObserverState::Behind];
+        let states = states.into_iter().filter(|_| !self.is_of_observers());
+        states.filter_map(|state| {
+            let meant: Vec<_> = self.observers.iter().filter(|it| it.state == state).collect();
+            let names: Vec<_> = meant.iter().take(NAMED_MAX).map(|it| it.name()).collect();
+            let who = match (meant.len(), names.join(", ")) {
+                (0, _) => return None,
+                (1, name) => format!("the observer {name} is"),
+                (..=NAMED_MAX, names) => format!("the observers {names} are"),
+                (count, names) => format!("{count} observers ({names}, ...) are"),
+            };
+            let remedy =
+                "the cluster does not depend on observers; `quorate doctor` says what to do";
+            Some(Warning { what: format!("{who} {}", state.name()), remedy: remedy.to_owned() })
+        })
+    }
+}
+
+/// All observers that any process names, by id. Takes those that we asked ourselves out of the machines, unless nothing
+/// else has answered.
+pub(super) fn separate(found: &mut ClusterStatus) -> Vec<Observer> {
+    let answers = found.nodes.iter().filter_map(|it| Some((&it.address, it.status.as_ref().ok()?)));
+    let nodes = answers.clone().filter(|(_, status)| status.role != Role::Observer);
+    let newest = nodes.map(|(_, status)| status.revision.0).max();
+    let mut all: BTreeMap<NodeId, Observer> = BTreeMap::new();
+    for (address, status) in answers {
+        let own = Some(status).filter(|status| status.role == Role::Observer);
+        for mut report in status.observers.iter().cloned() {
+            match own {
+                // It may not know how others reach it.
+                Some(_) => report.address.clone_from(address),
+                None => report.source = report.source.or(status.node),
+            }
+            let known = all.get(&report.observer);
+            if own.is_some() || known.is_none_or(|it| report.heard_ago < it.report.heard_ago) {
+                let lag = newest.map(|newest| newest.saturating_sub(report.revision.0));
+                let state = ObserverState::of(&report, own);
+                all.insert(report.observer, Observer { report, state, lag });
+            }
+        }
+    }
+    if !has_only_observers(found) {
+        found.nodes.retain(|report| !is_observer(report));
+        if found.server.is_ok() {
+            found.silent.retain(|at, _| !all.values().any(|it| it.report.address == *at));
+        }
+    }
+    all.into_values().collect()
+}
+
+pub(super) fn has_only_observers(found: &ClusterStatus) -> bool {
+    let mut answers = found.nodes.iter().filter(|report| report.status.is_ok()).peekable();
+    found.server.is_err() && answers.peek().is_some() && answers.all(is_observer)
+}
+
+fn is_observer(report: &NodeReport) -> bool {
+    report.node.is_some_and(NodeId::is_observer)
+}

@@ -1,0 +1,25 @@
+# Alerts for `quorate sink postgres --http ADDR`. Scrape the sinks over plain HTTP, in a job named quorate-sink.
+# alerts.yaml warns of a cursor that is about to lose changes.
+groups:
+  - name: quorate-sink
+    rules:
+      - alert: QuorateSinkStands
+        expr: quorate_sink_up == 0 or up{job="quorate-sink"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The sink at {{ $labels.instance }} writes nothing to its database."
+          action: "Its log says what it waits for. It loses nothing while the cluster's history has room, or a sibling has the changes."
+      - alert: QuorateSinkFallsBehind
+        expr: quorate_sink_behind > 100000 and delta(quorate_sink_behind[15m]) > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The sink at {{ $labels.instance }} is {{ $value | humanize }} revisions behind, and losing ground."
+          action: "Look at the load and the disk of its database."
+      - alert: QuorateSinkGap
+        expr: delta(quorate_sink_gaps[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The database of the sink at {{ $labels.instance }} has lost changes."
+          action: "The table gaps says which. To prevent the next one, add --fill-from or raise the setting history_bytes."

@@ -1,0 +1,115 @@
+//! The database's cursor. It only keeps the cluster from dropping changes that the database lacks.
+//!
+//! The sink never reads from it. So it may lag, another sink may hold it, and it goes back if the database does.
+
+use std::time::Duration;
+
+use quorate_client::command::{
+    CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
+};
+use quorate_client::{ChangeOptions, Client, Error as ClientError, Lease, Refused, Revision};
+use tokio::time::{Instant, timeout};
+
+use crate::error::{Error, Fault};
+
+/// The least time between two moves: each takes a revision.
+const MOVE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How far the cursor falls behind before it moves without new rows. Otherwise two sinks would keep each other moving.
+const IDLE_REVISIONS_MIN: u64 = 100;
+
+/// How long a move may hold up the sink.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// After a sink was killed, the next one can move the cursor after this time.
+const LEASE_TTL: Duration = Duration::from_secs(15);
+
+pub(crate) struct Cursor {
+    client: Client,
+    pub(crate) name: CursorName,
+    range: Range,
+    lease: Option<Lease>,
+    /// Where we have put it. `None` if that failed.
+    at: Option<Revision>,
+    wanted: Revision,
+    has_new_rows: bool,
+    may_move_at: Instant,
+    has_warned: bool,
+}
+
+impl Cursor {
+    pub(crate) fn new(client: Client, name: CursorName, range: Range) -> Self {
+        Self {
+            client,
+            name,
+            range,
+            lease: None,
+            at: None,
+            wanted: Revision(0),
+            has_new_rows: false,
+            may_move_at: Instant::now(),
+            has_warned: false,
+        }
+    }
+
+    /// Notes that the database needs the changes after a revision, and moves the cursor there if that is due.
+    pub(crate) async fn follow(&mut self, to: Revision, has_new_rows: bool) -> Result<(), Fault> {
+        self.wanted = to;
+        self.has_new_rows |= has_new_rows;
+        let is_held = self.lease.as_ref().is_some_and(|it| it.alive_until() > Instant::now());
+        let is_near = |at: Revision| at <= to && to.0 - at.0 < IDLE_REVISIONS_MIN;
+        let may_stay = is_held && !self.has_new_rows && self.at.is_some_and(is_near);
+        if may_stay || Instant::now() < self.may_move_at {
+            return Ok(());
+        }
+        match self.set().await {
+            Ok(()) => self.has_warned = false,
+            Err(error @ ClientError::Refused(Refused::Denied(_))) => {
+                return Err(Fault::Fatal(Error::Refused(format!(
+                    "{error}; a sink holds its cursor with a lease, so its user must be allowed to write \
+                     some key"
+                ))));
+            }
+            // Another sink moves it. An outage shows in the sink's reads.
+            Err(ClientError::Failed(CommandError::Cursor(_, CursorError::Held)))
+            | Err(ClientError::Failed(CommandError::NoLease { .. }))
+            | Err(ClientError::Unavailable { .. } | ClientError::Unknown { .. }) => {}
+            Err(error) if !self.has_warned => {
+                self.has_warned = true;
+                tracing::warn!(cursor = %self.name, %error, "cannot set the cursor; going on without it");
+            }
+            Err(_) => {}
+        }
+        self.may_move_at = Instant::now() + MOVE_INTERVAL;
+        Ok(())
+    }
+
+    /// Moves it a last time, and lets the next sink have it. If that fails, the lease expires by itself.
+    pub(crate) async fn close(mut self) {
+        if self.at != Some(self.wanted) {
+            let _ = self.set().await;
+        }
+        if let Some(lease) = self.lease {
+            let _ = timeout(MOVE_TIMEOUT, lease.revoke()).await;
+        }
+    }
+
+    async fn set(&mut self) -> Result<(), ClientError> {
+        self.at = None;
+        let holder = match &self.lease {
+            Some(lease) => lease.id(),
+            None => self.lease.insert(self.client.lease(LEASE_TTL).await?).id(),
+        };
+        let (name, range) = (self.name.clone(), self.range.clone());
+        let set = SetCursor { name, range, holder, from: None, to: Some(self.wanted) };
+        let txn = Txn::of([Operation::SetCursor(Box::new(set))]);
+        let moved = self.client.txn_with(txn, ChangeOptions::default().timeout(MOVE_TIMEOUT)).await;
+        if matches!(moved, Err(ClientError::Failed(CommandError::NoLease { .. }))) {
+            self.lease = None;
+        }
+        moved?;
+        self.at = Some(self.wanted);
+        self.has_new_rows = false;
+        Ok(())
+    }
+}

@@ -1,0 +1,224 @@
+//! The sink's tables. Every write of rows goes through an [`Advance`], which moves the position with them.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use quorate_client::Key;
+use quorate_client::command::CursorName;
+use quorate_protocol::ids::ClusterId;
+use tokio_postgres::{Client, GenericClient, Transaction};
+
+use crate::error::Fault;
+use crate::position::Position;
+use crate::row::{self, ROWS_MAX, Row, UNNEST};
+
+/// The version of `schema.sql`.
+const VERSION: i32 = 1;
+
+/// The advisory lock under which the tables are created: "quorate" in ASCII.
+const CREATE_LOCK: i64 = 0x0071_756f_7261_7465;
+
+/// The row of the table `sink`.
+#[derive(Debug)]
+pub(crate) struct Stored {
+    pub(crate) cluster: ClusterId,
+    pub(crate) prefix: Key,
+    pub(crate) cursor: CursorName,
+    pub(crate) position: Position,
+}
+
+impl Stored {
+    /// `None` if there are no tables yet.
+    pub(crate) async fn read(client: &impl GenericClient) -> Result<Option<Self>, Fault> {
+        // Not `to_regclass`: its cache may not know of a table that another sink has just created.
+        let sql = "SELECT FROM pg_tables WHERE tablename = 'sink' AND schemaname = ANY (current_schemas(false))";
+        if client.query(sql, &[]).await?.is_empty() {
+            return Ok(None);
+        }
+        let version: i32 = client.query_one("SELECT version FROM sink", &[]).await?.try_get(0)?;
+        if version != VERSION {
+            return Err(Fault::Misfit(format!(
+                "its tables have version {version}, and this release knows {VERSION}; upgrade the sink"
+            )));
+        }
+        let sql =
+            "SELECT replace(cluster::text, '-', ''), prefix, cursor, history, revision FROM sink";
+        let row = client.query_one(sql, &[]).await?;
+        Ok(Some(Self {
+            cluster: row.try_get::<_, &str>(0)?.parse().unwrap_or_default(),
+            prefix: row.try_get::<_, &[u8]>(1)?.into(),
+            cursor: row.try_get::<_, &str>(2)?.parse().map_err(Fault::Misfit)?,
+            position: Position::from_sql(row.try_get(3)?, row.try_get(4)?),
+        }))
+    }
+
+    /// Rows of two clusters or prefixes must never mix.
+    pub(crate) fn check(&self, cluster: ClusterId, prefix: &Key) -> Result<(), Fault> {
+        if self.cluster != cluster {
+            return Err(Fault::Misfit(format!(
+                "it has the history of cluster {}, and this is cluster {cluster}; check --server, or \
+                 use another database or schema",
+                self.cluster
+            )));
+        }
+        if self.prefix != *prefix {
+            return Err(Fault::Misfit(format!(
+                "it has the history of the prefix '{}', not of '{prefix}'; check --prefix, or use \
+                 another database or schema",
+                self.prefix
+            )));
+        }
+        Ok(())
+    }
+}
+
+/// Creates the tables, unless another sink just has.
+pub(crate) async fn create(
+    client: &mut Client,
+    cluster: ClusterId,
+    prefix: &Key,
+) -> Result<(), Fault> {
+    let encoding: String = client.query_one("SHOW server_encoding", &[]).await?.try_get(0)?;
+    if encoding != "UTF8" {
+        return Err(Fault::Misfit(format!(
+            "its encoding is {encoding}, which cannot hold all text; create it with ENCODING 'UTF8'"
+        )));
+    }
+    let transaction = client.transaction().await?;
+    transaction.execute("SELECT pg_advisory_xact_lock($1)", &[&CREATE_LOCK]).await?;
+    if Stored::read(&transaction).await?.is_some() {
+        return Ok(());
+    }
+    transaction.batch_execute(include_str!("schema.sql")).await?;
+    // Databases at different sites often have the same name, and each needs a cursor of its own.
+    let sql = "INSERT INTO sink VALUES ($1, $2::text::uuid, $3,
+        'sink.' || left(regexp_replace(current_database(), '[^a-zA-Z0-9_-]', '_', 'g'), 32)
+            || '.' || right(gen_random_uuid()::text, 12),
+        0, 0, now())";
+    transaction.execute(sql, &[&VERSION, &cluster.to_string(), &prefix.as_bytes()]).await?;
+    Ok(transaction.commit().await?)
+}
+
+/// How many gaps are losses, and not the sink's start or `--keep`.
+pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
+    let sql = "SELECT count(*) FROM gaps WHERE reason IN ('lost', 'new history')";
+    Ok(client.query_one(sql, &[]).await?.try_get::<_, i64>(0)?.cast_unsigned())
+}
+
+/// Deletes the first few revisions that are older than `keep`. Returns how many rows that were.
+///
+/// The deleted ones are recorded as a gap, so that a sibling does not take their absence for a time without changes.
+pub(crate) async fn prune(client: &mut Client, keep: Duration) -> Result<u64, Fault> {
+    let sql = format!(
+        "SELECT history, revision FROM (
+            SELECT history, revision,
+                bool_and(time < now() - make_interval(secs => $1)) OVER (ORDER BY history, revision) AS is_old
+            FROM (SELECT history, revision, time FROM changes ORDER BY 1, 2 LIMIT {ROWS_MAX}) AS oldest
+        ) AS judged WHERE is_old ORDER BY 1 DESC, 2 DESC LIMIT 1"
+    );
+    let Some(last) = client.query_opt(&sql, &[&keep.as_secs_f64()]).await? else { return Ok(0) };
+    let (history, revision): (i64, i64) = (last.try_get(0)?, last.try_get(1)?);
+    let transaction = client.transaction().await?;
+    // One sink at a time.
+    transaction.execute("SELECT FROM sink FOR UPDATE", &[]).await?;
+    let sql = "DELETE FROM changes WHERE (history, revision) <= ($1, $2)";
+    let deleted = transaction.execute(sql, &[&history, &revision]).await?;
+    if deleted > 0 {
+        let sql = "WITH covered AS (DELETE FROM gaps WHERE (history, revision) <= ($1, $2))
+            INSERT INTO gaps VALUES (0, 0, $1, $2, 'keep')";
+        transaction.execute(sql, &[&history, &revision]).await?;
+    }
+    transaction.commit().await?;
+    Ok(deleted)
+}
+
+/// A transaction that moves the position.
+///
+/// Its statements are planned anew each time. A plan from the day when the tables were empty would scan them.
+pub(crate) struct Advance<'a> {
+    pub(crate) transaction: Transaction<'a>,
+    from: Position,
+    to: Position,
+}
+
+impl<'a> Advance<'a> {
+    /// Fails with [`Fault::Raced`] unless the position is `from`. Another sink waits here until this transaction has ended.
+    pub(crate) async fn begin(
+        client: &'a mut Client,
+        from: Position,
+        to: Position,
+    ) -> Result<Self, Fault> {
+        assert!(from < to, "the position only rises");
+        let transaction = client.transaction().await?;
+        let sql = "UPDATE sink SET history = $3, revision = $4, updated = now()
+            WHERE history = $1 AND revision = $2";
+        let (old, new) = (from.to_sql(), to.to_sql());
+        match transaction.execute(sql, &[&old.0, &old.1, &new.0, &new.1]).await? {
+            0 => Err(Fault::Raced),
+            _ => Ok(Self { transaction, from, to }),
+        }
+    }
+
+    /// Adds rows to `changes`, and applies them to `current`.
+    pub(crate) async fn add_changes(&self, rows: Vec<Row<'_>>) -> Result<(), Fault> {
+        let sql = format!(
+            "INSERT INTO changes SELECT (SELECT cluster FROM sink), (SELECT history FROM sink), revision, ordinal,
+                time, author, kind, key, key_text, value, value_text, value_json, headers, device_time
+            FROM {UNNEST}"
+        );
+        self.execute_for(&sql, &rows).await?;
+        let mut seen = HashSet::new();
+        let last_of_key =
+            rows.into_iter().rev().filter(|row| !row.is_event && seen.insert(row.key.as_bytes()));
+        let (puts, deletes): (Vec<_>, Vec<_>) = last_of_key.partition(|row| row.item.is_some());
+        self.put_current(&puts).await?;
+        let sql = format!(
+            "DELETE FROM current WHERE key_hash = ANY (ARRAY(SELECT sha256(key) FROM {UNNEST}))"
+        );
+        self.execute_for(&sql, &deletes).await
+    }
+
+    pub(crate) async fn put_current(&self, rows: &[Row<'_>]) -> Result<(), Fault> {
+        let sql = format!(
+            "INSERT INTO current SELECT sha256(key), revision, time, key, key_text, value, value_text, value_json,
+                headers, device_time
+            FROM {UNNEST}
+            ON CONFLICT (key_hash) DO UPDATE SET revision = excluded.revision, time = excluded.time,
+                value = excluded.value, value_text = excluded.value_text, value_json = excluded.value_json,
+                headers = excluded.headers, device_time = excluded.device_time"
+        );
+        self.execute_for(&sql, rows).await
+    }
+
+    /// Not `TRUNCATE`: that would block readers, and show an empty table to a sibling's older snapshot.
+    pub(crate) async fn clear_current(&self) -> Result<(), Fault> {
+        Ok(self.transaction.batch_execute("DELETE FROM current").await?)
+    }
+
+    /// Records that `changes` may lack rows between two positions. The reason follows from them.
+    pub(crate) async fn add_gap(&self, after: Position, last: Position) -> Result<(), Fault> {
+        assert!(self.from <= after && last <= self.to, "a gap lies within the advance");
+        let reason = match after {
+            Position::START => "start",
+            _ if after.history != last.history => "new history",
+            _ => "lost",
+        };
+        let sql = "INSERT INTO gaps VALUES ($1, $2, $3, $4, $5)";
+        let (after, last) = (after.to_sql(), last.to_sql());
+        self.transaction.execute(sql, &[&after.0, &after.1, &last.0, &last.1, &reason]).await?;
+        Ok(())
+    }
+
+    pub(crate) async fn commit(self) -> Result<(), Fault> {
+        Ok(self.transaction.commit().await?)
+    }
+
+    async fn execute_for(&self, sql: &str, rows: &[Row<'_>]) -> Result<(), Fault> {
+        for part in row::parts(rows) {
+            let columns = row::columns(part);
+            let parameters: Vec<_> = columns.iter().map(|column| &**column as _).collect();
+            self.transaction.execute(sql, &parameters).await?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! Errors, sorted by whether waiting can help.
+
+use std::error::Error as _;
+use std::io;
+
+use quorate_client::command::CommandError;
+use quorate_client::{Error as ClientError, Refused};
+use tokio_postgres::error::SqlState;
+use tokio_rustls::rustls;
+
+/// Why a sink stops.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The configuration is wrong, or does not fit the database.
+    #[error("{0}")]
+    Config(String),
+    /// The cluster refuses the sink, or the database did at its start.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// Why an attempt ended. Unless it is fatal, the next one begins by reading the position.
+#[derive(Debug)]
+pub(crate) enum Fault {
+    /// The database is down, restarts, or cannot be reached.
+    DatabaseAway(String),
+    /// The database needs an operator.
+    DatabaseRefuses(String),
+    DiskFull(String),
+    ClusterAway(String),
+    /// A sibling that might close a gap cannot be read.
+    SiblingAway(String),
+    /// The cluster no longer has the next changes.
+    Overtaken,
+    /// Another sink has moved the position.
+    Raced,
+    /// The database does not fit this sink. That is fatal.
+    Misfit(String),
+    Fatal(Error),
+}
+
+impl From<tokio_postgres::Error> for Fault {
+    fn from(error: tokio_postgres::Error) -> Self {
+        let Some(answer) = error.as_db_error() else { return without_answer(&error) };
+        // Only the message: the details may quote a payload.
+        let (code, message) = (answer.code(), answer.message());
+        let with_hint = |hint: &str| format!("{message}; {hint}");
+        match code.code().get(..2) {
+            _ if *code == SqlState::DISK_FULL => Self::DiskFull(with_hint(
+                "make room on the database's disk, or limit the history with --keep",
+            )),
+            _ if *code == SqlState::INSUFFICIENT_PRIVILEGE => Self::DatabaseRefuses(with_hint(
+                "the sink's role must be allowed to create its tables, and to read and write them",
+            )),
+            _ if *code == SqlState::INVALID_PASSWORD => {
+                Self::DatabaseRefuses(with_hint(PASSWORD_HINT))
+            }
+            _ if *code == SqlState::DUPLICATE_TABLE => {
+                Self::DatabaseRefuses(with_hint("give the sink a database or a schema of its own"))
+            }
+            _ if *code == SqlState::TOO_MANY_CONNECTIONS => Self::DatabaseAway(message.to_owned()),
+            // A broken connection; a shutdown or a start.
+            Some("08" | "57") => Self::DatabaseAway(message.to_owned()),
+            _ => Self::DatabaseRefuses(message.to_owned()),
+        }
+    }
+}
+
+const PASSWORD_HINT: &str = "the password comes from PGPASSWORD, else from PGPASSFILE or ~/.pgpass";
+
+const TLS_HINT: &str = "name the server's certificate authority with ?sslrootcert=FILE in the URL, or \
+    choose another ?sslmode=";
+
+fn without_answer(error: &tokio_postgres::Error) -> Fault {
+    let why = error.source().map_or_else(|| error.to_string(), |cause| format!("{error}: {cause}"));
+    let io_error = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+    let is_tls = match io_error {
+        Some(error) => {
+            error.get_ref().is_some_and(<dyn std::error::Error + Send + Sync>::is::<rustls::Error>)
+        }
+        None => why.contains("TLS"),
+    };
+    if is_tls {
+        Fault::DatabaseRefuses(format!("{why}; {TLS_HINT}"))
+    } else if io_error.is_some() || error.is_closed() {
+        Fault::DatabaseAway(why)
+    } else if why.contains("password missing") {
+        Fault::DatabaseRefuses(format!("it asks for a password; {PASSWORD_HINT}"))
+    } else {
+        Fault::DatabaseRefuses(why)
+    }
+}
+
+impl From<ClientError> for Fault {
+    fn from(error: ClientError) -> Self {
+        match error {
+            // A read far in the past can be too much work. A later one is less.
+            ClientError::Compacted { .. }
+            | ClientError::Failed(CommandError::Compacted { .. } | CommandError::TooLarge) => {
+                Self::Overtaken
+            }
+            ClientError::Refused(Refused::Denied(_) | Refused::Invalid { .. }) => {
+                Self::Fatal(Error::Refused(error.to_string()))
+            }
+            error => Self::ClusterAway(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Fills a gap from a sibling: the database of another sink with the same cluster and prefix.
+//!
+//! The copy takes all that the sibling has beyond our position, from one snapshot and in one transaction: its changes,
+//! its gaps, its `current` and its position.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures::{SinkExt as _, StreamExt as _};
+use tokio_postgres::Client;
+
+use crate::database::{Advance, Stored};
+use crate::error::{Error, Fault};
+use crate::position::Position;
+use crate::target::{Connection, Target};
+
+/// A user may add columns of their own, so the copy names ours.
+const CHANGES: &str = "cluster, history, revision, ordinal, time, author, kind, key, key_text, value, \
+    value_text, value_json, headers, device_time";
+const CURRENT: &str =
+    "key_hash, revision, time, key, key_text, value, value_text, value_json, headers, device_time";
+
+/// Whether a sibling's sink seems to run. Then it may have read changes that it has not committed yet.
+const IS_ACTIVE: &str =
+    "SELECT updated BETWEEN now() - interval '20 seconds' AND clock_timestamp() FROM sink";
+
+/// A snapshot of a sibling that is ahead of us.
+pub(crate) struct Sibling<'a> {
+    pub(crate) target: &'a Target,
+    connection: Connection,
+    position: Position,
+    /// Its gaps after our position.
+    gaps: Vec<(Position, Position)>,
+}
+
+/// The sibling to copy from; `None` if none is ahead of us. `history` is the cluster's.
+///
+/// A recorded gap stays for ever. So while a sibling that might close it cannot be read, this fails.
+pub(crate) async fn choose<'a>(
+    targets: &'a [Target],
+    ours: &Stored,
+    history: u64,
+) -> Result<Option<Sibling<'a>>, Fault> {
+    let mut ahead = Vec::new();
+    let mut away = None;
+    for target in targets {
+        match Sibling::open(target, ours, history).await.map_err(|fault| blame(target, fault)) {
+            Ok(sibling) => ahead.extend(sibling),
+            Err(fault @ Fault::Fatal(_)) => return Err(fault),
+            Err(fault) => away = Some(fault),
+        }
+    }
+    let best = ahead.into_iter().min_by_key(|it| (it.missing(), std::cmp::Reverse(it.position)));
+    match away {
+        Some(fault) if best.as_ref().is_none_or(|best| !best.gaps.is_empty()) => Err(fault),
+        _ => Ok(best),
+    }
+}
+
+impl<'a> Sibling<'a> {
+    async fn open(target: &'a Target, ours: &Stored, history: u64) -> Result<Option<Self>, Fault> {
+        let connection = target.connect().await?;
+        let client = &connection.client;
+        // The transaction ends with the connection.
+        client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
+        let Some(stored) = Stored::read(client).await? else {
+            tracing::warn!(sibling = %target, "it has no tables of a sink, or this role cannot see them");
+            return Ok(None);
+        };
+        stored.check(ours.cluster, &ours.prefix)?;
+        // All sites may share one list of siblings.
+        if stored.cursor == ours.cursor {
+            return Ok(None);
+        }
+        if stored.position <= ours.position {
+            let has_begun = stored.position != Position::START;
+            let may_follow = has_begun && stored.position.history == history;
+            if may_follow && client.query_one(IS_ACTIVE, &[]).await?.try_get(0)? {
+                return Err(Fault::DatabaseAway("its sink has not come that far yet".to_owned()));
+            }
+            return Ok(None);
+        }
+        let sql = "SELECT after_history, after_revision, history, revision FROM gaps
+            WHERE (history, revision) > ($1, $2) ORDER BY 3, 4";
+        let (history, revision) = ours.position.to_sql();
+        let mut gaps = Vec::new();
+        for row in client.query(sql, &[&history, &revision]).await? {
+            let after = Position::from_sql(row.try_get(0)?, row.try_get(1)?);
+            gaps.push((
+                after.max(ours.position),
+                Position::from_sql(row.try_get(2)?, row.try_get(3)?),
+            ));
+        }
+        Ok(Some(Self { target, connection, position: stored.position, gaps }))
+    }
+
+    /// About how many revisions its gaps have.
+    fn missing(&self) -> u64 {
+        self.gaps.iter().map(|(after, last)| last.revision.0.abs_diff(after.revision.0)).sum()
+    }
+
+    pub(crate) fn gaps(&self) -> usize {
+        self.gaps.len()
+    }
+
+    /// Moves our database from `after` to the sibling's position. Returns how many changes were copied.
+    pub(crate) async fn copy_to(&self, ours: &mut Client, after: Position) -> Result<u64, Fault> {
+        let advance = Advance::begin(ours, after, self.position).await?;
+        let (history, revision) = after.to_sql();
+        let newer = format!("(history, revision) > ({history}, {revision}) ORDER BY 2, 3, 4");
+        let copied = self.copy(&advance, ("changes", CHANGES), &newer).await?;
+        advance.clear_current().await?;
+        self.copy(&advance, ("current", CURRENT), "true").await?;
+        for (after, last) in &self.gaps {
+            advance.add_gap(*after, *last).await?;
+        }
+        advance.commit().await?;
+        Ok(copied)
+    }
+
+    /// Streams rows from its table to ours.
+    async fn copy(
+        &self,
+        advance: &Advance<'_>,
+        (table, columns): (&str, &str),
+        condition: &str,
+    ) -> Result<u64, Fault> {
+        let theirs = |error: tokio_postgres::Error| blame(self.target, error.into());
+        let sql = format!(
+            "COPY (SELECT {columns} FROM {table} WHERE {condition}) TO STDOUT (FORMAT binary)"
+        );
+        let mut reading = pin!(self.connection.client.copy_out(&sql).await.map_err(theirs)?);
+        let sql = format!("COPY {table} ({columns}) FROM STDIN (FORMAT binary)");
+        let mut writing = pin!(advance.transaction.copy_in::<_, Bytes>(&sql).await?);
+        while let Some(bytes) = reading.next().await {
+            writing.feed(bytes.map_err(theirs)?).await?;
+        }
+        Ok(writing.finish().await?)
+    }
+}
+
+/// Says that a fault is a sibling's, and not one of our own database.
+fn blame(target: &Target, fault: Fault) -> Fault {
+    match fault {
+        Fault::DatabaseAway(why) | Fault::DatabaseRefuses(why) | Fault::DiskFull(why) => {
+            Fault::SiblingAway(format!("{target}: {why}"))
+        }
+        Fault::Misfit(why) => {
+            Fault::Fatal(Error::Config(format!("cannot fill a gap from {target}: {why}")))
+        }
+        other => other,
+    }
+}

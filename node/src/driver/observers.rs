@@ -1,0 +1,212 @@
+//! Calls of observers. They get entries from the log, but only those that our state has applied (INV-15).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_coordinator::event::Query;
+use quorate_protocol::entry::first_frames;
+use quorate_protocol::ids::{Index, NodeId};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::kv::{OBSERVERS_MAX, ObserverReport, Refused};
+use quorate_protocol::rpc::source::{Follow, Followed, News, Offer, SourceRequest, SourceResponse};
+use quorate_protocol::time::{Millis, Moment};
+
+use super::{CallId, Driver, Output, ReadPurpose, Response};
+
+/// After this long, a call that waits for entries is answered without any. So the observer learns its age.
+const WAIT_MAX: Millis = Millis(200);
+
+/// The shortest time between two batches for one observer that keeps up. It bounds what an observer costs us.
+const BATCH_INTERVAL_MIN: Millis = Millis(5);
+
+/// The most that is read for one answer, unless a single entry is longer.
+const BATCH_BYTES_MAX: u32 = 4 << 20;
+
+/// How long a silent observer stays in the status.
+const REPORT_LASTS: Millis = Millis(600_000);
+
+/// How long a confirmation may take.
+const CONFIRM_TIMEOUT: Millis = Millis(2_000);
+
+/// The longest text of a report that is kept.
+const TEXT_CHARS_MAX: usize = 400;
+
+/// The observers that have checked in here.
+#[derive(Debug, Default)]
+pub(super) struct Observers {
+    known: BTreeMap<NodeId, Known>,
+    /// The calls for a confirmation that the coordinator's core has.
+    pub(super) confirming: BTreeSet<CallId>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    report: ObserverReport,
+    heard_at: Moment,
+    /// Its call that waits for entries, and when it came.
+    waiting: Option<(CallId, Follow, Moment)>,
+    /// It gets no entries before this time.
+    paused_until: Moment,
+}
+
+impl Observers {
+    pub(super) fn reports(&self, now: Moment) -> Vec<ObserverReport> {
+        let aged =
+            |it: &Known| ObserverReport { heard_ago: now.since(it.heard_at), ..it.report.clone() };
+        self.known.values().map(aged).collect()
+    }
+
+    fn waiting(&self) -> usize {
+        self.known.values().filter(|it| it.waiting.is_some()).count()
+    }
+}
+
+impl Driver {
+    /// How many calls of observers wait for entries.
+    #[must_use]
+    pub fn waiting_observers(&self) -> usize {
+        self.observers.waiting()
+    }
+
+    pub(super) fn take_source(&mut self, call: CallId, request: SourceRequest) {
+        let response = match request {
+            SourceRequest::CheckIn { report } => SourceResponse::CheckIn(self.check_in(report)),
+            SourceRequest::Follow { follow } => return self.follow(call, follow),
+            SourceRequest::Open { observer } => SourceResponse::Open(self.open_for(observer)),
+            SourceRequest::Page { observer, session, page } => {
+                SourceResponse::Page(self.page_for(observer, session, page))
+            }
+            SourceRequest::Close { observer } => {
+                self.close_for(observer);
+                SourceResponse::Close(())
+            }
+            SourceRequest::Confirm {} => match self.redirect() {
+                Some(refused) => SourceResponse::Confirm(Err(refused)),
+                None => {
+                    self.observers.confirming.insert(call);
+                    return self.query(call, Query::Confirm(None), self.now + CONFIRM_TIMEOUT);
+                }
+            },
+            // The shell unwraps those that an observer may forward.
+            SourceRequest::Forward { .. } => return self.out.push(Output::Forget(call)),
+        };
+        self.answer(call, Response::Source(response));
+    }
+
+    fn check_in(&mut self, mut report: ObserverReport) -> Result<Box<News>, Refused> {
+        let identity = self.node.myself().identity.filter(|_| self.node.is_registered());
+        let (cluster, node) = identity.ok_or(Refused::Behind)?;
+        let known = &mut self.observers.known;
+        if !report.observer.is_observer() {
+            return Err(Refused::Invalid { why: format!("{} is no observer", report.observer) });
+        }
+        if known.len() >= OBSERVERS_MAX && !known.contains_key(&report.observer) {
+            let silent = known.iter().filter(|(_, it)| it.waiting.is_none());
+            let (&oldest, _) = silent.min_by_key(|(_, it)| it.heard_at).ok_or(Refused::Busy)?;
+            known.remove(&oldest);
+        }
+        // Operators see these texts on their terminals.
+        for text in report.problem.iter_mut().chain([&mut report.address]) {
+            *text = text.chars().filter(|it| !it.is_control()).take(TEXT_CHARS_MAX).collect();
+        }
+        let entry = known.entry(report.observer).or_default();
+        (entry.report, entry.heard_at) = (report, self.now);
+        Ok(Box::new(News {
+            cluster,
+            node,
+            view: self.node.view().cloned(),
+            nodes: self.node.nodes().clone(),
+            settings: self.node.settings().clone(),
+        }))
+    }
+
+    fn follow(&mut self, call: CallId, follow: Follow) {
+        let Some(known) = self.observers.known.get_mut(&follow.observer) else {
+            // We have restarted since it checked in.
+            return self.answer_follow(call, Err(Refused::Behind));
+        };
+        // A report is up to a second old, which would look like lag under load.
+        known.report.revision = follow.after.revision;
+        if let Some((earlier, ..)) = known.waiting.replace((call, follow, self.now)) {
+            self.answer_follow(earlier, Err(Refused::Busy));
+        }
+        self.answer_observer(follow.observer);
+    }
+
+    fn answer_follow(&mut self, call: CallId, answer: Result<Followed, Refused>) {
+        self.answer(call, Response::Source(SourceResponse::Follow(answer)));
+    }
+
+    /// Answers the calls that have waited for entries, or for long enough.
+    pub(super) fn answer_observers(&mut self) {
+        let now = self.now;
+        let known = &mut self.observers.known;
+        known.retain(|_, it| it.waiting.is_some() || now < it.heard_at + REPORT_LASTS);
+        let due = known.iter().filter(|(_, it)| it.waiting.is_some() && now >= it.paused_until);
+        for observer in due.map(|(observer, _)| *observer).collect::<Vec<_>>() {
+            self.answer_observer(observer);
+        }
+    }
+
+    fn answer_observer(&mut self, observer: NodeId) {
+        let Some(known) = self.observers.known.get_mut(&observer) else { return };
+        let Some((call, Follow { after, bytes_max, .. }, came_at)) = known.waiting else { return };
+        let log = self.node.replica().epochs();
+        // Right after a copy, the log may still have the entries of a dead coordinator.
+        let Some(store) = self.store.as_ref().filter(|store| log.holds(store.applied())) else {
+            known.waiting = None;
+            return self.answer_follow(call, Err(Refused::Damaged));
+        };
+        let (index, applied) = (after.applied.index, store.applied().index);
+        let last =
+            if mutant::is_on(Mutant::ObserveUncommitted) { log.last().index } else { applied };
+        let waited = self.now.since(came_at);
+        let may_wait = waited < WAIT_MAX;
+        let differs = log.id_at(index).is_some_and(|ours| ours != after.applied)
+            || store.fingerprint_at(index).is_some_and(|ours| ours != after.fingerprint);
+        // `None`: the entries must be read.
+        let offer = if index >= last && may_wait {
+            return;
+        } else if index > last {
+            Some(Offer::Nothing)
+        } else if differs {
+            Some(Offer::Differs)
+        } else if !log.holds(after.applied) {
+            Some(Offer::Nothing)
+        } else if index == last {
+            Some(Offer::Entries(Bytes::new()))
+        } else if self.now < known.paused_until {
+            return;
+        } else {
+            None
+        };
+        known.waiting = None;
+        let age = self.node.staleness(self.now);
+        let answer = Followed { offer: Offer::Nothing, source: store.position(), age, waited };
+        match offer {
+            Some(offer) => self.answer_follow(call, Ok(Followed { offer, ..answer })),
+            None => {
+                known.paused_until = self.now + BATCH_INTERVAL_MIN;
+                let then = ReadPurpose::Follow { call, after: index, answer: Box::new(answer) };
+                self.read_log(index, bytes_max.min(BATCH_BYTES_MAX) as usize, then);
+            }
+        }
+    }
+
+    /// The log was read for an observer, or was shortened first.
+    pub(super) fn read_for_observer(
+        &mut self,
+        call: CallId,
+        after: Index,
+        mut answer: Followed,
+        batch: Option<Bytes>,
+    ) {
+        if let Some(mut batch) = batch {
+            if !mutant::is_on(Mutant::ObserveUncommitted) {
+                batch.truncate(first_frames(&batch, answer.source.applied.index.0 - after.0).len());
+            }
+            answer.offer = Offer::Entries(batch);
+        }
+        self.answer_follow(call, Ok(answer));
+    }
+}

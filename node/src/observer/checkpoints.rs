@@ -1,0 +1,262 @@
+//! Saves the state from time to time, and copies the state of a source whose log does not continue ours.
+//!
+//! A copy replaces neither the state nor the checkpoint before it is complete. If it is of a newer history, our state
+//! may have acknowledged writes that the cluster has given up. So that is saved first, and its checkpoint is kept.
+
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::rpc::bulk::Page;
+use quorate_protocol::rpc::source::{Position, SourceRequest, SourceResponse};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_store::{SnapshotId, Store};
+
+use super::follow::{Problem, unknown_rules};
+use super::{CallFailed, Driver, Output, Purpose};
+use crate::driver::{CheckpointReply, CheckpointStep};
+use crate::reader::Reader;
+
+/// The shortest time between two checkpoints.
+const SAVE_INTERVAL_MIN: Millis = Millis(10_000);
+
+/// A large state is saved less often, so that the disk gets about this many bytes for each millisecond.
+const BYTES_PER_MS: u64 = 1 << 10;
+
+#[derive(Debug)]
+pub(super) struct Checkpoints {
+    /// Rises when a checkpoint begins or is given up. Replies for older numbers are ignored.
+    number: u64,
+    writing: Option<Writing>,
+    /// The last entry in the checkpoint on disk.
+    saved: EntryId,
+    /// When the last one ended, or failed.
+    ended_at: Moment,
+    /// The next one is due at once, and the state stays as it is until then.
+    is_wanted: bool,
+    /// Why the last one failed, if it did.
+    failure: Option<String>,
+}
+
+#[derive(Debug)]
+enum Writing {
+    Own(SnapshotId, EntryId),
+    Copy(IncomingCopy),
+}
+
+#[derive(Debug)]
+struct IncomingCopy {
+    session: u64,
+    snapshot: EntryId,
+    /// Our checkpoint is of an older history, and has not got its second name yet.
+    must_keep: bool,
+    /// The number of the next page.
+    page: u64,
+    progress: Progress,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Progress {
+    Paging,
+    HasLastPage,
+    /// It may be on disk already, so it cannot be given up.
+    Ending,
+}
+
+impl Checkpoints {
+    pub(super) fn new(now: Moment, saved: EntryId) -> Self {
+        Self { number: 0, writing: None, saved, ended_at: now, is_wanted: false, failure: None }
+    }
+
+    pub(super) fn saved(&self) -> EntryId {
+        self.saved
+    }
+
+    pub(super) fn is_copying(&self) -> bool {
+        matches!(self.writing, Some(Writing::Copy(_)))
+    }
+
+    pub(super) fn holds_up_following(&self) -> bool {
+        self.is_wanted || self.is_copying()
+    }
+}
+
+impl Driver {
+    fn step(&mut self, step: CheckpointStep) {
+        if matches!(step, CheckpointStep::Begin | CheckpointStep::GiveUp) {
+            self.checkpoints.number += 1;
+        }
+        self.out.push(Output::CheckpointStep(self.checkpoints.number, step));
+    }
+
+    /// A state that was never complete is not saved: it would answer weak reads after a restart.
+    fn has_unsaved_state(&self) -> bool {
+        self.age().is_some() && self.store.applied() != self.checkpoints.saved
+    }
+
+    /// A planned stop does not try again after a failure.
+    pub(super) fn is_done_saving(&self) -> bool {
+        let Checkpoints { writing, failure, .. } = &self.checkpoints;
+        writing.is_none() && (!self.has_unsaved_state() || failure.is_some())
+    }
+
+    pub(super) fn save_if_due(&mut self) {
+        if self.checkpoints.writing.is_some() {
+            return;
+        }
+        if !self.has_unsaved_state() {
+            self.checkpoints.is_wanted = false;
+            return;
+        }
+        let Checkpoints { saved, ended_at, is_wanted, failure, .. } = &self.checkpoints;
+        let interval = Millis(self.store.bytes() as u64 / BYTES_PER_MS).max(SAVE_INTERVAL_MIN);
+        let is_first = *saved == EntryId::ZERO && failure.is_none();
+        let is_due = *is_wanted || self.is_stopping || is_first || self.now >= *ended_at + interval;
+        if is_due && let Some(snapshot) = self.store.snapshot() {
+            self.checkpoints.writing = Some(Writing::Own(snapshot, self.store.applied()));
+            self.step(CheckpointStep::Begin);
+        }
+    }
+
+    pub(super) fn checkpoint_answered(&mut self, number: u64, reply: CheckpointReply) {
+        if number != self.checkpoints.number {
+            return;
+        }
+        match (reply, self.checkpoints.writing.take()) {
+            (_, None) => {}
+            (CheckpointReply::More, Some(Writing::Own(snapshot, at))) => {
+                self.checkpoints.writing = Some(Writing::Own(snapshot, at));
+                match self.store.part(snapshot, self.part_bytes) {
+                    _ if self.store.is_damaged() => self.step(CheckpointStep::GiveUp),
+                    // No log needs the disk.
+                    Some(part) => self.step(CheckpointStep::Part { part, urgent: true }),
+                    None => self.step(CheckpointStep::End(at)),
+                }
+            }
+            (CheckpointReply::More, Some(Writing::Copy(copy))) => self.continue_copy(copy),
+            (CheckpointReply::Done { at, copied }, Some(writing)) => {
+                self.ended(&writing, None);
+                self.checkpoints.saved = at;
+                if let Some(store) = copied {
+                    self.replace_state(*store);
+                }
+            }
+            (CheckpointReply::Failed(why), Some(writing)) => {
+                let why = format!("no checkpoint can be written ({why}); check the disk");
+                if self.checkpoints.failure.is_none() {
+                    tracing::error!(why);
+                }
+                if self.checkpoints.is_wanted || matches!(writing, Writing::Copy(_)) {
+                    self.fail(Problem::Lasting(why.clone()));
+                }
+                self.ended(&writing, Some(why));
+            }
+        }
+    }
+
+    fn ended(&mut self, writing: &Writing, failure: Option<String>) {
+        if let Writing::Own(snapshot, _) = writing {
+            self.store.close_snapshot(*snapshot);
+        }
+        let checkpoints = &mut self.checkpoints;
+        checkpoints.is_wanted &= failure.is_none();
+        (checkpoints.ended_at, checkpoints.failure) = (self.now, failure);
+    }
+
+    /// Asks the source for a snapshot.
+    pub(super) fn open_copy(&mut self) {
+        self.fetch(SourceRequest::Open { observer: self.me }, Purpose::Copy);
+    }
+
+    pub(super) fn copy_answered(
+        &mut self,
+        attempt: u64,
+        answer: Result<SourceResponse, CallFailed>,
+    ) {
+        if attempt != self.following.attempt {
+            return;
+        }
+        self.following.adapt(self.now, &answer);
+        match (answer, &mut self.checkpoints.writing) {
+            (Ok(SourceResponse::Open(Ok((session, theirs)))), _) => {
+                self.begin_copy(session, &theirs);
+            }
+            (Ok(SourceResponse::Page(Ok(Page { parts, is_last }))), Some(Writing::Copy(copy))) => {
+                copy.page += 1;
+                copy.progress = if is_last { Progress::HasLastPage } else { Progress::Paging };
+                self.following.heard_at = Some(self.now);
+                self.step(CheckpointStep::Copied(parts));
+            }
+            (Ok(SourceResponse::Open(Err(why)) | SourceResponse::Page(Err(why))), _) => {
+                self.fail(Problem::Passing(format!("it needs a copy of the state: {why}")));
+            }
+            (Ok(_), _) => self.fail(Problem::Passing("its source gives a wrong answer".to_owned())),
+            (Err(failed), _) => self.fail(failed.into()),
+        }
+    }
+
+    fn begin_copy(&mut self, session: u64, theirs: &Position) {
+        let ours = self.store.position();
+        let must_keep = theirs.has_newer_history_than(&ours) && self.age().is_some();
+        let problem = if !self.may_copy(theirs) {
+            Some(Problem::Passing("its source lags behind it".to_owned()))
+        } else if theirs.rules > self.rules_known {
+            Some(Problem::Lasting(unknown_rules(theirs.rules, self.rules_known)))
+        } else if must_keep && self.checkpoints.saved != ours.applied {
+            self.checkpoints.is_wanted = true;
+            Some(Problem::Passing("it saves its state before it copies a new history".to_owned()))
+        } else {
+            None
+        };
+        if let Some(problem) = problem {
+            self.close_session();
+            return self.fail(problem);
+        }
+        if let Some(Writing::Own(snapshot, _)) = self.checkpoints.writing.take() {
+            self.store.close_snapshot(snapshot);
+        }
+        tracing::info!(snapshot = %theirs.applied, "copying a state");
+        let (snapshot, progress) = (theirs.applied, Progress::Paging);
+        let copy = IncomingCopy { session, snapshot, must_keep, page: 0, progress };
+        self.checkpoints.writing = Some(Writing::Copy(copy));
+        self.step(CheckpointStep::Begin);
+    }
+
+    fn close_session(&mut self) {
+        let close = SourceRequest::Close { observer: self.me };
+        self.call_source(close, Purpose::Nothing, self.following.patience);
+    }
+
+    /// The last step is done.
+    fn continue_copy(&mut self, mut copy: IncomingCopy) {
+        if std::mem::take(&mut copy.must_keep) {
+            self.step(CheckpointStep::Keep);
+        } else if copy.progress == Progress::HasLastPage {
+            copy.progress = Progress::Ending;
+            self.step(CheckpointStep::End(copy.snapshot));
+            self.close_session();
+        } else {
+            let IncomingCopy { session, page, .. } = copy;
+            self.fetch(SourceRequest::Page { observer: self.me, session, page }, Purpose::Copy);
+        }
+        self.checkpoints.writing = Some(Writing::Copy(copy));
+    }
+
+    pub(super) fn give_up_copy(&mut self) {
+        let is_open = |writing: &mut Writing| match writing {
+            Writing::Copy(copy) => copy.progress != Progress::Ending,
+            Writing::Own(..) => false,
+        };
+        if self.checkpoints.writing.take_if(is_open).is_some() {
+            self.close_session();
+            self.step(CheckpointStep::GiveUp);
+        }
+    }
+
+    fn replace_state(&mut self, store: Store) {
+        // The calls that wait know positions in the old state. Their clients ask again.
+        Reader { store: None, ..self.reader() }.state_changed();
+        self.store = store;
+        self.following.applied_at = self.now;
+        tracing::info!(revision = %self.store.revision(), "the state is copied");
+        self.state_changed();
+        self.ask_for_entries();
+    }
+}

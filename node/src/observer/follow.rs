@@ -1,0 +1,455 @@
+//! Follows a source: checks in, asks for entries, applies them, and asks again.
+//!
+//! Any failure ends the *attempt*, and the next one begins with the best source. Nothing that a source says ends the
+//! process or costs the state: on the day when the cluster is gone, this copy may be the last one.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use quorate_protocol::command::Command;
+use quorate_protocol::entry::{Entry, decode_batch};
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::source::{
+    Follow, Followed, News, Offer, Position, SourceRequest, SourceResponse,
+};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_protocol::view::Registration;
+
+use super::{CallFailed, Driver, Output, Purpose};
+use crate::driver::Probe;
+use crate::reader::COST_PER_PART_BYTE;
+
+const CHECK_IN_INTERVAL: Millis = Millis(1_000);
+/// The same after a sign that there is another coordinator.
+const CHECK_IN_INTERVAL_MIN: Millis = Millis(50);
+const CHECK_IN_TIMEOUT: Millis = Millis(3_000);
+
+/// How often the operator's addresses are asked for the nodes, while the state is behind.
+const FIND_INTERVAL: Millis = Millis(500);
+
+/// The timeout of a call for entries or a page. It doubles when one runs out, because the link may just be slow.
+const PATIENCE_MIN: Millis = Millis(1_500);
+const PATIENCE_MAX: Millis = Millis(24_000);
+
+/// How much is asked for at once. It doubles while answers come quickly.
+const BATCH_BYTES_MIN: u32 = 64 << 10;
+const BATCH_BYTES_MAX: u32 = 4 << 20;
+
+/// How many different errors are logged in one outage.
+const LOGGED_MAX: usize = 16;
+
+const OLDER_HISTORY: &str = "the cluster lacks changes that this observer has seen, so its disks were probably rolled \
+    back; the data here stays. Save it with `quorate backup --level weak`, then start the observer on an empty directory";
+
+pub(super) fn unknown_rules(rules: u32, known: u32) -> String {
+    format!(
+        "the data follows version {rules} of the rules, and this program knows {known}; install the newer \
+         release for this observer. Its data stays"
+    )
+}
+
+/// Why the observer does not follow.
+#[derive(Debug)]
+pub(super) enum Problem {
+    /// It may pass by itself.
+    Passing(String),
+    /// It needs an operator.
+    Lasting(String),
+}
+
+impl From<CallFailed> for Problem {
+    fn from(failed: CallFailed) -> Self {
+        match failed {
+            CallFailed::Rejected(why) => Self::Lasting(why),
+            CallFailed::NotSent(why) | CallFailed::Unanswered(why) => Self::Passing(why),
+        }
+    }
+}
+
+/// The node of the current attempt.
+#[derive(Debug)]
+pub(super) struct Source {
+    pub(super) address: String,
+    /// `None` until it has answered a check-in.
+    pub(super) node: Option<NodeId>,
+    is_checking_in: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Following {
+    pub(super) attempt: u64,
+    pub(super) source: Option<Source>,
+    checked_in_at: Moment,
+    check_in_after: Millis,
+    /// When a node last answered a check-in, or a call for entries.
+    pub(super) heard_at: Option<Moment>,
+    /// When the next [`Output::Find`] may be made; `None` while one is under way.
+    find_at: Option<Moment>,
+    /// When the last call for entries or a page was made.
+    asked_at: Moment,
+    pub(super) patience: Millis,
+    batch_bytes: u32,
+    /// Entries that are not applied yet, and the age that the state has once they are.
+    entries: VecDeque<Entry>,
+    aged_then: Option<(Moment, Millis)>,
+    /// An entry is applied in slices, and not finished.
+    is_unfinished: bool,
+    /// The next call for entries waits until these are applied.
+    is_applying: bool,
+    /// When the state last changed, or was loaded.
+    pub(super) applied_at: Moment,
+    problem: Option<Problem>,
+    logged: BTreeSet<String>,
+}
+
+impl Following {
+    pub(super) fn new(now: Moment) -> Self {
+        Self {
+            attempt: 0,
+            source: None,
+            checked_in_at: Moment(0),
+            check_in_after: CHECK_IN_INTERVAL,
+            heard_at: None,
+            find_at: Some(Moment(0)),
+            asked_at: Moment(0),
+            patience: PATIENCE_MIN,
+            batch_bytes: BATCH_BYTES_MIN,
+            entries: VecDeque::new(),
+            aged_then: None,
+            is_unfinished: false,
+            is_applying: false,
+            applied_at: now,
+            problem: None,
+            logged: BTreeSet::new(),
+        }
+    }
+
+    pub(super) fn problem(&self) -> Option<&str> {
+        let (Problem::Passing(why) | Problem::Lasting(why)) = self.problem.as_ref()?;
+        Some(why)
+    }
+
+    pub(super) fn needs_operator(&self) -> bool {
+        matches!(self.problem, Some(Problem::Lasting(_)))
+    }
+
+    pub(super) fn check_in_soon(&mut self) {
+        self.check_in_after = CHECK_IN_INTERVAL_MIN;
+    }
+
+    /// Whether the state had not changed for so long when the last call was made. Its answer may have been late.
+    fn was_idle_for(&self, span: Millis) -> bool {
+        self.asked_at > self.applied_at + span
+    }
+
+    /// Adapts to the speed of the link, after a call for entries or a page.
+    pub(super) fn adapt(&mut self, now: Moment, answer: &Result<SourceResponse, CallFailed>) {
+        let took = now.since(self.asked_at);
+        if answer.is_ok() && took.times(3) < self.patience {
+            self.patience = Millis(self.patience.0 / 2).max(PATIENCE_MIN);
+            if took.times(3) < PATIENCE_MIN {
+                self.batch_bytes = (self.batch_bytes * 2).min(BATCH_BYTES_MAX);
+            }
+        } else if answer.is_err() && took >= self.patience {
+            self.patience = self.patience.times(2).min(PATIENCE_MAX);
+            self.batch_bytes = BATCH_BYTES_MIN;
+        }
+    }
+}
+
+impl Driver {
+    /// Begins an attempt if there is none, and makes the calls that are due.
+    pub(super) fn keep_following(&mut self) {
+        let now = self.now;
+        if self.is_behind() && self.following.find_at.take_if(|at| now >= *at).is_some() {
+            self.out.push(Output::Find);
+        }
+        let following = &mut self.following;
+        let is_due = match &following.source {
+            Some(source) => {
+                !source.is_checking_in && now >= following.checked_in_at + following.check_in_after
+            }
+            None if following.is_applying || self.checkpoints.holds_up_following() => false,
+            None => {
+                let begin = |address| Source { address, node: None, is_checking_in: false };
+                following.source = self.sources.choose(&self.news, now).map(begin);
+                true
+            }
+        };
+        if is_due && let Some(source) = &mut following.source {
+            source.is_checking_in = true;
+            (following.checked_in_at, following.check_in_after) = (now, CHECK_IN_INTERVAL);
+            let (purpose, report) = (Purpose::CheckIn(following.attempt), self.report());
+            self.call_source(SourceRequest::CheckIn { report }, purpose, CHECK_IN_TIMEOUT);
+        }
+    }
+
+    pub(super) fn call_source(
+        &mut self,
+        request: SourceRequest,
+        purpose: Purpose,
+        timeout: Millis,
+    ) {
+        if let Some(Source { address, .. }) = &self.following.source {
+            self.out.push(Output::Call { address: address.clone(), request, purpose, timeout });
+        }
+    }
+
+    /// Calls the source for entries or a part of a copy. Only one such call is under way.
+    pub(super) fn fetch(&mut self, request: SourceRequest, purpose: fn(u64) -> Purpose) {
+        self.following.asked_at = self.now;
+        self.call_source(request, purpose(self.following.attempt), self.following.patience);
+    }
+
+    pub(super) fn found(&mut self, found: Result<Vec<String>, CallFailed>) {
+        self.following.find_at = Some(self.now + FIND_INTERVAL);
+        match found {
+            Ok(addresses) => self.sources.set_found(addresses),
+            // The nodes that it knows may answer, although the machine that it was given is gone.
+            Err(_) if self.following.source.as_ref().is_some_and(|it| it.node.is_some()) => {}
+            Err(failed) => self.note_problem(failed.into()),
+        }
+    }
+
+    pub(super) fn end_attempt(&mut self) {
+        self.give_up_copy();
+        self.following.attempt += 1;
+        self.following.source = None;
+    }
+
+    /// Ends the attempt, and avoids its source for a while.
+    pub(super) fn fail(&mut self, problem: Problem) {
+        if let Some(source) = &self.following.source {
+            self.sources.failed(source.address.clone(), self.now);
+        }
+        self.end_attempt();
+        self.note_problem(problem);
+    }
+
+    /// Logs each lasting problem once, and only the first of those that may pass.
+    fn note_problem(&mut self, problem: Problem) {
+        let is_behind = self.is_behind();
+        let Following { problem: known, logged, .. } = &mut self.following;
+        match &problem {
+            Problem::Lasting(why) => {
+                if logged.len() < LOGGED_MAX && logged.insert(why.clone()) {
+                    tracing::error!(why, "cannot follow the cluster");
+                }
+            }
+            Problem::Passing(_) if matches!(known, Some(Problem::Lasting(_))) => return,
+            Problem::Passing(why) => {
+                if is_behind && logged.is_empty() {
+                    logged.insert(why.clone());
+                    tracing::warn!(why, "no source is current; trying on");
+                }
+            }
+        }
+        *known = Some(problem);
+    }
+
+    pub(super) fn checked_in(&mut self, attempt: u64, answer: Result<SourceResponse, CallFailed>) {
+        let source = self.following.source.as_mut().filter(|_| attempt == self.following.attempt);
+        let Some(source) = source else { return };
+        source.is_checking_in = false;
+        let is_first = source.node.is_none();
+        let news = match answer {
+            Ok(SourceResponse::CheckIn(Ok(news))) => *news,
+            // The answer may be behind a long one. The call for entries has a timeout of its own.
+            _ if !is_first => return,
+            Ok(_) => return self.fail(Problem::Passing("its source is not ready".to_owned())),
+            Err(failed) => return self.fail(failed.into()),
+        };
+        source.node = Some(news.node);
+        if let Some(ours) = self.cluster().filter(|ours| *ours != news.cluster) {
+            return self.fail(Problem::Lasting(format!(
+                "the data here is of cluster {ours}, and cluster {} answers; give the address of the \
+                 first, or start the observer on an empty directory",
+                news.cluster
+            )));
+        }
+        self.following.heard_at = Some(self.now);
+        self.learn(news);
+        if is_first {
+            self.ask_for_entries();
+        }
+    }
+
+    /// Takes what is newer than ours.
+    fn learn(&mut self, mut news: News) {
+        let epoch = |it: &News| it.view.as_ref().map(|view| (view.incarnation, view.epoch));
+        let (theirs, ours) = (epoch(&news), epoch(&self.news));
+        if theirs < ours {
+            return;
+        }
+        if theirs == ours && news.settings.version < self.news.settings.version {
+            news.settings = self.news.settings.clone();
+        }
+        let [new, old] =
+            [&news, &self.news].map(|it| it.nodes.values().map(Registration::for_clients));
+        let has_same_nodes = new.eq(old);
+        let is_same = self.cluster().is_some()
+            && theirs == ours
+            && news.settings == self.news.settings
+            && has_same_nodes;
+        if !is_same {
+            self.news = news;
+            self.out.push(Output::Remember(Box::new(self.news.clone())));
+            self.coordinator_may_have_changed();
+        }
+    }
+
+    pub(super) fn ask_for_entries(&mut self) {
+        if self.burdens_coordinator() {
+            self.end_attempt();
+            return self.keep_following();
+        }
+        let (after, bytes_max) = (self.store.position(), self.following.batch_bytes);
+        let follow = Follow { observer: self.me, after, bytes_max };
+        self.fetch(SourceRequest::Follow { follow }, Purpose::Follow);
+    }
+
+    /// Whether the source coordinates, although another node could be the source.
+    fn burdens_coordinator(&self) -> bool {
+        let (Some(source), Some((coordinator, address))) =
+            (&self.following.source, self.coordinator())
+        else {
+            return false;
+        };
+        let is_other = |best: String| {
+            best != address && best != source.address && self.sources.is_trusted(&best, self.now)
+        };
+        source.node == Some(coordinator)
+            && self.sources.choose(&self.news, self.now).is_some_and(is_other)
+    }
+
+    pub(super) fn followed(
+        &mut self,
+        attempt: u64,
+        answer: Result<SourceResponse, CallFailed>,
+        probe: &mut impl Probe,
+    ) {
+        if attempt != self.following.attempt {
+            return;
+        }
+        self.following.adapt(self.now, &answer);
+        let Followed { offer, source, age, waited } = match answer {
+            Ok(SourceResponse::Follow(Ok(followed))) => followed,
+            Ok(_) => return self.fail(Problem::Passing("its source is not ready".to_owned())),
+            Err(failed) => return self.fail(failed.into()),
+        };
+        self.following.heard_at = Some(self.now);
+        // Counted from when we asked, so that a slow link makes the state look older, never younger.
+        let aged = age.map(|age| ((self.following.asked_at + waited).min(self.now), age));
+        let is_current = age.is_some_and(|age| age <= self.source_age_max());
+        let ours = self.store.position();
+        let problem = match offer {
+            Offer::Entries(batch) if batch.is_empty() && !is_current => {
+                self.note_age(aged.filter(|_| source.applied == ours.applied));
+                Problem::Passing("its source hears no coordinator that has a majority".to_owned())
+            }
+            Offer::Entries(batch) => match self.take_entries(&batch) {
+                Ok(()) => {
+                    let last = self.following.entries.back().map_or(ours.applied, |it| it.id);
+                    self.following.aged_then = aged.filter(|_| last == source.applied);
+                    return self.apply(probe);
+                }
+                Err(problem) => problem,
+            },
+            Offer::Differs if !source.has_newer_history_than(&ours) && is_current => {
+                Problem::Lasting(OLDER_HISTORY.to_owned())
+            }
+            Offer::Differs if !source.has_newer_history_than(&ours) => {
+                Problem::Passing("its source has an outdated history".to_owned())
+            }
+            _ if self.may_copy(&source) => return self.open_copy(),
+            // It was complete well after we had our last entry, and lacks that.
+            _ if is_current && self.following.was_idle_for(self.source_age_max().times(3)) => {
+                Problem::Lasting(OLDER_HISTORY.to_owned())
+            }
+            _ => Problem::Passing("its source lags behind it".to_owned()),
+        };
+        self.fail(problem);
+    }
+
+    /// Whether a snapshot of this state may replace ours.
+    pub(super) fn may_copy(&self, theirs: &Position) -> bool {
+        theirs.is_ahead_of(&self.store.position()) || mutant::is_on(Mutant::ObserveOlderSnapshot)
+    }
+
+    fn take_entries(&mut self, batch: &Bytes) -> Result<(), Problem> {
+        let frames = decode_batch(self.store.applied(), batch);
+        let frames =
+            frames.map_err(|error| Problem::Passing(format!("a batch is invalid: {error}")))?;
+        let mut entries: VecDeque<_> = frames.into_iter().map(|frame| frame.entry).collect();
+        let needs = |entry: &Entry| match entry.command {
+            Command::RaiseRules { to } if to > self.rules_known => Some(to),
+            _ => None,
+        };
+        if let Some(rules) = entries.front().and_then(needs) {
+            return Err(Problem::Lasting(unknown_rules(rules, self.rules_known)));
+        }
+        entries.truncate(entries.iter().position(|it| needs(it).is_some()).unwrap_or(usize::MAX));
+        self.following.entries = entries;
+        Ok(())
+    }
+
+    /// Applies entries until there are no more, or they take too long. Then reads get their turn.
+    pub(super) fn apply(&mut self, probe: &mut impl Probe) {
+        let (store, following) = (&mut self.store, &mut self.following);
+        let before = store.applied();
+        let cost_max = store.cost() + self.part_bytes as u64 * COST_PER_PART_BYTE;
+        probe.before_batch(before);
+        while store.cost() <= cost_max {
+            let result = if following.is_unfinished {
+                store.apply_more()
+            } else if let Some(entry) = following.entries.pop_front() {
+                probe.applies(store, &entry);
+                store.apply(entry)
+            } else {
+                break;
+            };
+            following.is_unfinished = result.is_none();
+            let Some(result) = result else { break };
+            probe.applied(store, &result);
+        }
+        let applied = store.applied();
+        following.is_applying = following.is_unfinished || !following.entries.is_empty();
+        if following.is_applying {
+            self.out.push(Output::ApplyMore);
+        } else {
+            let aged = following.aged_then.take();
+            self.note_age(aged);
+            self.ask_for_entries();
+        }
+        if applied > before {
+            probe.after_batch(before, applied);
+            self.following.applied_at = self.now;
+            if self.news.view.as_ref().is_none_or(|view| view.epoch < applied.epoch) {
+                self.following.check_in_soon();
+            }
+            self.state_changed();
+        }
+    }
+
+    /// The state has all that a source of this age had.
+    fn note_age(&mut self, aged: Option<(Moment, Millis)>) {
+        let Some((at, age)) = aged else { return };
+        let now_old = Millis(age.0.saturating_add(self.now.since(at).0));
+        if self.aged.is_some() && self.age().is_some_and(|ours| ours <= now_old) {
+            return;
+        }
+        let is_first = self.aged.replace((at, age)).is_none();
+        if self.is_behind() {
+            return;
+        }
+        self.following.problem = None;
+        if is_first || !self.following.logged.is_empty() {
+            self.following.logged.clear();
+            // So that `quorate status` shows it at once.
+            self.following.check_in_soon();
+            let source = self.following.source.as_ref().map(|source| source.address.as_str());
+            tracing::info!(revision = %self.store.revision(), source, "has caught up");
+        }
+    }
+}

@@ -1,0 +1,301 @@
+//! An observer: the whole state, and no vote.
+//!
+//! ```text
+//!  clients ──▶ observer ──▶ source         committed entries, or a snapshot
+//!                      └──▶ coordinator    confirmations of reads; writes
+//! ```
+//!
+//! The cluster does not count on an observer for anything, so it needs no log, no heartbeats and no place in the
+//! registry. Like the node's driver, this one takes the time and an [`Input`], and leaves [`Output`]s.
+//!
+//! * `message`: inputs and outputs.
+//! * `sources`: which node to follow.
+//! * `follow`: fetches entries, applies them, and knows the age of the state.
+//! * `checkpoints`: saves the state, and copies one.
+//! * `requests`: the calls of clients.
+//!
+//! Deliberately absent: retries of forwarded requests, which only the client can decide on, and following another
+//! observer.
+
+mod message;
+mod sources;
+mod follow;
+mod checkpoints;
+mod requests;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::kv::{AGE_UNKNOWN, ObserverReport};
+use quorate_protocol::rpc::source::{News, SourceResponse};
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::{Millis, Moment};
+use quorate_store::Store;
+
+use crate::core::event::CallId;
+use crate::driver::Probe;
+use crate::reader::{BEHIND_AFTER_SUSPECTS, Reader, Waiting};
+use checkpoints::Checkpoints;
+use follow::Following;
+use requests::Forwarded;
+use sources::Sources;
+
+pub use message::{CallFailed, Input, Output, Purpose};
+
+/// An observer may be this much older than a node before it is behind. It has time to find another source.
+const BEHIND_LATER: Millis = Millis(2_500);
+
+/// What an observer begins with.
+pub struct InitialState {
+    pub disk_id: DiskId,
+    /// The address for its clients.
+    pub address: String,
+    /// What it last knew of its cluster, if it has ever reached one.
+    pub news: Option<News>,
+    /// The state of its checkpoint; an empty one without any.
+    pub store: Store,
+    /// How many bytes of memory the machine has for a state.
+    pub state_bytes_max: u64,
+    /// As for a [node](crate::driver::InitialState).
+    pub part_bytes: usize,
+    pub rules_known: u32,
+}
+
+/// A running observer, without its sockets, threads and files.
+pub struct Driver {
+    now: Moment,
+    me: NodeId,
+    disk_id: DiskId,
+    address: String,
+    /// It has the zero cluster until the first check-in.
+    news: News,
+    store: Store,
+    /// The state had this age at this moment. `None`: it has not been complete since this process started.
+    aged: Option<(Moment, Millis)>,
+    /// The state comes from a checkpoint, so it answers weak reads even without an age.
+    was_loaded: bool,
+    sources: Sources,
+    following: Following,
+    checkpoints: Checkpoints,
+    waiting: Waiting,
+    forwarded: BTreeMap<CallId, Forwarded>,
+    state_bytes_max: u64,
+    part_bytes: usize,
+    rules_known: u32,
+    is_stopping: bool,
+    out: Vec<Output>,
+}
+
+impl Driver {
+    #[must_use]
+    pub fn new(now: Moment, initial: InitialState) -> Self {
+        let InitialState {
+            disk_id,
+            address,
+            news,
+            store,
+            state_bytes_max,
+            part_bytes,
+            rules_known,
+        } = initial;
+        let me = NodeId::of_observer(disk_id);
+        let mut out = Vec::new();
+        if store.rules() > rules_known {
+            out.push(Output::Fail(follow::unknown_rules(store.rules(), rules_known)));
+        }
+        Self {
+            now,
+            me,
+            disk_id,
+            address,
+            news: news.unwrap_or_default(),
+            aged: None,
+            was_loaded: store.applied().index.0 > 0,
+            sources: Sources::new(me),
+            following: Following::new(now),
+            checkpoints: Checkpoints::new(now, store.applied()),
+            store,
+            waiting: Waiting::default(),
+            forwarded: BTreeMap::new(),
+            state_bytes_max,
+            part_bytes,
+            rules_known,
+            is_stopping: false,
+            out,
+        }
+    }
+
+    /// Takes one input. [`outputs`](Self::outputs) returns what is to be done.
+    pub fn take(&mut self, now: Moment, input: Input, probe: &mut impl Probe) {
+        self.now = now;
+        if self.store.is_damaged() {
+            return;
+        }
+        match input {
+            Input::Request { call, author, request, deadline } => {
+                self.request(call, author, request, deadline);
+            }
+            Input::Answered(purpose, answer) => self.answered(purpose, answer, probe),
+            Input::Found(found) => self.found(found),
+            Input::CheckpointReply(number, reply) => self.checkpoint_answered(number, reply),
+            Input::ApplyMore => self.apply(probe),
+            Input::Tick => self.tick(),
+        }
+        if self.store.is_damaged() {
+            self.out.push(Output::Reopen("something in memory does not match its hash".to_owned()));
+        }
+    }
+
+    /// Returns what is to be done so far.
+    pub fn outputs(&mut self) -> Vec<Output> {
+        std::mem::take(&mut self.out)
+    }
+
+    /// Call it once no more inputs are ready. Reads then get their full share of time again.
+    pub fn settle(&mut self) {
+        self.store.begin_turn();
+    }
+
+    fn answered(
+        &mut self,
+        purpose: Purpose,
+        answer: Result<SourceResponse, CallFailed>,
+        probe: &mut impl Probe,
+    ) {
+        match purpose {
+            Purpose::Nothing => {}
+            Purpose::CheckIn(attempt) => self.checked_in(attempt, answer),
+            Purpose::Follow(attempt) => self.followed(attempt, answer, probe),
+            Purpose::Copy(attempt) => self.copy_answered(attempt, answer),
+            Purpose::Confirm(ask) => self.confirmed(ask, answer),
+            Purpose::Forward(call) => self.forward_answered(call, answer),
+        }
+    }
+
+    fn tick(&mut self) {
+        self.reader().tick();
+        self.waiting.watches.free_history(self.now, &mut self.store);
+        self.save_if_due();
+        if !self.is_stopping {
+            self.keep_following();
+        }
+    }
+
+    /// Begins a planned stop: it stops following, and saves its state.
+    pub fn stop(&mut self, now: Moment) {
+        self.now = now;
+        self.is_stopping = true;
+        self.end_attempt();
+        self.save_if_due();
+    }
+
+    #[must_use]
+    pub fn is_stopping(&self) -> bool {
+        self.is_stopping
+    }
+
+    /// Whether a planned stop is over.
+    #[must_use]
+    pub fn may_end(&self) -> bool {
+        self.is_stopping && self.is_done_saving()
+    }
+
+    /// How old the state may be. `None`: it answers nothing yet.
+    #[must_use]
+    pub fn age(&self) -> Option<Millis> {
+        match self.aged {
+            Some((at, age)) => Some(Millis(age.0.saturating_add(self.now.since(at).0))),
+            None => self.was_loaded.then_some(AGE_UNKNOWN),
+        }
+    }
+
+    /// Whether the state may be too old to wait for its next change.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.age().is_none_or(|age| age.0 > self.source_age_max().0 + BEHIND_LATER.0)
+    }
+
+    fn source_age_max(&self) -> Millis {
+        self.news.settings.suspect_after_ms.times(BEHIND_AFTER_SUSPECTS)
+    }
+
+    fn reader(&mut self) -> Reader<'_> {
+        let age = self.age();
+        Reader {
+            now: self.now,
+            me: self.me,
+            age,
+            has_caught_up: age.is_some(),
+            is_behind: self.is_behind(),
+            part_bytes: self.part_bytes,
+            store: Some(&self.store),
+            waiting: &mut self.waiting,
+            out: &mut self.out,
+        }
+    }
+
+    fn state_changed(&mut self) {
+        self.reader().state_changed();
+        self.ask_coordinator();
+    }
+
+    fn report(&self) -> ObserverReport {
+        ObserverReport {
+            observer: self.me,
+            address: self.address.clone(),
+            source: self.following.source.as_ref().and_then(|source| source.node),
+            revision: self.store.revision(),
+            age: self.age().filter(|age| *age != AGE_UNKNOWN),
+            rules_known: self.rules_known,
+            problem: self.following.problem().filter(|_| self.is_behind()).map(str::to_owned),
+            heard_ago: Millis(0),
+        }
+    }
+
+    #[must_use]
+    pub fn id(&self) -> NodeId {
+        self.me
+    }
+
+    /// Its cluster, once it has reached one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        Some(self.news.cluster).filter(|cluster| *cluster != ClusterId::default())
+    }
+
+    /// What it knows of its cluster, besides the state.
+    #[must_use]
+    pub fn news(&self) -> &News {
+        &self.news
+    }
+
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        &self.news.settings
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    /// Flips a bit of a value in memory, for simulations. `false`: there is no such key.
+    pub fn damage(&mut self, key: &Key) -> bool {
+        self.store.damage(key)
+    }
+
+    /// How many watches wait for changes.
+    #[must_use]
+    pub fn watchers(&self) -> usize {
+        self.waiting.watches.len()
+    }
+
+    /// How many bytes of memory its machine has for the state.
+    #[must_use]
+    pub fn state_room(&self) -> u64 {
+        self.state_bytes_max
+    }
+}

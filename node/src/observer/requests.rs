@@ -1,0 +1,193 @@
+//! The calls of clients. To them an observer is a cluster of one node, which coordinates.
+
+use quorate_protocol::access::Author;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{
+    ChangeReply, KvRequest, KvResponse, Level, NodeStatus, Refused, Role,
+};
+use quorate_protocol::rpc::registry::CoordinatorInfo;
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
+use quorate_protocol::time::{Millis, Moment};
+
+use super::{CallFailed, Driver, Output, Purpose};
+use crate::core::event::CallId;
+use crate::reader::{Answers as _, status_of};
+
+/// An observer that has heard no node for so long is cut off. It forwards nothing, so its clients know the outcome.
+const CUT_OFF_AFTER: Millis = Millis(5_000);
+
+/// The longest wait for the coordinator. The client then tries again, on a connection that may be a new one.
+const COORDINATOR_TIMEOUT: Millis = Millis(3_000);
+
+/// A client's call that waits for the coordinator.
+#[derive(Debug)]
+pub(super) struct Forwarded {
+    to: NodeId,
+    /// The answer if it certainly did not run.
+    refusal: KvResponse,
+}
+
+impl Forwarded {
+    /// The answer if it may have run.
+    fn unknown(self) -> KvResponse {
+        match self.refusal {
+            KvResponse::Change(_) => KvResponse::Change(ChangeReply::Unknown),
+            refusal => refusal,
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn request(
+        &mut self,
+        call: CallId,
+        author: Author,
+        request: KvRequest,
+        deadline: Moment,
+    ) {
+        let response = match request {
+            KvRequest::Read { read, .. } if read.level != Level::Weak && self.is_cut_off() => {
+                return self.reader().refuse_read(call, Refused::CutOff);
+            }
+            KvRequest::Read { read, .. } => {
+                self.reader().read(call, author.who, read, deadline);
+                return self.ask_coordinator();
+            }
+            KvRequest::Watch { watch, .. } => {
+                return self.reader().watch(call, author.who, watch, deadline);
+            }
+            KvRequest::Change { .. }
+            | KvRequest::KeepAlive { .. }
+            | KvRequest::Leases { .. }
+            | KvRequest::Committed {} => return self.forward(call, author, request, deadline),
+            KvRequest::RevisionAt { time } => {
+                KvResponse::RevisionAt(self.reader().revision_at(&author.who, time))
+            }
+            KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
+            KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Settings {} => KvResponse::Settings(Box::new(self.settings().clone())),
+            KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
+            KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),
+            // The shell fills them in.
+            KvRequest::Metrics { .. } => KvResponse::Metrics(Box::default()),
+        };
+        self.out.answer(call, response);
+    }
+
+    /// Also if nodes answer, and it cannot follow them: a client would never see its own writes here.
+    fn is_cut_off(&self) -> bool {
+        let is_silent = self.following.heard_at.is_none_or(|at| self.now >= at + CUT_OFF_AFTER);
+        is_silent || self.following.needs_operator()
+    }
+
+    /// The coordinator and its address, as far as we know.
+    pub(super) fn coordinator(&self) -> Option<(NodeId, &str)> {
+        let node = self.news.view.as_ref()?.coordinator;
+        Some((node, self.news.nodes.get(&node)?.for_clients()))
+    }
+
+    fn call_coordinator(&mut self, request: SourceRequest, purpose: Purpose, timeout: Millis) {
+        let (_, address) = self.coordinator().expect("the caller has looked it up");
+        self.out.push(Output::Call { address: address.to_owned(), request, purpose, timeout });
+    }
+
+    /// Sends one attempt, once.
+    fn forward(&mut self, call: CallId, author: Author, request: KvRequest, deadline: Moment) {
+        let refusal = |why| request.refusal(why).expect("the coordinator may refuse it");
+        let to = match self.coordinator() {
+            _ if self.is_cut_off() => return self.out.answer(call, refusal(Refused::CutOff)),
+            None => return self.out.answer(call, refusal(Refused::NotServing)),
+            Some((to, _)) => to,
+        };
+        self.forwarded.insert(call, Forwarded { to, refusal: refusal(Refused::CutOff) });
+        let timeout = deadline.since(self.now).min(COORDINATOR_TIMEOUT);
+        let request = SourceRequest::Forward { author, request: Box::new(request) };
+        self.call_coordinator(request, Purpose::Forward(call), timeout);
+    }
+
+    pub(super) fn forward_answered(
+        &mut self,
+        call: CallId,
+        answer: Result<SourceResponse, CallFailed>,
+    ) {
+        let Some(forwarded) = self.forwarded.remove(&call) else { return };
+        let response = match answer {
+            Ok(SourceResponse::Forward(response)) => match response.refused() {
+                // Its hint would send the client to an address that it may not reach.
+                Some(Refused::NotCoordinator { .. }) => forwarded.refusal,
+                _ => return self.out.answer(call, *response),
+            },
+            Err(CallFailed::NotSent(_) | CallFailed::Rejected(_)) => forwarded.refusal,
+            Ok(_) | Err(CallFailed::Unanswered(_)) => forwarded.unknown(),
+        };
+        self.following.check_in_soon();
+        self.out.answer(call, response);
+    }
+
+    /// A coordinator that was replaced may hang. Its clients should try again now.
+    pub(super) fn coordinator_may_have_changed(&mut self) {
+        let coordinator = self.coordinator().map(|(node, _)| node);
+        for (call, forwarded) in self.forwarded.extract_if(.., |_, it| Some(it.to) != coordinator) {
+            self.out.answer(call, forwarded.unknown());
+        }
+        self.ask_coordinator();
+    }
+
+    pub(super) fn ask_coordinator(&mut self) {
+        let coordinator = self.coordinator().map(|(node, _)| node);
+        if let Some((_, ask)) = self.reader().ask(coordinator) {
+            self.call_coordinator(
+                SourceRequest::Confirm {},
+                Purpose::Confirm(ask),
+                COORDINATOR_TIMEOUT,
+            );
+        }
+    }
+
+    pub(super) fn confirmed(&mut self, ask: u64, answer: Result<SourceResponse, CallFailed>) {
+        let answer = match answer {
+            Ok(SourceResponse::Confirm(Err(Refused::NotCoordinator { .. }))) => {
+                Err(Refused::CutOff)
+            }
+            Ok(SourceResponse::Confirm(answer)) => answer,
+            _ => Err(Refused::CutOff),
+        };
+        if answer.is_err() {
+            self.following.check_in_soon();
+        }
+        self.reader().confirmed(ask, answer);
+        self.ask_coordinator();
+    }
+
+    /// The client puts in the address at which it has reached us.
+    fn coordinator_info(&self) -> CoordinatorInfo {
+        let me = (self.me, self.address.clone());
+        CoordinatorInfo {
+            coordinator: Some(me.clone()),
+            epoch: self.news.view.as_ref().map(|view| view.epoch).unwrap_or_default(),
+            // A client that knows other addresses too prefers those.
+            electing: self.is_cut_off() || self.is_behind(),
+            nodes: vec![me],
+        }
+    }
+
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        NodeStatus {
+            cluster: self.cluster(),
+            node: Some(self.me),
+            disk_id: self.disk_id,
+            incarnation: self.store.incarnation(),
+            role: Role::Observer,
+            view: self.news.view.clone(),
+            position: self.store.applied(),
+            applied: self.store.applied(),
+            durable_applied: self.checkpoints.saved(),
+            needs_copy: self.checkpoints.is_copying(),
+            rules_known: self.rules_known,
+            is_behind: self.is_behind(),
+            observers: vec![self.report()],
+            ..status_of(Some(&self.store), self.settings(), self.state_bytes_max)
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! What any copy of the state answers: reads, watches and a few lists. Nodes and observers share it.
+//!
+//! A driver keeps the calls that wait in [`Waiting`], and lends them to a [`Reader`] together with its state.
+//!
+//! * `reads`: weak reads, and those that the coordinator confirms.
+//! * `watches`: calls that wait for changes.
+
+mod reads;
+mod watches;
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::CommandError;
+use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::rpc::kv::{
+    Cursors, KvResponse, NodeStatus, Principals, Refused, RightsReply,
+};
+use quorate_protocol::settings::Settings;
+use quorate_protocol::time::{Millis, Moment, Timestamp};
+use quorate_store::{Action, Shares, Store};
+
+use crate::core::event::CallId;
+
+#[cfg(test)]
+pub(crate) use reads::WaitingRead;
+
+/// Applying pauses for reads after this much cost for each byte of [`Reader::part_bytes`].
+pub(crate) const COST_PER_PART_BYTE: u64 = 256;
+
+/// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
+pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
+
+/// The calls that wait, and what each user has cost.
+#[derive(Debug, Default)]
+pub(crate) struct Waiting {
+    pub(crate) reads: reads::Reads,
+    pub(crate) watches: watches::Watches,
+    pub(crate) shares: Shares,
+}
+
+/// Where answers go: a driver's outputs.
+pub(crate) trait Answers {
+    fn answer(&mut self, call: CallId, response: KvResponse);
+}
+
+/// A state at one moment, with the calls that wait for it.
+pub(crate) struct Reader<'a> {
+    pub(crate) now: Moment,
+    pub(crate) me: NodeId,
+    /// `None` while it is missing or damaged.
+    pub(crate) store: Option<&'a Store>,
+    /// How old the state may be. Without an age, it answers no weak read.
+    pub(crate) age: Option<Millis>,
+    /// The state knows the users well enough to let them in.
+    pub(crate) has_caught_up: bool,
+    /// The state may be too old to wait for its next change.
+    pub(crate) is_behind: bool,
+    /// About how many bytes of changes a watch gets at once.
+    pub(crate) part_bytes: usize,
+    pub(crate) waiting: &'a mut Waiting,
+    pub(crate) out: &'a mut dyn Answers,
+}
+
+impl<'a> Reader<'a> {
+    /// The state has applied more, or was replaced. Reads may then need another [`ask`](Self::ask).
+    pub(crate) fn state_changed(&mut self) {
+        self.wake_reads();
+        self.wake_watchers();
+    }
+
+    /// Ends the calls whose time is up.
+    pub(crate) fn tick(&mut self) {
+        self.expire_reads();
+        self.expire_watches();
+    }
+
+    /// The state, if it lets `who` do this.
+    fn store_for(&self, who: &Principal, action: Action<'_>) -> Result<&'a Store, Refused> {
+        let store = self.store.filter(|_| self.has_caught_up).ok_or(Refused::NotServing)?;
+        store.authorize(who, action)?;
+        Ok(store)
+    }
+
+    /// The cursors that the caller may change. The list may be long, so it takes turns with reads.
+    pub(crate) fn cursors(&mut self, who: &Principal) -> Result<Cursors, Refused> {
+        let store = self.store_for(who, Action::Inquire)?;
+        self.waiting.shares.admit(store, who, self.now)?;
+        let mut cursors = store.cursors();
+        self.waiting.shares.charge_list(store, who, (cursors.len(), 0), self.now);
+        cursors.retain(|it| store.authorize(who, Action::UseCursor(&it.cursor.name)).is_ok());
+        Ok(Cursors(cursors))
+    }
+
+    pub(crate) fn rights(&self, who: &Principal, of: &Principals) -> Result<RightsReply, Refused> {
+        let store = self.store_for(who, Action::Administer)?;
+        let rights = of.0.iter().map(|user| store.rights(user)).collect();
+        Ok(RightsReply { revision: store.revision(), rights })
+    }
+
+    pub(crate) fn revision_at(
+        &self,
+        who: &Principal,
+        time: Timestamp,
+    ) -> Result<Result<Revision, CommandError>, Refused> {
+        Ok(self.store_for(who, Action::Inquire)?.revision_at(time))
+    }
+}
+
+/// The part of a status that describes a state with this limit.
+pub(crate) fn status_of(store: Option<&Store>, settings: &Settings, bytes_max: u64) -> NodeStatus {
+    let live_bytes = store.map_or(0, Store::live_bytes) as u64;
+    NodeStatus {
+        revision: store.map(Store::revision).unwrap_or_default(),
+        keys: store.map_or(0, Store::keys) as u64,
+        state_bytes: store.map_or(0, Store::bytes) as u64,
+        live_bytes,
+        memory: store.map(Store::memory).unwrap_or_default(),
+        access_is_on: store.is_some_and(Store::access_is_on),
+        rules: store.map_or(0, Store::rules),
+        state_bytes_max: bytes_max,
+        history_bytes_max: settings.history_bytes_max(bytes_max, live_bytes),
+        pid: std::process::id(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        ..NodeStatus::default()
+    }
+}

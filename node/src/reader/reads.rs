@@ -1,0 +1,204 @@
+//! Reads that any node or observer answers.
+//!
+//! A *weak* read is answered from our own state, as soon as that has applied the revision asked for. A *nearby* read is
+//! as strong as one at the coordinator: the coordinator confirms an entry and its fingerprint, and we answer once our
+//! own state has applied that entry with the same fingerprint. Reads that arrive meanwhile share the next confirmation.
+//!
+//! Rights are checked against the state that answers. So nobody sees what was written after their right had ended.
+
+use std::mem;
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::rpc::kv::{Agreement, KvResponse, Level, Read, ReadReply, Refused};
+use quorate_protocol::rpc::replica::Confirmed;
+use quorate_protocol::time::Moment;
+use quorate_store::{Action, Store};
+
+use super::Reader;
+use crate::core::event::CallId;
+
+/// How many reads may wait here. Others are refused with `Busy`.
+const WAITING_MAX: usize = 1 << 16;
+
+/// A read that waits.
+#[derive(Debug)]
+pub(crate) struct WaitingRead {
+    pub(crate) call: CallId,
+    pub(crate) who: Principal,
+    pub(crate) read: Read,
+    pub(crate) deadline: Moment,
+}
+
+/// Reads that wait together.
+type Group = Vec<WaitingRead>;
+
+/// The reads that wait.
+#[derive(Debug, Default)]
+pub(crate) struct Reads {
+    /// Weak reads, until our own state has the revision.
+    weak: Group,
+    /// Nearby reads, until the next call to the coordinator.
+    nearby: Group,
+    /// Nearby reads whose call to the coordinator is in flight.
+    asked: Option<(NodeId, Group)>,
+    /// The number of the last call. Answers to earlier ones were confirmed before its reads arrived.
+    last_ask: u64,
+    /// Nearby reads, until our own state has applied the confirmed entry.
+    pub(crate) confirmed: Vec<(Confirmed, Group)>,
+}
+
+impl Reads {
+    /// How many reads wait.
+    fn waiting(&self) -> usize {
+        let asked = self.asked.as_ref().map_or(0, |(_, waiting)| waiting.len());
+        let confirmed: usize = self.confirmed.iter().map(|(_, waiting)| waiting.len()).sum();
+        self.weak.len() + self.nearby.len() + asked + confirmed
+    }
+}
+
+impl Reader<'_> {
+    /// Takes a weak read, or one that the coordinator must confirm. After the latter, call [`ask`](Self::ask).
+    pub(crate) fn read(&mut self, call: CallId, who: Principal, read: Read, deadline: Moment) {
+        let waiting = WaitingRead { call, who, read, deadline };
+        if let Some(refused) = waiting.read.flaw() {
+            self.refuse_read(call, refused);
+        } else if self.waiting.reads.waiting() >= WAITING_MAX {
+            self.refuse_read(call, Refused::Busy);
+        } else if waiting.read.level == Level::Weak {
+            self.read_weakly(waiting);
+        } else {
+            self.waiting.reads.nearby.push(waiting);
+        }
+    }
+
+    pub(crate) fn refuse_read(&mut self, call: CallId, refused: Refused) {
+        self.out.answer(call, KvResponse::Read(ReadReply::Refused(refused)));
+    }
+
+    fn read_weakly(&mut self, waiting: WaitingRead) {
+        match self.store {
+            None => self.refuse_read(waiting.call, Refused::Damaged),
+            // After a start the state is that of the last checkpoint, and may be empty.
+            Some(_) if self.age.is_none() => {
+                self.refuse_read(waiting.call, Refused::Behind);
+            }
+            Some(store) if store.revision() < waiting.read.at_least => {
+                // It may wait for long, which only a user may.
+                match store.authorize(&waiting.who, Action::Inquire) {
+                    Ok(()) => self.waiting.reads.weak.push(waiting),
+                    Err(denial) => self.refuse_read(waiting.call, denial.into()),
+                }
+            }
+            Some(_) => self.answer_read(&waiting, Agreement::default()),
+        }
+    }
+
+    /// Answers from our own state, as it is.
+    fn answer_read(&mut self, waiting: &WaitingRead, agreement: Agreement) {
+        let WaitingRead { call, who, read, .. } = waiting;
+        let Some(store) = self.store else { return self.refuse_read(*call, Refused::Damaged) };
+        let reply = match self.waiting.shares.read(store, who, &read.txn, self.now) {
+            Ok(answer) => {
+                let age = if read.level == Level::Weak { self.age } else { None };
+                let heard_ms_ago = age.map(|age| age.0);
+                let (applied, by) = (store.applied(), self.me);
+                ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }
+            }
+            Err(refused) => ReadReply::Refused(refused),
+        };
+        self.out.answer(*call, KvResponse::Read(reply));
+    }
+
+    /// The call for a confirmation to make now, with its number: reads wait for one, and none is in flight.
+    #[must_use]
+    pub(crate) fn ask(&mut self, coordinator: Option<NodeId>) -> Option<(NodeId, u64)> {
+        // A coordinator that was replaced may hang, and its call would hold up all reads until it times out.
+        let superseded = self.waiting.reads.asked.take_if(|(asked, _)| Some(*asked) != coordinator);
+        self.waiting.reads.nearby.extend(superseded.into_iter().flat_map(|(_, waiting)| waiting));
+        if self.waiting.reads.asked.is_some() || self.waiting.reads.nearby.is_empty() {
+            return None;
+        }
+        let waiting = mem::take(&mut self.waiting.reads.nearby);
+        let Some(coordinator) = coordinator.filter(|it| *it != self.me) else {
+            self.refuse_reads(waiting, &Refused::NotServing);
+            return None;
+        };
+        let reads = &mut self.waiting.reads;
+        reads.asked = Some((coordinator, waiting));
+        reads.last_ask += 1;
+        Some((coordinator, reads.last_ask))
+    }
+
+    fn refuse_reads(&mut self, waiting: Group, refused: &Refused) {
+        for WaitingRead { call, .. } in waiting {
+            self.refuse_read(call, refused.clone());
+        }
+    }
+
+    /// The coordinator has confirmed reads, or has not.
+    pub(crate) fn confirmed(&mut self, ask: u64, answer: Result<Confirmed, Refused>) {
+        let reads = &mut self.waiting.reads;
+        let is_current = ask == reads.last_ask;
+        let Some((_, waiting)) = reads.asked.take_if(|_| is_current) else { return };
+        match answer {
+            Ok(confirmed) => {
+                reads.confirmed.push((confirmed, waiting));
+                self.answer_confirmed();
+            }
+            Err(refused) => self.refuse_reads(waiting, &refused),
+        }
+    }
+
+    /// Answers the confirmed reads whose entry our own state has applied.
+    fn answer_confirmed(&mut self) {
+        for (confirmed, waiting) in mem::take(&mut self.waiting.reads.confirmed) {
+            let Some(store) = self.store else {
+                self.refuse_reads(waiting, &Refused::Damaged);
+                continue;
+            };
+            // An observer's state may have more entries, of a history that was given up.
+            if store.applied() < confirmed.applied {
+                self.waiting.reads.confirmed.push((confirmed, waiting));
+                continue;
+            }
+            match store.fingerprint_at(confirmed.applied.index) {
+                // Our state is far ahead, and no longer knows its fingerprint at that entry.
+                None => self.waiting.reads.nearby.extend(waiting),
+                Some(ours) if ours == confirmed.fingerprint => {
+                    for read in &waiting {
+                        self.answer_read(read, confirmed.agreement.clone());
+                    }
+                }
+                // Our state differs. The next round of the coordinator notices that, and has it replaced.
+                Some(_) => self.refuse_reads(waiting, &Refused::Damaged),
+            }
+        }
+    }
+
+    /// Answers the reads that have waited for the state.
+    pub(super) fn wake_reads(&mut self) {
+        let revision = self.store.map_or(Revision(u64::MAX), Store::revision);
+        let is_due = |waiting: &mut WaitingRead| waiting.read.at_least <= revision;
+        for waiting in self.waiting.reads.weak.extract_if(.., is_due).collect::<Vec<_>>() {
+            self.answer_read(&waiting, Agreement::default());
+        }
+        self.answer_confirmed();
+    }
+
+    /// Refuses reads whose deadline has passed.
+    pub(super) fn expire_reads(&mut self) {
+        let now = self.now;
+        let reads = &mut self.waiting.reads;
+        let mut late = Vec::new();
+        let confirmed = reads.confirmed.iter_mut().map(|(_, waiting)| waiting);
+        for waiting in confirmed.chain([&mut reads.weak, &mut reads.nearby]) {
+            late.extend(waiting.extract_if(.., |it| now >= it.deadline).map(|it| it.call));
+        }
+        // While our state lags, every confirmation adds an item.
+        reads.confirmed.retain(|(_, waiting)| !waiting.is_empty());
+        for call in late {
+            self.refuse_read(call, Refused::NotServing);
+        }
+    }
+}

@@ -1,0 +1,139 @@
+//! Calls from an observer to a node. The node that it follows is its *source*.
+//!
+//! The observer drives everything, so it only has to dial out. Nothing that it says is used to decide anything.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::access::Author;
+use crate::entry_id::EntryId;
+use crate::ids::{ClusterId, Epoch, Fingerprint, Incarnation, NodeId, Revision};
+use crate::rpc::bulk::{CopyError, Page};
+use crate::rpc::kv::{KvRequest, KvResponse, ObserverReport, Refused};
+use crate::rpc::replica::Confirmed;
+use crate::settings::Settings;
+use crate::time::Millis;
+use crate::view::{Directory, View};
+
+/// The calls that nodes answer for observers.
+#[tarpc::service(derive = [Clone, Serialize, Deserialize])]
+pub trait Source {
+    /// To the source, about once a second: reports how far the observer is, and asks for what is not in the log.
+    async fn check_in(report: ObserverReport) -> Result<Box<News>, Refused>;
+    /// To the source: asks for the committed entries after a position. If there are none, it waits a moment.
+    async fn follow(follow: Follow) -> Result<Followed, Refused>;
+    /// Takes a snapshot, and ends this observer's earlier one. Returns its session, and what it holds.
+    async fn open(observer: NodeId) -> Result<(u64, Position), CopyError>;
+    /// Returns the next parts. Pages count from zero.
+    async fn page(observer: NodeId, session: u64, page: u64) -> Result<Page, CopyError>;
+    /// Ends this observer's session.
+    async fn close(observer: NodeId);
+    /// To the coordinator: confirms the state of the majority, for majority reads.
+    async fn confirm() -> Result<Confirmed, Refused>;
+    /// To the coordinator: one attempt of a request that only it can answer.
+    async fn forward(author: Author, request: Box<KvRequest>) -> Box<KvResponse>;
+}
+
+/// How far a state has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    pub incarnation: Incarnation,
+    pub applied: EntryId,
+    pub revision: Revision,
+    pub fingerprint: Fingerprint,
+    /// The version of the rules in the state.
+    pub rules: u32,
+}
+
+impl Position {
+    /// Whether this state may replace `other`. Epochs also rise in a cluster whose disks were all rolled back, so
+    /// within one history the revision must not fall either. A newer history may begin with an empty node.
+    #[must_use]
+    pub fn is_ahead_of(&self, other: &Self) -> bool {
+        let is_later = (self.incarnation, self.applied) > (other.incarnation, other.applied);
+        is_later && (self.revision >= other.revision || self.has_newer_history_than(other))
+    }
+
+    /// Whether `abandon-data` or `rebuild` has begun a new history since `other`.
+    #[must_use]
+    pub fn has_newer_history_than(&self, other: &Self) -> bool {
+        let skipped = self.applied.epoch.0.saturating_sub(other.applied.epoch.0);
+        self.incarnation > other.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD
+    }
+}
+
+/// What a node knows of its cluster, besides the state.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct News {
+    pub cluster: ClusterId,
+    /// The answering node.
+    pub node: NodeId,
+    /// The newest active view that it knows.
+    pub view: Option<View>,
+    pub nodes: Directory,
+    /// They include the revoked certificates.
+    pub settings: Settings,
+}
+
+/// Asks for entries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Follow {
+    pub observer: NodeId,
+    /// The observer's state. The source checks that it is part of its own history.
+    pub after: Position,
+    /// About how many bytes to return at most, but at least one entry.
+    pub bytes_max: u32,
+}
+
+/// The answer to [`Follow`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Followed {
+    pub offer: Offer,
+    /// The source's state when it decided on the answer.
+    pub source: Position,
+    /// How old that state may have been. `None`: it has not been complete since the source started.
+    pub age: Option<Millis>,
+    /// How long the call had waited at the source by then.
+    pub waited: Millis,
+}
+
+/// What a source has for an observer.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Offer {
+    /// The frames of the next committed entries; empty if there are none.
+    Entries(Bytes),
+    /// The log ends before the position, or begins after it.
+    Nothing,
+    /// The source has another entry, or another fingerprint, at that index.
+    Differs,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(incarnation: u64, (epoch, index): (u64, u64), revision: u64) -> Position {
+        let (incarnation, applied) = (Incarnation(incarnation), EntryId::new(epoch, index));
+        Position { incarnation, applied, revision: Revision(revision), ..Position::default() }
+    }
+
+    #[test]
+    fn only_a_later_state_is_ahead() {
+        let ours = at(1, (5, 100), 90);
+        let rebuilt = 5 + Epoch::SKIPPED_BY_REBUILD;
+        let table = [
+            (at(1, (5, 101), 90), true, false, "one more entry"),
+            (at(1, (5, 100), 90), false, false, "the same"),
+            (at(1, (5, 99), 89), false, false, "a node that lags"),
+            (at(1, (6, 60), 50), false, false, "a cluster whose disks were rolled back"),
+            (at(0, (9, 900), 800), false, false, "a node of an abandoned history"),
+            (at(2, (6, 60), 1_000_000_050), true, true, "after abandon-data"),
+            (at(2, (6, 1), 50), true, true, "after abandon-data, at a lower revision"),
+            (at(1, (rebuilt, 60), 1_000_000_050), true, true, "after rebuild"),
+        ];
+        for (theirs, is_ahead, is_newer, why) in table {
+            let found = (theirs.is_ahead_of(&ours), theirs.has_newer_history_than(&ours));
+            assert_eq!(found, (is_ahead, is_newer), "{why}");
+        }
+    }
+}

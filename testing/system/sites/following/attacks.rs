@@ -1,0 +1,284 @@
+//! A thief with the key of an observer, and a client made by hand.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_client::{Client, Credentials};
+use quorate_protocol::access::{AccessChange, Author, Name, Principal, Proof, Via};
+use quorate_protocol::command::{Command, Txn};
+use quorate_protocol::entry_id::Promise;
+use quorate_protocol::ids::{DiskId, Epoch, Incarnation, NodeId, Revision};
+use quorate_protocol::rpc::kv::{
+    Change, ChangeReply, KvRequest, KvResponse, ObserverReport, Read, Refused,
+};
+use quorate_protocol::rpc::registry::{
+    AdminCommand, RegisterRequest, RegistryRequest, RegistryResponse, Report, SettingChange,
+};
+use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
+use quorate_transport::tls::{MACHINE_NAME, read_certificate};
+use quorate_transport::{
+    CallError, ConnectError, Hello, KnownCluster, Link, Listener, Service, connect,
+};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
+
+use super::secured::{Secured, assert_fails};
+use crate::common::{TIMEOUT, free_pair};
+
+struct Thief<'a> {
+    secured: &'a Secured,
+    source: Link<SourceRequest, SourceResponse>,
+    kv: Link<KvRequest, KvResponse>,
+    /// Only makes tokens.
+    client: Client,
+}
+
+/// The stolen key, and the claim to be a machine.
+fn stolen(secured: &Secured) -> KnownCluster {
+    KnownCluster::with_credentials(Credentials::machine(secured.credentials("observer").tls))
+}
+
+impl<'a> Thief<'a> {
+    async fn of(secured: &'a Secured) -> Self {
+        let client = Client::connect_as([secured.server()], secured.credentials("observer")).await;
+        Self {
+            secured,
+            source: Link::new(secured.node(), Service::Source, stolen(secured)),
+            kv: Link::new(secured.node(), Service::Kv, stolen(secured)),
+            client: client.unwrap(),
+        }
+    }
+
+    /// Anybody can learn the serial of a certificate.
+    fn user(&self, name: &str) -> Principal {
+        let path = self.secured.certificates().join(name).join("cert.pem");
+        Principal::user(
+            name.parse().unwrap(),
+            Proof::Certificate(read_certificate(&path).unwrap().1),
+        )
+    }
+
+    async fn forward(&self, who: Principal, via: Via, change: Change) -> KvResponse {
+        let request = Box::new(KvRequest::Change { change, user: Some(Principal::Machine) });
+        let request = SourceRequest::Forward { author: Author { who, via }, request };
+        match self.source.call(request, TIMEOUT).await.unwrap() {
+            SourceResponse::Forward(response) => *response,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn change(&self, command: Command) -> Change {
+        Change { token: self.client.token(TIMEOUT).await.unwrap(), command }
+    }
+
+    /// Tries a command in the name of `who`, in every way that the protocol has.
+    async fn assert_denied(&self, who: &Principal, command: &Command) {
+        let mut answers = Vec::new();
+        for via in [Via::Direct, Via::Gateway, Via::Observer, Via::ObserverGateway] {
+            answers.push(self.forward(who.clone(), via, self.change(command.clone()).await).await);
+        }
+        let (change, user) = (self.change(command.clone()).await, Some(who.clone()));
+        answers.push(self.kv.call(KvRequest::Change { change, user }, TIMEOUT).await.unwrap());
+        for answer in answers {
+            let is_denied = matches!(answer.refused(), Some(Refused::Denied(_)));
+            assert!(is_denied, "{who}, {command:?}: {answer:?}");
+        }
+    }
+}
+
+fn administration() -> [Command; 4] {
+    let user: Name = "mallory".parse().unwrap();
+    [
+        Command::Access(vec![AccessChange::AddUser { user, password: None }]),
+        Command::Access(vec![AccessChange::Switch { on: false }]),
+        Command::RaiseRules { to: 1 },
+        Command::SkipTo { revision: Revision(1 << 40) },
+    ]
+}
+
+#[tokio::test]
+async fn an_observers_certificate_is_not_that_of_a_machine() {
+    let secured = Secured::start(&[]);
+    let thief = Thief::of(&secured).await;
+    let status = thief.kv.call(KvRequest::Status {}, TIMEOUT).await.unwrap();
+    let KvResponse::Status(status) = status else { panic!("no status") };
+    let (node, cluster) = (secured.node(), status.cluster.unwrap());
+    let peers = [Service::Heartbeat, Service::Replica, Service::Appoint, Service::Bulk];
+    let peers =
+        peers.map(|service| (&*node, Hello::new(service, cluster).with_disk(status.disk_id)));
+    for (address, hello) in
+        [(secured.server(), Hello::new(Service::Seat, cluster))].into_iter().chain(peers)
+    {
+        let dialed =
+            connect::<KvRequest, KvResponse>(address, hello, &stolen(&secured), TIMEOUT).await;
+        let error = dialed.map(drop).unwrap_err();
+        assert!(error.to_string().contains("to machines only"), "{error}");
+    }
+
+    let registry =
+        Link::<_, RegistryResponse>::new(secured.server(), Service::Registry, stolen(&secured));
+    let view = Promise { epoch: status.promised.epoch, coordinator: NodeId(1) };
+    let address = format!("127.0.0.1:{}", free_pair());
+    let report = Report { epoch: Epoch(1), reporter: NodeId(1), vote: NodeId(1) };
+    let change = SettingChange { name: "client_rate".to_owned(), value: "1".to_owned() };
+    for request in [
+        RegistryRequest::Register {
+            registering: RegisterRequest { address, ..Default::default() },
+        },
+        RegistryRequest::ReportCoordinator { report },
+        RegistryRequest::Activate { view },
+        RegistryRequest::Set { change },
+        RegistryRequest::Admin {
+            command: AdminCommand::AbandonData { incarnation: Incarnation(0) },
+        },
+    ] {
+        let answer = format!("{:?}", registry.call(request, TIMEOUT).await.unwrap());
+        assert!(answer.contains("Err(Denied"), "{answer}");
+    }
+
+    // It cannot report for a node, and a user cannot follow.
+    let check_in = |observer| SourceRequest::CheckIn {
+        report: ObserverReport { observer, ..Default::default() },
+    };
+    let answer = thief.source.call(check_in(NodeId(1)), TIMEOUT).await.unwrap();
+    assert!(matches!(answer, SourceResponse::CheckIn(Err(Refused::Invalid { .. }))), "{answer:?}");
+    for user in ["alice", "root"] {
+        let known = KnownCluster::with_credentials(secured.credentials(user));
+        let source = Link::<_, SourceResponse>::new(&node, Service::Source, known);
+        let open = SourceRequest::Open { observer: NodeId::of_observer(DiskId(1)) };
+        let error = source.call(open, TIMEOUT).await.unwrap_err();
+        assert!(error.to_string().contains("lets only observers follow it"), "{error}");
+    }
+
+    // Access control is off, and it still changes only keys.
+    for command in administration() {
+        for who in [Principal::Machine, Principal::Unknown, thief.user("root")] {
+            thief.assert_denied(&who, &command).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn no_machine_takes_an_observer_for_a_node_or_a_server() {
+    let secured = Secured::start(&[]);
+    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, impostor) = (port.local_addr().unwrap().to_string(), stolen(&secured));
+    let mut listener = Listener::from_tcp(port, &Service::ALL, impostor, DiskId(1));
+    tokio::spawn(async move {
+        loop {
+            drop(listener.accept().await);
+        }
+    });
+    let dial = async |credentials, service| {
+        let (known, hello) =
+            (KnownCluster::with_credentials(credentials), Hello::new(service, Default::default()));
+        connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await.map(drop)
+    };
+    for service in Service::ALL {
+        let dialed = dial(Credentials::machine(secured.credentials("machine").tls), service).await;
+        assert!(matches!(dialed, Err(ConnectError::NotServed { .. })), "{service}: {dialed:?}");
+    }
+    for (who, service) in [("root", Service::Registry), ("observer", Service::Source)] {
+        let dialed = dial(secured.credentials(who), service).await;
+        assert!(matches!(dialed, Err(ConnectError::NotServed { .. })), "{service}: {dialed:?}");
+    }
+    dial(secured.credentials("alice"), Service::Kv).await.unwrap();
+}
+
+/// Calls the JSON gateway of an etcd port with TLS. Returns the whole answer.
+async fn post(secured: &Secured, port: u16, who: &str, path: &str, body: &str) -> String {
+    let (certificates, mut authority) = (secured.certificates(), RootCertStore::empty());
+    authority.add(CertificateDer::from_pem_file(certificates.join("ca.pem")).unwrap()).unwrap();
+    let chain =
+        vec![CertificateDer::from_pem_file(certificates.join(who).join("cert.pem")).unwrap()];
+    let key = PrivateKeyDer::from_pem_file(certificates.join(who).join("key.pem")).unwrap();
+    #[expect(deprecated, reason = "there is only one provider")]
+    let config = ClientConfig::builder().with_root_certificates(authority);
+    let connector = TlsConnector::from(Arc::new(config.with_client_auth_cert(chain, key).unwrap()));
+    let socket = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+    let mut stream = connector.connect(MACHINE_NAME.try_into().unwrap(), socket).await.unwrap();
+    let head =
+        format!("POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\nContent-Length: {}", body.len());
+    stream.write_all(format!("{head}\r\n\r\n{body}").as_bytes()).await.unwrap();
+    let mut answer = Vec::new();
+    let _ = stream.read_to_end(&mut answer).await;
+    String::from_utf8(answer).unwrap()
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
+    let etcd = free_pair();
+    // A port at 127.0.0.1 uses no TLS. In this form the address counts as any other.
+    let secured = Secured::start(&["--etcd", &format!("[::ffff:127.0.0.1]:{etcd}")]);
+    secured.add_users();
+    let thief = Thief::of(&secured).await;
+    let put = |key: &str| Command::Txn(Txn::put(key, "stolen"));
+    let layer = Command::Layer { txn: Txn::put("secret", "stolen"), needs_room: false };
+    let others = [put("secret"), layer, Command::Compact { revision: Revision(2) }];
+    let (root, alice) = (thief.user("root"), thief.user("alice"));
+    let made_up = Principal::user(Name::observer(), Proof::Password(Revision(0)));
+    let nobodies = [Principal::Machine, Principal::Observer, Principal::Unknown, made_up];
+    for who in [root.clone(), thief.user("admin"), alice.clone()].iter().chain(&nobodies) {
+        for command in administration().iter().chain(&others) {
+            thief.assert_denied(who, command).await;
+        }
+    }
+    assert_eq!(secured.run("root", "read secret").status.code(), Some(1));
+    assert_fails(&secured.run("observer", "user remove alice"), "an observer may not");
+
+    // A machine's etcd port calls the registry for administrators.
+    for (path, body) in [
+        ("cluster/member/remove", r#"{"ID":7}"#),
+        ("maintenance/transfer-leadership", r#"{"targetID":1}"#),
+    ] {
+        let answer = post(&secured, etcd, "observer", path, body).await;
+        assert!(answer.contains("permission denied"), "{path}: {answer}");
+        let answer = post(&secured, etcd, "root", path, body).await;
+        assert!(answer.starts_with("HTTP") && !answer.contains("denied"), "{path}: {answer}");
+    }
+
+    // What it can do. A token would give it the answers of its owner, or end that session.
+    let answer =
+        thief.forward(alice.clone(), Via::Direct, thief.change(put("alice/a")).await).await;
+    assert!(matches!(answer, KvResponse::Change(ChangeReply::Applied { .. })), "{answer:?}");
+    for (owner, key) in [("root", "secret"), ("machine", "secret"), ("bob", "bob/a")] {
+        let client =
+            Client::connect_as([secured.server()], secured.credentials(owner)).await.unwrap();
+        let token = client.token(TIMEOUT).await.unwrap();
+        let options = quorate_client::ChangeOptions::default().token(token);
+        client.txn_with(Txn::put(key, "v"), options).await.unwrap();
+        for via in [Via::Direct, Via::Gateway] {
+            let answer =
+                thief.forward(alice.clone(), via, Change { token, command: put("alice/a") }).await;
+            assert!(matches!(answer.refused(), Some(Refused::Denied(_))), "{owner}: {answer:?}");
+        }
+    }
+
+    // Only the calls for the coordinator are forwarded.
+    let read = Box::new(KvRequest::Read { read: Read::weak(Txn::get("secret")), user: None });
+    let forward = SourceRequest::Forward { author: Author::MACHINE, request: read };
+    thief.source.call(forward, TIMEOUT).await.unwrap_err();
+    assert_eq!(secured.administer("read secret"), "v\n");
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn revoking_an_observers_certificate_ends_its_open_connections() {
+    let secured = Secured::start(&[]);
+    let thief = Thief::of(&secured).await;
+    thief.source.call(SourceRequest::Confirm {}, TIMEOUT).await.unwrap();
+    secured.administer("certs revoke quorate-certs/observer");
+    let refused = async {
+        let revoked = Err(CallError::Rejected(ConnectError::Revoked));
+        while thief.source.call(SourceRequest::Confirm {}, TIMEOUT).await.map(drop) != revoked {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, refused).await.expect("it is refused");
+    assert_fails(&secured.run("observer", "read k"), "revoked");
+}

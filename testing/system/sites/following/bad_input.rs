@@ -1,0 +1,134 @@
+//! Wrong addresses, directories and certificates. Each is a clear error, and the data stays.
+
+use std::process::Command;
+
+use super::recovery::wait_for_value;
+use super::secured::{Secured, assert_fails};
+use crate::common::quorate;
+use crate::fleet::Fleet;
+use crate::observers::Observer;
+
+/// A machine, and an observer that has the key `k`.
+fn observed() -> (Fleet, Observer) {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "k", "ours"]);
+    let observer = Observer::of(&fleet, &[]);
+    (fleet, observer)
+}
+
+/// It logs the problem once, reports it, and has its data, also after a restart.
+#[track_caller]
+fn assert_complains(observer: &mut Observer, problem: &str, value: &str) {
+    observer.wait_for_log(problem);
+    assert_eq!(observer.run_ok(&["read", "k", "--level", "weak"]).trim_end(), value);
+    observer.stop();
+    observer.start();
+    observer
+        .wait_for_report(problem, |it| it.problem.as_ref().is_some_and(|it| it.contains(problem)));
+    assert_eq!(observer.run_ok(&["read", "k", "--level", "weak"]).trim_end(), value);
+    for command in [&["read", "k"][..], &["write", "k", "wrong"]] {
+        let output = observer.run(&[command, &["--timeout", "200ms"]].concat());
+        assert!(!output.status.success(), "{command:?}");
+    }
+}
+
+#[test]
+fn an_observer_follows_no_other_cluster() {
+    let (mut fleet, mut observer) = observed();
+    observer.stop();
+    fleet.kill(0);
+    let other = Fleet::founded(1);
+    other.run_ok(&["write", "k", "theirs"]);
+    observer.follows.clone_from(&other.addresses[0]);
+    observer.start();
+    assert_complains(&mut observer, "belongs to cluster", "ours");
+    assert_eq!(other.run_ok(&["read", "k"]), "theirs\n");
+}
+
+#[test]
+#[ignore = "slow: .ci/long runs it"]
+fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
+    let (mut fleet, mut observer) = observed();
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    assert_complains(&mut observer, "belongs to cluster", "ours");
+    assert_eq!(fleet.run(&["read", "k"]).status.code(), Some(1));
+}
+
+#[test]
+#[ignore = "slow: .ci/long runs it"]
+fn an_observer_does_not_go_back_with_disks_that_were_rolled_back() {
+    let (mut fleet, mut observer) = observed();
+    let (data, copy) = (fleet.dir().join("data-0"), fleet.dir().join("copy"));
+    fleet.kill(0);
+    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
+    fleet.start(0, 1, &[]);
+    for value in ["a", "b", "c", "later"] {
+        fleet.run_ok(&["write", "k", value, "--timeout", "60s"]);
+    }
+    wait_for_value(&observer, "k", "later");
+
+    fleet.kill(0);
+    fleet.wipe(0);
+    std::fs::rename(copy, data).unwrap();
+    fleet.start(0, 1, &[]);
+    assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "60s"]), "ours\n");
+    observer.wait_for_log("rolled back");
+    // The cluster passes the observer's revision, in another history.
+    for _ in 0..8 {
+        fleet.run_ok(&["write", "k", "fork"]);
+    }
+    assert_complains(&mut observer, "rolled back", "later");
+    assert_eq!(fleet.run_ok(&["read", "k"]), "fork\n");
+}
+
+#[test]
+fn an_observer_follows_no_other_observer() {
+    let (fleet, first) = observed();
+    let mut second = Observer::new(fleet.dir(), &first.address, &[]);
+    second.start();
+    second.wait_for_log("it may be an observer: give the address of a machine");
+    let output = second.run(&["read", "k", "--level", "weak", "--timeout", "200ms"]);
+    assert_eq!(output.status.code(), Some(5), "it must not say that there is no such key");
+}
+
+#[test]
+fn observers_and_nodes_do_not_take_each_others_directories() {
+    let (mut fleet, mut observer) = observed();
+    let mut other = Observer::new(fleet.dir(), &fleet.addresses[0], &[]);
+    other.data.clone_from(&observer.data);
+    assert_fails(&other.observe().output().unwrap(), "is in use by another process");
+    observer.stop();
+    fleet.kill(0);
+    for directory in ["data-0", "data-0/node", "data-0/server"] {
+        other.data = fleet.dir().join(directory);
+        assert_fails(&other.observe().output().unwrap(), "give the observer an empty directory");
+    }
+    let mut node = quorate(fleet.dir(), &["node", "--server", &fleet.addresses[0]]);
+    node.args(["--listen", &other.address, "--data"]).arg(&observer.data);
+    assert_fails(&node.output().unwrap(), "give the node an empty directory");
+
+    fleet.start(0, 1, &[]);
+    observer.start();
+    assert_eq!(observer.run_ok(&["read", "k", "--timeout", "60s"]), "ours\n");
+}
+
+#[test]
+fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
+    let secured = Secured::start(&[]);
+    let (dir, server) = (secured.fleet.dir(), secured.server());
+    for wrong in ["quorate-certs/machine", "quorate-certs/root"] {
+        let observer = Observer::new(dir, server, &["--tls", wrong]);
+        assert_fails(&observer.observe().output().unwrap(), "quorate certs issue --observer");
+        assert!(!observer.data.exists());
+    }
+    let mut plain = Observer::new(dir, server, &[]);
+    plain.start();
+    plain.wait_for_log("TLS is on there");
+    let serve = ["serve", "--cluster", server, "--tls", "quorate-certs/observer"];
+    assert_fails(&quorate(dir, &serve).output().unwrap(), "has no machine certificate");
+    let open = ["observe", server, "--listen", "0.0.0.0"];
+    assert_fails(&quorate(dir, &open).output().unwrap(), "--insecure");
+}

@@ -1,0 +1,137 @@
+//! A client that knows only the address of an observer.
+
+use std::time::Duration;
+
+use quorate_client::command::{Range, Txn};
+use quorate_client::{ChangeOptions, Client, Delivery, Level, ReadOptions, Value};
+use quorate_protocol::ids::NodeId;
+
+use crate::common::TIMEOUT;
+use crate::fleet::Fleet;
+use crate::observers::{Observer, signal};
+
+/// No lease of a test runs out by accident.
+const TTL: Duration = Duration::from_secs(120);
+
+fn at(level: Level) -> ReadOptions {
+    ReadOptions::default().level(level).timeout(TIMEOUT)
+}
+
+fn machine_of(fleet: &Fleet, node: NodeId) -> usize {
+    let status = fleet.status();
+    let mut nodes = status["nodes"].as_array().unwrap().iter();
+    let pid = &nodes.find(|it| it["id"] == node.0).expect("the status lists it")["pid"];
+    (0..fleet.addresses.len()).find(|machine| *pid == fleet.pid(*machine)).unwrap()
+}
+
+#[tokio::test]
+async fn a_client_needs_only_the_address_of_an_observer() {
+    let fleet = Fleet::founded(1);
+    let observer = Observer::of(&fleet, &[]);
+    let client = Client::connect([&observer.address]).await.unwrap();
+    let direct = Client::connect(&fleet.addresses).await.unwrap();
+
+    let written = client.write("a", "1").await.unwrap();
+    assert!(written.by.is_observer());
+    assert_eq!(direct.read("a").await.unwrap().value, Some("1".into()));
+    let weak = client.read_with("a", at(Level::Weak).at_least(written.revision)).await.unwrap();
+    assert!(weak.by.is_observer() && weak.heard_ms_ago.is_some(), "{weak:?}");
+
+    // The observer is a moment behind, and a majority read must not be.
+    let mut changes = client.changes(Range::Key("b".into()), written.revision);
+    let values: Vec<Value> = (0..30).map(|n| n.to_string().into()).collect();
+    for (value, level) in values.iter().zip([Level::Majority, Level::Nearby].into_iter().cycle()) {
+        direct.write("b", value.clone()).await.unwrap();
+        let read = client.read_with("b", at(level)).await.unwrap();
+        assert!(read.by.is_observer());
+        assert_eq!(read.value.as_ref(), Some(value));
+    }
+    let mut watched = Vec::new();
+    while watched.len() < values.len() {
+        watched.extend(changes.next().await.unwrap().into_iter().map(|it| it.item.unwrap().value));
+    }
+    assert_eq!(watched, values);
+
+    // A retry gets the first answer.
+    let token = client.token(TIMEOUT).await.unwrap();
+    let first = client.txn_with(Txn::put("c", "1"), ChangeOptions::default().token(token)).await;
+    let again = client.txn_with(Txn::put("c", "1"), ChangeOptions::default().again(token)).await;
+    assert_eq!(first.unwrap().entry_id, again.unwrap().entry_id);
+
+    let lock = client.lock("door", TTL).await.unwrap();
+    assert!(direct.try_lock("door", TTL, Duration::ZERO).await.unwrap().is_none());
+    let guarded = Txn { compares: vec![lock.held_condition()], ..Txn::put("d", "1") };
+    assert!(client.txn(guarded.clone()).await.unwrap().result.succeeded);
+    lock.unlock().await.unwrap();
+    assert!(!client.txn(guarded).await.unwrap().result.succeeded);
+
+    let (name, range) = ("counter".parse().unwrap(), Range::Key("visit".into()));
+    let mut reader = client.cursor(&name, &range, TTL).await.unwrap().with_events();
+    let visit = direct.txn(Txn::publish("visit", "1")).await.unwrap().result.revision;
+    let delivery = reader.next().await.unwrap();
+    assert!(matches!(delivery, Delivery::Changes { revision, .. } if revision == visit));
+    reader.done();
+    reader.commit().await.unwrap();
+    assert!(direct.cursors(TIMEOUT).await.unwrap()[0].cursor.revision >= visit);
+
+    assert_eq!(observer.run_ok(&["read", "a"]), "1\n");
+}
+
+#[tokio::test]
+#[ignore = "slow: .ci/run runs it"]
+async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
+    let mut fleet = Fleet::founded(3);
+    let observer = Observer::of(&fleet, &[]);
+    let client = Client::connect([&observer.address]).await.unwrap();
+    let lease = client.lease(TTL).await.unwrap();
+    let start = client.write("count", "0").await.unwrap().revision;
+    let mut changes = client.changes(Range::Key("count".into()), start);
+    let mut count = 0;
+    let mut goes_on = async || {
+        for _ in 0..5 {
+            count += 1;
+            let value = Value::from(count.to_string());
+            let options = ChangeOptions::default().timeout(TIMEOUT);
+            client.txn_with(Txn::put("count", value.clone()), options).await.unwrap();
+            let read = client.read_with("count", at(Level::Majority)).await.unwrap();
+            assert_eq!(read.value.as_ref(), Some(&value));
+            // One change for each write: no retry has run twice.
+            let watched = changes.next().await.unwrap();
+            let watched: Vec<_> = watched.into_iter().map(|it| it.item.unwrap().value).collect();
+            assert_eq!(watched, [value]);
+        }
+        assert!(client.keep_alive(lease.id(), TIMEOUT).await.unwrap().is_some());
+    };
+
+    let killed = fleet.coordinator();
+    fleet.kill(killed);
+    goes_on().await;
+    fleet.start(killed, 3, &[]);
+    fleet.wait_whole(3);
+
+    let paused = fleet.pid(fleet.coordinator());
+    signal(paused, "STOP");
+    goes_on().await;
+    signal(paused, "CONT");
+    goes_on().await;
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn an_observer_spares_the_coordinator_and_leaves_a_source_that_hangs() {
+    let fleet = Fleet::founded(3);
+    let mut observer = Observer::new(fleet.dir(), &fleet.addresses[fleet.coordinator()], &[]);
+    observer.start();
+    observer.wait_current();
+    let mut source = None;
+    observer.wait_for_report("it follows a node that does not coordinate", |report| {
+        source = report.source;
+        source.is_some_and(|node| machine_of(&fleet, node) != fleet.coordinator())
+    });
+
+    signal(fleet.pid(machine_of(&fleet, source.unwrap())), "STOP");
+    fleet.run_ok(&["write", "k", "v", "--timeout", "60s"]);
+    assert_eq!(observer.run_ok(&["read", "k", "--timeout", "60s"]), "v\n");
+    observer
+        .wait_for_report("it has another source", |it| it.source.is_some() && it.source != source);
+}

@@ -1,0 +1,9 @@
+//! `quorate observe`: what its clients get, what it survives, and what its certificate cannot do.
+
+mod secured;
+mod clients;
+mod recovery;
+mod bad_input;
+mod gateways;
+mod rights;
+mod attacks;

@@ -1,0 +1,186 @@
+//! Processes that run `quorate observe`.
+
+use std::fs::File;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Output};
+
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus, ObserverReport};
+use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls};
+
+use crate::common::{TIMEOUT, free_pair, quorate, stderr, stdout, wait_until};
+use crate::fleet::Fleet;
+
+/// Sends a signal, such as `STOP`.
+pub(crate) fn signal(pid: u32, name: &str) {
+    let sent = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status();
+    assert!(sent.unwrap().success(), "kill -{name} {pid}");
+}
+
+/// An observer that keeps its address and its directory over restarts. It is killed when dropped.
+pub(crate) struct Observer {
+    pub(crate) address: String,
+    /// Its ADDRESS argument.
+    pub(crate) follows: String,
+    /// Its data directory.
+    pub(crate) data: PathBuf,
+    more: Vec<String>,
+    dir: PathBuf,
+    child: Option<Child>,
+}
+
+impl Observer {
+    /// An observer that does not run yet. Commands run in `dir`, and `more` are further flags of `observe`.
+    pub(crate) fn new(dir: &Path, follows: &str, more: &[&str]) -> Self {
+        let port = free_pair();
+        Self {
+            address: format!("127.0.0.1:{port}"),
+            follows: follows.to_owned(),
+            data: dir.join(format!("observer-{port}")),
+            more: more.iter().map(|&flag| flag.to_owned()).collect(),
+            dir: dir.to_owned(),
+            child: None,
+        }
+    }
+
+    /// An observer that was given the fleet's first machine, and has caught up.
+    #[track_caller]
+    pub(crate) fn of(fleet: &Fleet, more: &[&str]) -> Self {
+        let mut observer = Self::new(fleet.dir(), &fleet.addresses[0], more);
+        observer.start();
+        observer.wait_current();
+        observer
+    }
+
+    /// The command that [`start`](Self::start) runs.
+    pub(crate) fn observe(&self) -> Command {
+        let mut command = quorate(&self.dir, &["observe", &self.follows]);
+        command.args(["--listen", &self.address, "--data"]).arg(&self.data).args(&self.more);
+        command
+    }
+
+    /// Starts it, and waits until its port is open.
+    #[track_caller]
+    pub(crate) fn start(&mut self) {
+        assert!(self.child.is_none(), "it runs");
+        let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
+        self.child = Some(self.observe().stderr(log).spawn().unwrap());
+        wait_until("the observer listens", || {
+            TcpStream::connect(&self.address).is_ok() || self.ended().is_some()
+        });
+    }
+
+    pub(crate) fn kill(&mut self) {
+        let mut child = self.child.take().expect("it runs");
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    /// A planned stop.
+    #[track_caller]
+    pub(crate) fn stop(&mut self) {
+        signal(self.pid(), "TERM");
+        assert!(self.wait_ended().success());
+    }
+
+    fn ended(&mut self) -> Option<ExitStatus> {
+        self.child.as_mut().expect("it was started").try_wait().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_ended(&mut self) -> ExitStatus {
+        wait_until("the observer ends", || self.ended().is_some());
+        self.child.take().unwrap().wait().unwrap()
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.as_ref().expect("it runs").id()
+    }
+
+    fn log_path(&self) -> PathBuf {
+        self.dir.join(format!("log-{}", self.address))
+    }
+
+    /// What all its runs have logged.
+    pub(crate) fn log(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap_or_default()
+    }
+
+    #[track_caller]
+    pub(crate) fn wait_for_log(&self, text: &str) {
+        wait_until(&format!("the observer logs: {text}"), || self.log().contains(text));
+    }
+
+    /// A command that knows only the observer's address.
+    pub(crate) fn command(&self, args: &[&str]) -> Command {
+        let mut command = quorate(&self.dir, args);
+        command.env("QUORATE_SERVER", &self.address);
+        command
+    }
+
+    pub(crate) fn run(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn run_ok(&self, args: &[&str]) -> String {
+        let output = self.run(args);
+        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
+        stdout(&output)
+    }
+
+    /// Its status, asked for with its own certificate if it has one. Also for tests that have a runtime.
+    pub(crate) fn status(&self) -> Option<Box<NodeStatus>> {
+        let tls = self.more.iter().skip_while(|flag| *flag != "--tls").nth(1);
+        let tls = tls.map(|directory| Tls::open(&self.dir.join(directory)).unwrap());
+        let known = KnownCluster::with_credentials(Credentials { tls, ..Credentials::default() });
+        let ask = async {
+            let link = Link::<KvRequest, KvResponse>::new(&self.address, Service::Kv, known);
+            link.call(KvRequest::Status {}, TIMEOUT).await
+        };
+        let run = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.unwrap().block_on(ask)
+        };
+        match std::thread::scope(|scope| scope.spawn(run).join().unwrap()) {
+            Ok(KvResponse::Status(status)) => Some(status),
+            _ => None,
+        }
+    }
+
+    /// Waits until what it says of itself passes a test, and returns that.
+    #[track_caller]
+    pub(crate) fn wait_for_report(
+        &self,
+        what: &str,
+        mut holds: impl FnMut(&ObserverReport) -> bool,
+    ) -> ObserverReport {
+        let mut report = None;
+        wait_until(what, || {
+            report = self.status().and_then(|mut status| status.observers.pop());
+            report.as_ref().is_some_and(&mut holds)
+        });
+        report.unwrap()
+    }
+
+    /// Waits until it follows a source and is not behind.
+    #[track_caller]
+    pub(crate) fn wait_current(&self) {
+        wait_until("the observer is current", || self.status().is_some_and(|it| !it.is_behind));
+    }
+}
+
+impl Drop for Observer {
+    fn drop(&mut self) {
+        if let Some(mut child) = self.child.take() {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        if std::thread::panicking() {
+            let log = self.log();
+            let lines: Vec<_> = log.lines().collect();
+            let last = lines[lines.len().saturating_sub(40)..].join("\n");
+            eprintln!("--- observer at {}\n{last}", self.address);
+        }
+    }
+}

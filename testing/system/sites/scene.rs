@@ -1,0 +1,332 @@
+//! The whole scene: one device with a spool, and three sites, each with a machine, a sink and a database.
+//!
+//! In each act, processes are killed at random while the device writes. Then one site is away until the cluster has
+//! dropped changes that it lacks, and comes back under more kills. After each act, all databases must have the same
+//! rows, and each reading once, in the order of the device's time.
+//!
+//! `QUORATE_SEED` chooses the kills, and `QUORATE_ACTS` how many acts there are. Timing is not replayed.
+
+use std::fmt::Write as _;
+use std::fs::File;
+use std::process::Child;
+use std::time::Duration;
+
+use quorate_protocol::seeded::SeededRng;
+
+use crate::common::{stderr, wait_until};
+use crate::device::{Device, KEY};
+use crate::fleet::Fleet;
+use crate::postgres::Postgres;
+
+const SITES: usize = 3;
+
+/// The history holds all readings of one series of kills. So the cluster drops nothing that every database lacks.
+const HISTORY_BYTES: usize = 1 << 20;
+
+/// The kills of one series. An act has three series.
+const KILLS: usize = 10;
+
+/// PostgreSQL refuses these as text or as `jsonb`, or they mean something to SQL or to COPY.
+const HOSTILE: [&[u8]; 9] = [
+    br#"{"text": "\u0000"}"#,
+    br#"{"celsius": 1e1000000}"#,
+    b"1e1000000",
+    b"\xff\xfe no text",
+    b"a\0b",
+    br#""\ud83d""#,
+    b"'); DROP TABLE changes; --",
+    b"\\.",
+    b"",
+];
+
+#[derive(Clone, Copy, Debug)]
+enum Victim {
+    Device,
+    Machine(usize),
+    Sink(usize),
+    Database(usize),
+}
+
+struct Scene {
+    random: SeededRng,
+    /// All that the spool has made durable, and then what it may still lose.
+    readings: Vec<Vec<u8>>,
+    /// How many readings the spool was seen to have.
+    durable: usize,
+    /// The site that is not started again for now.
+    away: Option<usize>,
+    device: Device,
+    sinks: [Option<Child>; SITES],
+    databases: Vec<Postgres>,
+    fleet: Fleet,
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn three_sites_have_each_reading_once_whatever_is_killed() {
+    let number = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().unwrap());
+    let (seed, acts) = (number("QUORATE_SEED"), number("QUORATE_ACTS"));
+    eprintln!(
+        "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- --ignored scene::"
+    );
+    let Some(mut scene) = Scene::start(seed) else { return };
+    for act in 1..=acts {
+        scene.kill_at_random();
+        let site = scene.random.below(SITES as u64) as usize;
+        scene.take_away(site);
+        scene.kill_at_random();
+        scene.push_out_of_history();
+        let fills = scene.sink_log(site).matches("filling a gap").count();
+        scene.away = None;
+        scene.kill_at_random();
+        scene.settle();
+        assert!(scene.sink_log(site).matches("filling a gap").count() > fills);
+        scene.check();
+        eprintln!("act {act}: all sites have all {} readings", scene.readings.len());
+    }
+}
+
+impl Scene {
+    fn start(seed: u64) -> Option<Self> {
+        let starting = [(); SITES].map(|()| std::thread::spawn(Postgres::start));
+        let databases = starting.map(|thread| thread.join().unwrap());
+        let databases = databases.into_iter().collect::<Option<_>>()?;
+        let fleet = Fleet::founded(SITES);
+        let mut scene = Self {
+            random: SeededRng::new(seed),
+            readings: Vec::new(),
+            durable: 0,
+            away: None,
+            device: start_device(&fleet),
+            sinks: Default::default(),
+            databases,
+            fleet,
+        };
+        scene.write_some();
+        scene.settle();
+        // From here on, only the sinks' cursors keep the history.
+        scene.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);
+        scene.fleet.run_ok(&["settings", "set", "history_bytes", &format!("{HISTORY_BYTES}B")]);
+        Some(scene)
+    }
+
+    fn kill_at_random(&mut self) {
+        for kill in 1..=KILLS {
+            for victim in self.present() {
+                if self.random.below(2) == 0 {
+                    self.revive(victim);
+                }
+            }
+            let victim = match self.random.below(4) {
+                0 => Victim::Device,
+                _ => *self.random.pick(&self.present()).unwrap(),
+            };
+            // The kill comes while readings are on their way.
+            for _ in 0..=self.random.below(10) {
+                self.write_some();
+                std::thread::sleep(Duration::from_micros(self.random.below(8_000)));
+            }
+            self.kill(victim);
+            // Otherwise most kills would hit a cluster that has not recovered from the last ones.
+            if kill % 4 == 0 {
+                self.publish_all();
+            }
+        }
+    }
+
+    fn take_away(&mut self, site: usize) {
+        eprintln!("site {site} goes away");
+        self.settle();
+        self.write_some();
+        self.kill(Victim::Sink(site));
+        self.kill(Victim::Database(site));
+        self.kill(Victim::Machine(site));
+        self.away = Some(site);
+    }
+
+    /// Writes large readings until the cluster has dropped changes that came after a site went away.
+    fn push_out_of_history(&mut self) {
+        self.settle();
+        let at = self.databases[self.present_sites()[0]].query("SELECT revision - 1 FROM sink");
+        for _ in 0..5 {
+            self.write(format!("\"{}\"", "x".repeat(HISTORY_BYTES / 4)).into_bytes());
+            self.settle();
+        }
+        wait_until("the history is dropped", || {
+            stderr(&self.fleet.run(&["read", KEY, "--at", &at])).contains("the oldest that is kept")
+        });
+    }
+
+    /// Starts all that is not away, and waits until its databases have the spool's last position.
+    fn settle(&mut self) {
+        self.present().into_iter().for_each(|victim| self.revive(victim));
+        self.publish_all();
+        let sql = format!(
+            "SELECT count(*) FROM current WHERE key_text = '{KEY}.spool' AND value_text LIKE '%L{}C%'",
+            self.readings.len()
+        );
+        for site in self.present_sites() {
+            wait_until(&format!("site {site} has caught up"), || {
+                self.assert_sink_runs(site);
+                self.databases[site].try_query(&sql).is_ok_and(|count| count == "1")
+            });
+        }
+    }
+
+    fn publish_all(&mut self) {
+        let present = self.present().into_iter();
+        present.filter(|it| matches!(it, Victim::Machine(_))).for_each(|it| self.revive(it));
+        self.device.wait_for(self.readings.len() as u64, 0);
+        self.durable = self.readings.len();
+    }
+
+    fn check(&self) {
+        // Large readings are compared by their length and their beginning.
+        let value = "length(value) || ' ' || encode(substring(value FOR 64), 'hex')";
+        let brief = |reading: &Vec<u8>| {
+            let mut text = format!("{} ", reading.len());
+            reading.iter().take(64).for_each(|byte| write!(text, "{byte:02x}").unwrap());
+            text
+        };
+        let expected: Vec<_> = self.readings.iter().map(brief).collect();
+        // `readings` would hide a line that was published twice, and `changes` one with a wrong time.
+        let queries = [
+            format!("SELECT {value} FROM readings ORDER BY device_time"),
+            format!(
+                "SELECT {value} FROM changes WHERE key_text = '{KEY}' ORDER BY revision, ordinal"
+            ),
+        ];
+        for (site, database) in self.databases.iter().enumerate() {
+            assert_eq!(database.query("SELECT * FROM gaps"), "", "site {site}");
+            for sql in &queries {
+                let found = database.query(sql);
+                let found: Vec<_> = found.lines().collect();
+                for (index, expected) in expected.iter().enumerate() {
+                    assert_eq!(
+                        found.get(index),
+                        Some(&&**expected),
+                        "site {site}, row {index}: {sql}"
+                    );
+                }
+                assert_eq!(found.len(), expected.len(), "site {site}: {sql}");
+            }
+            for table in ["changes", "current"] {
+                let sql = format!("SELECT md5(row::text) FROM {table} AS row ORDER BY 1");
+                let is_same = database.query(&sql) == self.databases[0].query(&sql);
+                assert!(is_same, "sites 0 and {site} differ in {table}");
+            }
+        }
+    }
+
+    fn write_some(&mut self) {
+        for _ in 0..=self.random.below(4) {
+            let reading = match self.random.below(5) {
+                0 => self.random.pick(&HOSTILE).unwrap().to_vec(),
+                _ => format!(r#"{{"number": {}}}"#, self.readings.len()).into_bytes(),
+            };
+            self.write(reading);
+        }
+    }
+
+    fn write(&mut self, reading: Vec<u8>) {
+        self.device.write([reading.as_slice(), b"\n"].concat());
+        self.readings.push(reading);
+    }
+
+    fn present_sites(&self) -> Vec<usize> {
+        (0..SITES).filter(|site| Some(*site) != self.away).collect()
+    }
+
+    /// The processes of the sites that are not away.
+    fn present(&self) -> Vec<Victim> {
+        let sites = self.present_sites().into_iter();
+        sites.flat_map(|it| [Victim::Machine(it), Victim::Database(it), Victim::Sink(it)]).collect()
+    }
+
+    /// Does nothing if it does not run. The device is started again at once.
+    fn kill(&mut self, victim: Victim) {
+        eprintln!("killing {victim:?} after {} readings", self.readings.len());
+        match victim {
+            Victim::Device => {
+                self.device.kill();
+                let kept = self.device.status()["read"].as_u64().unwrap() as usize;
+                assert!((self.durable..=self.readings.len()).contains(&kept), "{kept} are kept");
+                self.durable = kept;
+                self.device = start_device(&self.fleet);
+                // What was still in the pipe is written again.
+                self.readings.split_off(kept).into_iter().for_each(|reading| self.write(reading));
+            }
+            Victim::Machine(site) if !self.fleet.has_ended(site) => self.fleet.kill(site),
+            Victim::Database(site) if self.databases[site].is_running() => {
+                self.databases[site].kill();
+            }
+            Victim::Sink(site) if self.sinks[site].is_some() => {
+                self.assert_sink_runs(site);
+                kill(self.sinks[site].take());
+            }
+            _ => {}
+        }
+    }
+
+    /// Does nothing if it runs.
+    fn revive(&mut self, victim: Victim) {
+        match victim {
+            Victim::Machine(site) if self.fleet.has_ended(site) => {
+                self.fleet.start(site, SITES, &[]);
+            }
+            Victim::Database(site) if !self.databases[site].is_running() => {
+                self.databases[site].restart();
+            }
+            Victim::Sink(site) if self.sinks[site].is_none() => {
+                let url = self.databases[site].url();
+                let mut sink =
+                    self.fleet.command(&["sink", "postgres", &url, "--prefix", "boiler/"]);
+                for sibling in (0..SITES).filter(|other| *other != site) {
+                    sink.args(["--fill-from", &self.databases[sibling].url()]);
+                }
+                let log = self.fleet.dir().join(format!("sink-{site}"));
+                let log = File::options().create(true).append(true).open(log).unwrap();
+                self.sinks[site] = Some(sink.stderr(log).spawn().unwrap());
+            }
+            _ => {}
+        }
+    }
+
+    #[track_caller]
+    fn assert_sink_runs(&mut self, site: usize) {
+        let ended = self.sinks[site].as_mut().unwrap().try_wait().unwrap();
+        assert_eq!(ended, None, "the sink of site {site} has ended by itself");
+    }
+
+    fn sink_log(&self, site: usize) -> String {
+        std::fs::read_to_string(self.fleet.dir().join(format!("sink-{site}"))).unwrap_or_default()
+    }
+}
+
+impl Drop for Scene {
+    fn drop(&mut self) {
+        for site in 0..SITES {
+            kill(self.sinks[site].take());
+            if std::thread::panicking() {
+                let log = self.sink_log(site);
+                let lines: Vec<_> = log.lines().collect();
+                eprintln!(
+                    "--- sink {site}\n{}",
+                    lines[lines.len().saturating_sub(30)..].join("\n")
+                );
+            }
+        }
+    }
+}
+
+/// The short timeout leaves some batches without an answer.
+fn start_device(fleet: &Fleet) -> Device {
+    Device::start(fleet, "spool", &["--offline-after", "200ms", "--timeout", "500ms"])
+}
+
+fn kill(child: Option<Child>) {
+    if let Some(mut child) = child {
+        let _ = child.kill();
+        let _ = child.wait();
+    }
+}

@@ -1,0 +1,120 @@
+//! Cursors, gaps, siblings, and `--keep`.
+
+use quorate_client::command::{Delete, Operation, Range};
+
+use super::site::{Site, key, put, reading};
+use crate::common::{free_pair, stdout, wait_until};
+
+/// All rows of a schema that the sites must agree on.
+fn rows(site: &Site, schema: &str) -> String {
+    site.postgres.query(&format!(
+        "SELECT * FROM {schema}.changes ORDER BY history, revision, ordinal;
+        SELECT * FROM {schema}.current ORDER BY key"
+    ))
+}
+
+fn gaps(site: &Site, schema: &str) -> String {
+    site.postgres.query(&format!("SELECT reason FROM {schema}.gaps ORDER BY history, revision"))
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
+    let Some(site) = Site::start() else { return };
+    let [whole, filled, alone, new] = ["whole", "filled", "alone", "new"].map(|it| site.schema(it));
+    site.apply([put("stays", "1"), put("goes", "1")]);
+    for url in [&filled, &alone] {
+        site.catch_up(url, &[]);
+    }
+    let away = site.cursors();
+    assert_eq!(away.len(), 2, "each database has a cursor of its own");
+    site.apply([Operation::Delete(Delete::of(Range::Key(key("goes")))), reading("r", 1, "missed")]);
+    let missed = site.apply([put("comes", b"\xff".to_vec())]);
+    for cursor in away {
+        site.fleet.run_ok(&["cursor", "remove", cursor["cursor"].as_str().unwrap()]);
+    }
+    site.catch_up(&whole, &[]);
+    // The cursor of `whole` keeps this one.
+    site.apply([reading("r", 2, "kept")]);
+    site.drop_history(missed);
+    site.catch_up(&whole, &[]);
+    assert_eq!(gaps(&site, "whole"), "");
+
+    // The sink of a sibling that has just written may be about to write more.
+    site.postgres.query("UPDATE filled.sink SET updated = now()");
+    let mut sink = site.spawn(&alone, &["--fill-from", &filled]);
+    sink.wait_for_log("has not come that far yet");
+    assert_eq!(sink.terminate(), 0);
+
+    // Gap, position and `current` are one transaction.
+    site.postgres.query("ALTER TABLE alone.current ADD CONSTRAINT broken CHECK (false) NOT VALID");
+    let state = || (rows(&site, "alone"), site.postgres.query("SELECT * FROM alone.sink"));
+    let before = state();
+    let mut sink = site.spawn(&alone, &[]);
+    sink.wait_for_log("broken");
+    assert_eq!((state(), gaps(&site, "alone")), (before, String::new()));
+    site.postgres.query("ALTER TABLE alone.current DROP CONSTRAINT broken");
+    sink.wait_for_log("caught up");
+    assert_eq!((gaps(&site, "alone").as_str(), sink.metric("gaps")), ("lost", Some(1)));
+    let current =
+        |schema| site.postgres.query(&format!("SELECT * FROM {schema}.current ORDER BY key"));
+    assert_eq!(current("alone"), current("whole"));
+    assert_eq!(site.postgres.query("SELECT value_text FROM alone.readings"), "kept");
+    assert_eq!(sink.terminate(), 0);
+
+    // A sibling that is away may have what the one with a gap lacks.
+    let absent = format!("postgres://postgres@127.0.0.1:{}/postgres", free_pair());
+    let mut sink = site.spawn(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
+    sink.wait_for_log("waiting to fill a gap");
+    assert_eq!(sink.terminate(), 0);
+    let siblings = [&absent, &alone, &whole, &filled].map(|url| ["--fill-from", url]).concat();
+    site.catch_up(&filled, &siblings);
+    assert_eq!(
+        (rows(&site, "filled"), gaps(&site, "filled")),
+        (rows(&site, "whole"), String::new())
+    );
+
+    // A copy has the gaps of its source.
+    site.catch_up(&new, &["--fill-from", &alone]);
+    assert_eq!((rows(&site, "new"), gaps(&site, "new")), (rows(&site, "alone"), "lost".to_owned()));
+    deleted_changes_are_a_gap_for_siblings(&site, &whole);
+}
+
+fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
+    site.postgres.query(
+        "UPDATE whole.changes SET time = time - interval '91 days' WHERE value_text IS DISTINCT FROM 'kept';
+        UPDATE whole.changes SET time = time - interval '89 days' WHERE value_text = 'kept'",
+    );
+    site.catch_up(whole, &["--keep", "90d"]);
+    assert_eq!(site.postgres.query("SELECT value_text FROM whole.changes"), "kept");
+    assert_eq!(site.postgres.query("SELECT count(*) FROM whole.current"), "2");
+    assert_eq!(gaps(site, "whole"), "keep");
+    site.catch_up(&site.schema("late"), &["--fill-from", whole]);
+    assert_eq!((rows(site, "late"), gaps(site, "late")), (rows(site, "whole"), "start".to_owned()));
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_new_history_is_a_gap_and_its_rows_name_it() {
+    let Some(mut site) = Site::start() else { return };
+    let sink = site.spawn(&site.postgres.url(), &[]);
+    site.apply([put("a", "old")]);
+    site.wait_for("SELECT count(*) FROM changes", "1");
+
+    site.fleet.kill(0);
+    std::fs::remove_dir_all(site.fleet.dir().join("data-0/server")).unwrap();
+    site.fleet.start(0, 1, &[]);
+    wait_until("it needs a rebuild", || {
+        stdout(&site.fleet.run(&["status"])).contains("quorate rebuild")
+    });
+    wait_until("it is rebuilt", || site.fleet.run(&["rebuild", "--yes"]).status.success());
+    site.fleet.wait_whole(1);
+    site.fleet.run_ok(&["write", "sensors/b", "new"]);
+
+    let sql =
+        "SELECT history - min(history) OVER (), value_text FROM changes ORDER BY history, revision";
+    site.wait_for(sql, "0|old\n1|new");
+    assert_eq!(gaps(&site, "public"), "new history");
+    assert_eq!(site.postgres.query("SELECT count(*) FROM current"), "2");
+    assert_eq!(sink.metric("gaps"), Some(1));
+}

@@ -1,0 +1,8 @@
+//! `quorate sink postgres`, with a real PostgreSQL.
+
+mod site;
+mod rows;
+mod faults;
+mod gaps;
+mod login;
+mod page;

@@ -1,0 +1,103 @@
+//! Follows `docs/sites.md`, and runs the SQL of the Grafana dashboard.
+
+use serde_json::Value as Json;
+
+use super::site::{Running, Site, put, reading};
+use crate::common::{free_pair, quorate, stderr};
+
+const PAGE: &str = include_str!("../../../../docs/sites.md");
+
+/// 2026-03-01 12:00 UTC.
+const NOON: u64 = 1_772_366_400;
+
+fn blocks(language: &str) -> Vec<&'static str> {
+    let all = PAGE.split("```").skip(1).step_by(2);
+    all.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).collect()
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_commands_and_the_sql_of_the_page_work() {
+    let Some(site) = Site::start() else { return };
+    let sql = blocks("sql");
+    let [database, reader, queries @ ..] = &sql[..] else { panic!("the page has its SQL") };
+    database.lines().for_each(|statement| drop(site.postgres.query(statement)));
+    let table = [(3_600, "30"), (1_200, "21"), (0, "20"), (1_200, "99"), (2_400, "\"broken\"")];
+    for (seconds, celsius) in table {
+        site.apply([reading("boiler", NOON + seconds, &format!("{{\"celsius\": {celsius}}}"))]);
+    }
+    site.apply([put("boiler/limit", "80")]);
+
+    let run_as = |user: &str, args: &[&str]| {
+        let mut command = site.fleet.command(args);
+        command.envs([
+            ("QUORATE_PASSWORD", "a long secret"),
+            ("QUORATE_NEW_PASSWORD", "a long secret"),
+        ]);
+        let output =
+            command.args(["--user", user].iter().filter(|_| !user.is_empty())).output().unwrap();
+        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
+    };
+    run_as("", &["user", "add", "root"]);
+    let users =
+        blocks("sh").into_iter().find(|block| block.starts_with("quorate user add sink")).unwrap();
+    for line in users.lines() {
+        run_as("root", &line.split(' ').skip(1).collect::<Vec<_>>());
+    }
+    run_as("root", &["write", "sensors/boiler/limit", "90"]);
+    let url = |user| site.postgres.url_of(user, "history");
+    run_as("sink", &["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"]);
+    site.postgres.try_query_at(&url("postgres"), reader).unwrap();
+
+    let read = |sql: &str| site.postgres.try_query_at(&url("reader"), sql);
+    let expected = [
+        "2026-03-01 12:20:00+00|{\"celsius\": 21}",
+        "2026-03-01 12:00:00+00|20\n2026-03-01 12:20:00+00|21\n2026-03-01 12:40:00+00|\"broken\"",
+        "2026-03-01 12:00:00+00|20.50\n2026-03-01 13:00:00+00|30.00",
+        "put|90|root",
+    ];
+    assert_eq!(queries.iter().map(|sql| read(sql).unwrap()).collect::<Vec<_>>(), expected);
+    assert!(read("DELETE FROM changes").unwrap_err().contains("permission denied"));
+
+    let dashboard: Json =
+        serde_json::from_str(include_str!("../../../../deploy/grafana/readings.json")).unwrap();
+    let expand = |sql: &Json| {
+        (sql.as_str().unwrap())
+            .replace(
+                "$__timeGroupAlias(device_time, $__interval)",
+                "date_part('hour', device_time) AS \"time\"",
+            )
+            .replace("$__timeFilter(device_time)", "device_time > '2026-01-01'")
+            .replace("${field:sqlstring}", "'celsius'")
+            .replace("${key:sqlstring}", "'sensors/boiler'")
+    };
+    assert_eq!(
+        read(&expand(&dashboard["templating"]["list"][1]["query"])).unwrap(),
+        "sensors/boiler"
+    );
+    let points = read(&expand(&dashboard["panels"][0]["targets"][0]["rawSql"])).unwrap();
+    assert!(points.starts_with("12|sensors/boiler|20.5"), "{points}");
+}
+
+#[test]
+fn the_page_and_the_alerts_name_metrics_that_exist() {
+    let dir = tempfile::tempdir().unwrap();
+    let nowhere = format!("127.0.0.1:{}", free_pair());
+    let args = [
+        "sink",
+        "postgres",
+        &format!("postgres://sink@{nowhere}"),
+        "--prefix=",
+        "--server",
+        &nowhere,
+    ];
+    let sink = Running::start(quorate(dir.path(), &args), dir.path());
+    sink.wait_for_log("waiting for the database");
+    let metrics = sink.get("/metrics");
+    for file in [PAGE, include_str!("../../../../deploy/prometheus/sink-alerts.yaml")] {
+        let words = file.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+        for name in words.filter(|word| word.starts_with("quorate_sink_")) {
+            assert!(metrics.contains(&format!("# TYPE {name} ")), "{name}");
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! One machine, one PostgreSQL server, and sinks between them.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+
+use quorate_client::command::{Operation, Publish, Put, Txn};
+use quorate_client::{Client, Key, Value, device_time};
+use serde_json::Value as Json;
+use tokio::runtime::Runtime;
+
+use crate::common::{free_pair, stderr, wait_until};
+use crate::fleet::Fleet;
+use crate::postgres::Postgres;
+
+/// The prefix that the sinks follow.
+pub(super) const PREFIX: &str = "sensors/";
+
+pub(super) struct Site {
+    pub(super) fleet: Fleet,
+    pub(super) postgres: Postgres,
+    client: Client,
+    runtime: Runtime,
+}
+
+/// A sink that is killed when dropped.
+pub(super) struct Running {
+    child: Child,
+    log: PathBuf,
+    http: String,
+}
+
+impl Site {
+    /// `None` skips the test.
+    pub(super) fn start() -> Option<Self> {
+        let mut fleet = Fleet::new(1);
+        fleet.start(0, 1, &[]);
+        let postgres = Postgres::start()?;
+        fleet.wait_whole(1);
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let client = runtime.block_on(Client::connect(&fleet.addresses)).unwrap();
+        Some(Self { fleet, postgres, client, runtime })
+    }
+
+    /// Creates a schema, and returns the URL for a sink in it. It stands for a database, and is quicker to make.
+    pub(super) fn schema(&self, name: &str) -> String {
+        self.postgres.query(&format!("CREATE SCHEMA {name}"));
+        format!("{}?options=-csearch_path%3D{name}", self.postgres.url())
+    }
+
+    pub(super) fn sink(&self, url: &str, more: &[&str]) -> Command {
+        let mut command = self.fleet.command(&["sink", "postgres", url, "--prefix", PREFIX]);
+        for (name, _) in
+            std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"PG"))
+        {
+            command.env_remove(name);
+        }
+        command.env("HOME", self.fleet.dir()).args(more);
+        command
+    }
+
+    /// Runs a sink until it has caught up.
+    #[track_caller]
+    pub(super) fn catch_up(&self, url: &str, more: &[&str]) {
+        let mut running = self.spawn(url, &[&["--once"], more].concat());
+        assert_eq!(running.wait(), 0);
+    }
+
+    pub(super) fn spawn(&self, url: &str, more: &[&str]) -> Running {
+        Running::start(self.sink(url, more), self.fleet.dir())
+    }
+
+    /// Returns the revision of the transaction.
+    pub(super) fn apply(&self, operations: impl IntoIterator<Item = Operation>) -> u64 {
+        let txn = Txn::of(Vec::from_iter(operations));
+        self.runtime.block_on(self.client.txn(txn)).unwrap().result.revision.0
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for(&self, sql: &str, rows: &str) {
+        wait_until(&format!("{sql} gives {rows}"), || {
+            self.postgres.try_query(sql).is_ok_and(|found| found == rows)
+        });
+    }
+
+    pub(super) fn cursors(&self) -> Vec<Json> {
+        let lines = self.fleet.run_ok(&["cursor", "list", "--json"]);
+        lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
+    /// Waits until the cluster has dropped the history before a revision. No cursor may hold it.
+    pub(super) fn drop_history(&self, before: u64) {
+        self.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);
+        let at = (before - 1).to_string();
+        wait_until("the history is dropped", || {
+            stderr(&self.fleet.run(&["read", "any", "--at", &at]))
+                .contains("the oldest that is kept")
+        });
+        self.fleet.run_ok(&["settings", "set", "history_keep", "10m"]);
+    }
+}
+
+impl Running {
+    /// Its log is a file in `dir`.
+    pub(super) fn start(mut command: Command, dir: &Path) -> Self {
+        let port = free_pair();
+        let log = dir.join(format!("sink-{port}"));
+        let http = format!("127.0.0.1:{port}");
+        let child = command.args(["--http", &http]).stderr(File::create(&log).unwrap()).spawn();
+        Self { child: child.unwrap(), log, http }
+    }
+
+    pub(super) fn log(&self) -> String {
+        std::fs::read_to_string(&self.log).unwrap()
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_log(&self, text: &str) {
+        wait_until(&format!("the sink logs '{text}'"), || self.log().contains(text));
+    }
+
+    /// The answer to a request, with its head. Empty while the port is closed.
+    pub(super) fn get(&self, path: &str) -> String {
+        let Ok(mut stream) = TcpStream::connect(&self.http) else { return String::new() };
+        write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+        std::io::read_to_string(stream).unwrap()
+    }
+
+    pub(super) fn metric(&self, name: &str) -> Option<u64> {
+        let name = format!("quorate_sink_{name} ");
+        self.get("/metrics").lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
+    }
+
+    /// Waits until it has failed three times.
+    #[track_caller]
+    pub(super) fn wait_for_retries(&self) {
+        wait_until("the sink tries again", || self.metric("errors_total") >= Some(3));
+    }
+
+    /// Waits for its end, and returns the exit code.
+    #[track_caller]
+    pub(super) fn wait(&mut self) -> i32 {
+        wait_until("the sink ends", || self.child.try_wait().unwrap().is_some());
+        self.child.wait().unwrap().code().unwrap()
+    }
+
+    pub(super) fn terminate(&mut self) -> i32 {
+        let pid = rustix::process::Pid::from_child(&self.child);
+        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        self.wait()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("--- the sink at {}\n{}", self.http, self.log());
+        }
+    }
+}
+
+/// A key with the prefix.
+pub(super) fn key(name: impl AsRef<[u8]>) -> Key {
+    [PREFIX.as_bytes(), name.as_ref()].concat().into()
+}
+
+pub(super) fn put(name: impl AsRef<[u8]>, value: impl Into<Value>) -> Operation {
+    Operation::Put(Put::of(key(name), value.into()))
+}
+
+/// An event with a device time, in seconds since 1970.
+pub(super) fn reading(name: impl AsRef<[u8]>, seconds: u64, value: &str) -> Operation {
+    let headers = device_time::encode(seconds * 1_000_000);
+    Operation::Publish(Publish { key: key(name), value: value.into(), headers })
+}
