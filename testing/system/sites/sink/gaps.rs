@@ -37,8 +37,6 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     // The cursor of `whole` keeps this one.
     site.apply([reading("r", 2, "kept")]);
     site.drop_history(missed);
-    site.catch_up(&whole, &[]);
-    assert_eq!(gaps(&site, "whole"), "");
 
     // The sink of a sibling that has just written may be about to write more.
     site.postgres.query("UPDATE filled.sink SET updated = now()");
@@ -61,6 +59,8 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     assert_eq!(current("alone"), current("whole"));
     assert_eq!(site.postgres.query("SELECT value_text FROM alone.readings"), "kept");
     assert_eq!(sink.terminate(), 0);
+    site.catch_up(&whole, &[]);
+    assert_eq!(gaps(&site, "whole"), "");
 
     // A sibling that is away may have what the one with a gap lacks.
     let absent = format!("postgres://postgres@127.0.0.1:{}/postgres", free_pair());
