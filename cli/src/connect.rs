@@ -70,6 +70,14 @@ impl Target {
 
     /// As [`Target::find`], with the context and the login of `--user`. May ask for the password.
     pub(crate) fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
+        Self::with_login_via(connect, None)
+    }
+
+    /// The same, but `via` replaces the cluster's addresses: the rest of the cluster may be stopped or out of reach.
+    pub(crate) fn with_login_via(
+        connect: &ConnectArgs,
+        via: Option<&str>,
+    ) -> Result<Self, Failure> {
         let mut connect = connect.clone();
         let context = context_name(&connect)?;
         if let Some(name) = &context {
@@ -87,8 +95,14 @@ impl Target {
             connect.cluster.secure.tls = connect.cluster.secure.tls.or_else(|| saved.tls.clone());
             connect.user = connect.user.or_else(|| saved.user.clone());
         }
+        if let Some(address) = via {
+            let address = quorate_client::parse_address(address).map_err(Failure::usage)?;
+            connect.cluster.server = vec![address];
+        }
         let mut target = Self::find(&connect.cluster, &data_dir())?;
-        if context.is_some() {
+        if via.is_some() {
+            target.hint = "check --via";
+        } else if context.is_some() {
             target.hint = "these addresses come from a context; see `quorate context list`";
         }
         if let Some(user) = &connect.user {

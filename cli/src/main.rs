@@ -140,6 +140,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
         }
+        Command::Shard { command, output, operator } => {
+            client(&operator.connect, admin::shard::shard(command, &operator, output.format()))
+        }
         Command::Upgrade { command: UpgradeCommand::Finish, operator } => {
             client(&operator.connect, upgrade::finish(&operator))
         }

@@ -1,12 +1,15 @@
 //! `quorate up`: a whole cluster on this machine, as real processes. [`crate::supervisor`] keeps track of them.
 
+mod shards;
+
+use std::path::PathBuf;
 use std::pin::pin;
 use std::time::Duration;
 
 use quorate_client::{Client, ClusterStatus, Credentials};
 use rustix::process::Signal;
 
-use crate::args::{Control, Start, Tracing, Up};
+use crate::args::{Control, LocalCluster, Start, Tracing, Up};
 use crate::common::address::ETCD_PORT;
 use crate::common::exit::{Code, Failure};
 use crate::common::logging;
@@ -21,7 +24,8 @@ use crate::supervisor::cluster::{self, Cluster};
 use crate::supervisor::control::{self, kill, restart};
 use crate::supervisor::process::Process;
 use crate::supervisor::runtime::{FORMAT, Lock, ObserverEntry, RuntimeFile};
-use crate::supervisor::{data_flag, existing_nodes, existing_observers, ports};
+use crate::supervisor::{data_flag, existing_nodes, existing_observers, ports, shard_dir};
+use shards::Shards;
 
 const NODES_DEFAULT: u32 = 3;
 
@@ -32,14 +36,17 @@ const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 pub(crate) fn up(args: Up) -> Result<Code, Failure> {
     match args.control {
         None => return run(&args.start),
-        Some(Control::Restart { node, cluster }) => {
-            block_on(restart(&cluster.data.unwrap_or_else(data_dir), node))?;
+        Some(Control::Restart { node: None, cluster }) if cluster.shard.is_none() => {
+            block_on(control::restart_all(&dir_of(cluster)))?;
         }
-        Some(Control::Kill { victim, cluster }) => {
-            block_on(kill(&cluster.data.unwrap_or_else(data_dir), victim))?;
-        }
+        Some(Control::Restart { node, cluster }) => block_on(restart(&dir_of(cluster), node))?,
+        Some(Control::Kill { victim, cluster }) => block_on(kill(&dir_of(cluster), victim))?,
     }
     Ok(Code::Done)
+}
+
+fn dir_of(cluster: LocalCluster) -> PathBuf {
+    shard_dir(&cluster.data.unwrap_or_else(data_dir), cluster.shard.map_or(1, |shard| shard.0))
 }
 
 fn run(args: &Start) -> Result<Code, Failure> {
@@ -48,6 +55,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
     if args.alphanumeric && !args.temporary {
         daemon::warn_existing_cluster(&args.data.join("node-1/server"));
     }
+    let mut shards = Shards::plan(args)?;
     let (mut cluster, nodes) = plan(args)?;
     let (dir, scratch) = (cluster.dir.clone(), cluster.runtime.scratch.clone());
     let tracing = Tracing { trace: cluster.runtime.trace.clone(), trace_name: None };
@@ -55,7 +63,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
     let outcome = block_on(async {
         let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
         let started = tokio::select! {
-            started = start(&mut cluster, nodes, args) => started,
+            started = start(&mut cluster, &mut shards, nodes, args) => started,
             signal = signals.next() => {
                 let why = format!("{} before the cluster served", signals::name(signal));
                 Err(Failure::unavailable(why))
@@ -65,7 +73,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
             Ok(client) => client,
             Err(failure) => {
                 // Closes the pipes of its machines, which then stop at once.
-                drop(cluster);
+                drop((cluster, shards));
                 if let Err(failure) = control::stop(&dir).await {
                     print_message(&failure.to_string());
                 }
@@ -74,7 +82,9 @@ fn run(args: &Start) -> Result<Code, Failure> {
             }
         };
         lock.close_on_exec();
-        print_addresses(&cluster, args, &client.status(cluster::ASK_TIMEOUT).await);
+        print_addresses(&cluster, &client.status(cluster::ASK_TIMEOUT).await);
+        shards.print(&cluster, &client).await;
+        print_next_step(args);
         if args.detach {
             return Ok(Code::Done);
         }
@@ -82,10 +92,11 @@ fn run(args: &Start) -> Result<Code, Failure> {
         let (addresses, hint) = (cluster.runtime.addresses(), "see the logs of the cluster");
         let target = Target { addresses, hint, credentials: Credentials::default() };
         let session = Session { client, target, request, consistency, up };
-        let code = serve(&mut cluster, &session, &mut signals).await;
+        let code = serve(&mut cluster, &mut shards, &session, &mut signals).await;
         control::stop(&dir).await?;
         // If the directory was deleted, `stop` has found no processes: stop those that we started.
-        control::stop_processes(&cluster.runtime.processes().copied().collect::<Vec<_>>()).await;
+        let processes = cluster.runtime.processes().chain(shards.processes());
+        control::stop_processes(&processes.copied().collect::<Vec<_>>()).await;
         control::sweep(&dir, scratch.as_deref());
         Ok(code)
     });
@@ -122,6 +133,7 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
         servers: Vec::new(),
         nodes: Vec::new(),
         observers: Vec::new(),
+        shard: None,
     };
     Ok((Cluster::new(dir, runtime, args.detach), nodes))
 }
@@ -156,12 +168,18 @@ fn ask_at_terminal(question: &str) -> Result<bool, Failure> {
 }
 
 /// Starts all processes, and waits until the cluster serves.
-async fn start(cluster: &mut Cluster, nodes: u32, args: &Start) -> Result<Client, Failure> {
+async fn start(
+    cluster: &mut Cluster,
+    shards: &mut Shards,
+    nodes: u32,
+    args: &Start,
+) -> Result<Client, Failure> {
     let _lock = control::lock(&cluster.dir).await?;
     let port_lock = ports::lock().await;
     let client = cluster.start(nodes, args.alphanumeric).await?;
     drop(port_lock);
     cluster.wait_serving(&client).await?;
+    shards.start(cluster, &client, nodes, args).await?;
     let existing = if args.temporary { 0 } else { existing_observers(&cluster.dir) };
     cluster.start_observers(&client, 1..=args.observers.unwrap_or(existing)).await?;
     if args.detach {
@@ -172,7 +190,7 @@ async fn start(cluster: &mut Cluster, nodes: u32, args: &Start) -> Result<Client
 }
 
 /// Prints the machines, and how to connect from other terminals.
-fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
+fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
     let runtime = &cluster.runtime;
     for node in &runtime.nodes {
         let name = node.id.map_or_else(|| "node".to_owned(), |id| format!("node {}", id.0));
@@ -209,6 +227,9 @@ fn print_addresses(cluster: &Cluster, args: &Start, status: &ClusterStatus) {
         false => format!("for MQTT clients: {}", brokers.join(", ")),
     });
     print_message(&describe_dashboards(cluster, status));
+}
+
+fn print_next_step(args: &Start) {
     if args.detach {
         let flag = data_flag(&args.data);
         print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
@@ -237,7 +258,12 @@ fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
 }
 
 /// Runs the shell or the script, and reports child processes that end.
-async fn serve(cluster: &mut Cluster, session: &Session, signals: &mut Signals) -> Code {
+async fn serve(
+    cluster: &mut Cluster,
+    shards: &mut Shards,
+    session: &Session,
+    signals: &mut Signals,
+) -> Code {
     let interactive = shell::is_interactive();
     let mut shell = pin!(shell::run_lines(session, shell::input(session), interactive));
     let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
@@ -253,7 +279,10 @@ async fn serve(cluster: &mut Cluster, session: &Session, signals: &mut Signals) 
                 // An interrupted script has failed.
                 return if interactive { Code::Done } else { Code::Unavailable };
             }
-            _ = ticks.tick() => cluster.reap(),
+            _ = ticks.tick() => {
+                cluster.reap();
+                shards.reap();
+            }
         }
     }
 }

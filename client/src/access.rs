@@ -62,6 +62,8 @@ impl Client {
         // It may read what an administrator may, so the store would say yes.
         if self.acts_for() == Some(Principal::Observer) {
             let denial = Denial::Observer { what: "do what only root may".to_owned() };
+            // No node sees this request, so none logs it.
+            audit::refusal(&Principal::Observer, format_args!("denied: {}", denial.brief()));
             return Err(Error::Refused(denial.into()));
         }
         self.access_is_on(options).await.map(drop)

@@ -11,7 +11,7 @@ use quorate_protocol::view::node_beside;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
-use crate::calls::{Links, explain, is_other_role, refused_login};
+use crate::calls::{Links, explain, had_no_time, is_other_role, refused_login};
 use crate::error::Error;
 use crate::finder::Finder;
 
@@ -99,6 +99,7 @@ pub(crate) async fn ask_one(
 ) -> Result<KvResponse, Error> {
     let mut backoff = Backoff::new();
     let (mut link, mut may_be_server) = (links.node(address), true);
+    let mut earlier = None;
     loop {
         let left = deadline.saturating_duration_since(Instant::now());
         let why = match link.call(request.clone(), left).await {
@@ -113,7 +114,7 @@ pub(crate) async fn ask_one(
                     (link, may_be_server) = (links.node(&node), false);
                     continue;
                 }
-                explain(&error)
+                earlier.take().filter(|_| had_no_time(&error)).unwrap_or_else(|| explain(&error))
             }
             Ok(response) => match response.refused() {
                 None => return Ok(response),
@@ -129,6 +130,7 @@ pub(crate) async fn ask_one(
         if Instant::now() >= deadline {
             return Err(Error::Unavailable { why });
         }
+        earlier = Some(why);
     }
 }
 

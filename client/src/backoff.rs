@@ -20,6 +20,11 @@ impl Backoff {
         Self(WAIT_FIRST)
     }
 
+    /// The wait after so many others.
+    pub(crate) fn nth(earlier: u32) -> Duration {
+        Self(WAIT_FIRST.mul_f64(1.5f64.powi(earlier.min(16) as i32)).min(WAIT_MAX)).wait()
+    }
+
     /// The next wait: between half a step and a whole one, which spreads the clients out. Steps grow by
     /// half only, so that the end of an outage is noticed soon.
     pub(crate) fn wait(&mut self) -> Duration {

@@ -8,8 +8,12 @@
 //! {"keys":N,"crc32c":"..."}                the checksum of all lines before
 //! ```
 //!
+//! A backup of several shards is one moment of all of them. Its first line has `"revisions":{"1":R,"2":R}` instead.
+//!
 //! A key with headers has the field `headers_base64`. Keys with a lease are left out: their owners write them again.
 
+use std::collections::BTreeMap;
+use std::fmt;
 use std::io::{self, BufRead};
 use std::time::Duration;
 
@@ -17,7 +21,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
 use quorate_protocol::command::{Get, Item, Put, Range};
-use quorate_protocol::ids::{LeaseId, Revision};
+use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::settings::Settings;
@@ -31,6 +35,53 @@ use crate::read::Listing;
 /// How long a backup waits for the settings. The servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The moment of a backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AsOf {
+    Revision(Revision),
+    /// Its keys are from several shards, and each has revisions of its own.
+    Shards(BTreeMap<ShardId, Revision>),
+}
+
+impl AsOf {
+    /// No key of the backup has a higher revision.
+    #[must_use]
+    pub fn highest(&self) -> Revision {
+        match self {
+            Self::Revision(revision) => *revision,
+            Self::Shards(all) => all.values().copied().max().unwrap_or_default(),
+        }
+    }
+
+    /// Sets the field `revision` or `revisions`.
+    pub fn put(&self, fields: &mut Json) {
+        match self {
+            Self::Revision(revision) => fields["revision"] = json!(revision.0),
+            Self::Shards(all) => {
+                fields["revisions"] = all.iter().map(|(id, it)| (id.0.to_string(), it.0)).collect();
+            }
+        }
+    }
+
+    fn take(fields: &Json) -> Option<Self> {
+        let Some(all) = fields["revisions"].as_object() else {
+            return Some(Self::Revision(Revision(fields["revision"].as_u64()?)));
+        };
+        let all =
+            all.iter().map(|(id, it)| Some((ShardId(id.parse().ok()?), Revision(it.as_u64()?))));
+        all.collect::<Option<_>>().map(Self::Shards)
+    }
+}
+
+impl fmt::Display for AsOf {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Revision(revision) => write!(f, "revision {revision}"),
+            Self::Shards(all) => write!(f, "one moment of {} shards", all.len()),
+        }
+    }
+}
+
 /// A backup under way.
 #[derive(Debug)]
 pub struct Backup {
@@ -39,6 +90,8 @@ pub struct Backup {
     listing: Listing,
     stage: Stage,
     revision: Option<Revision>,
+    /// The revision of each shard that has a part of the keys.
+    revisions: BTreeMap<ShardId, Revision>,
     /// Of the first answer, if that was to a weak read.
     age_ms: Option<u64>,
     writer: BackupWriter,
@@ -88,6 +141,7 @@ impl Client {
             listing: self.list(Get { at, ..Get::of(range) }, options),
             stage: Stage::Keys,
             revision: at,
+            revisions: BTreeMap::new(),
             age_ms: None,
             writer: BackupWriter::default(),
             is_plain: false,
@@ -126,10 +180,16 @@ impl Backup {
             self.revision = self.revision.or(Some(first.result.revision));
             self.age_ms = first.heard_ms_ago;
         }
+        if let Some(cut) = self.listing.cut().filter(|_| is_first) {
+            self.revisions = cut.0.iter().map(|(_, shard, at)| (*shard, *at)).collect();
+        }
         let Some(items) = items else {
-            let users = Get { at: self.revision, ..Get::system(SystemKey::all()) };
-            let options = self.options.at_least(self.revision()).max_age(None);
-            self.listing = self.client.list(users, options);
+            // With shards, the users are the first one's, as they are now.
+            let at = self.revision.filter(|_| self.listing.cut().is_none());
+            let users = Get { at, ..Get::system(SystemKey::all()) };
+            self.listing = self
+                .client
+                .list(users, self.options.at_least(at.unwrap_or_default()).max_age(None));
             self.stage = match (self.is_plain, self.has_all_keys) {
                 (true, _) => Stage::Done,
                 (false, true) => Stage::Users,
@@ -138,7 +198,7 @@ impl Backup {
             return Ok(());
         };
         if is_first && !self.is_plain {
-            self.writer.begin(self.revision());
+            self.writer.begin(&self.as_of());
         }
         self.writer.keys(&items);
         Ok(())
@@ -149,7 +209,10 @@ impl Backup {
             Ok(Some(items)) => self.writer.users(&items),
             Ok(None) => {
                 (self.stage, self.has_users) = (Stage::End, true);
-                if let Ok(settings) = self.client.settings(SETTINGS_TIMEOUT).await {
+                // Each shard has settings of its own. A backup has those of the first.
+                let first =
+                    self.client.shard(ShardId::FIRST).unwrap_or_else(|_| self.client.clone());
+                if let Ok(settings) = first.settings(SETTINGS_TIMEOUT).await {
                     self.has_settings = true;
                     self.writer.settings(&settings);
                 }
@@ -170,10 +233,13 @@ impl Backup {
         self.age_ms
     }
 
-    /// The revision of the backup, once its first lines are here.
+    /// The moment of the backup, once its first lines are here.
     #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.revision.unwrap_or_default()
+    pub fn as_of(&self) -> AsOf {
+        match self.revisions.len() {
+            0 | 1 => AsOf::Revision(self.revision.unwrap_or_default()),
+            _ => AsOf::Shards(self.revisions.clone()),
+        }
     }
 
     /// Whether it has the users and roles, once it is complete. Only an administrator's backup of all keys has.
@@ -203,8 +269,10 @@ impl Backup {
 
 impl BackupWriter {
     /// The first line.
-    pub fn begin(&mut self, revision: Revision) {
-        self.line(&json!({ "quorate_backup": 1, "revision": revision.0 }));
+    pub fn begin(&mut self, as_of: &AsOf) {
+        let mut fields = json!({ "quorate_backup": 1 });
+        as_of.put(&mut fields);
+        self.line(&fields);
     }
 
     /// The next keys. Leaves out those with a lease.
@@ -271,7 +339,7 @@ pub struct BackupReader<R> {
     from: R,
     line: u64,
     checksum: u32,
-    revision: Option<Revision>,
+    as_of: Option<AsOf>,
     keys: u64,
     setup: BackupSetup,
 }
@@ -301,7 +369,7 @@ pub enum BadBackup {
 impl<R: BufRead> BackupReader<R> {
     /// Reads a backup from here.
     pub fn new(from: R) -> Self {
-        Self { from, line: 0, checksum: 0, revision: None, keys: 0, setup: BackupSetup::default() }
+        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup: BackupSetup::default() }
     }
 
     /// The write that restores the next key; `None` at the end of a complete backup.
@@ -322,9 +390,9 @@ impl<R: BufRead> BackupReader<R> {
                 1 => BadBackup::Foreign,
                 _ => damaged("is not valid JSON"),
             })?;
-            if self.revision.is_none() {
-                let found = fields["revision"].as_u64().filter(|_| fields["quorate_backup"] == 1);
-                self.revision = Some(Revision(found.ok_or(BadBackup::Foreign)?));
+            if self.as_of.is_none() {
+                let found = AsOf::take(&fields).filter(|_| fields["quorate_backup"] == 1);
+                self.as_of = Some(found.ok_or(BadBackup::Foreign)?);
                 self.checksum = crc32c::crc32c(&text);
                 continue;
             }
@@ -351,10 +419,10 @@ impl<R: BufRead> BackupReader<R> {
         }
     }
 
-    /// The revision of the backup, once the first key was read.
+    /// The moment of the backup, once the first key was read.
     #[must_use]
-    pub fn revision(&self) -> Revision {
-        self.revision.unwrap_or_default()
+    pub fn as_of(&self) -> AsOf {
+        self.as_of.clone().unwrap_or(AsOf::Revision(Revision(0)))
     }
 
     /// The users and settings, once all keys were read.
@@ -436,6 +504,19 @@ pub fn take_bytes(fields: &Json, name: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_of_several_shards_names_no_single_revision() {
+        let as_of = AsOf::Shards([(ShardId(1), Revision(9)), (ShardId(3), Revision(4))].into());
+        let mut writer = BackupWriter::default();
+        writer.begin(&as_of);
+        writer.end();
+        let lines = writer.take_lines();
+        assert!(lines.starts_with(br#"{"quorate_backup":1,"revisions":{"1":9,"3":4}}"#));
+        let mut reader = BackupReader::new(&lines[..]);
+        assert!(reader.next_key().unwrap().is_none());
+        assert_eq!((reader.as_of().highest(), reader.as_of()), (Revision(9), as_of));
+    }
 
     #[test]
     fn bytes_that_are_no_text_come_back_as_they_were() {

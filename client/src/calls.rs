@@ -88,6 +88,12 @@ pub(crate) fn explain(error: &CallError) -> String {
     error.to_string().replace("; the request may or may not have been done", "")
 }
 
+/// Whether a call began so close to the deadline that its failure says nothing. An earlier reason is the better one then.
+pub(crate) fn had_no_time(error: &CallError) -> bool {
+    const TIME_MS_MIN: u64 = 20;
+    matches!(error, CallError::TimedOut { after_ms: ..TIME_MS_MIN, .. })
+}
+
 /// The links to each process, made when first needed and shared by all requests. They connect at their first call.
 #[derive(Debug, Default)]
 pub(crate) struct Links {
@@ -117,6 +123,12 @@ impl Links {
             own,
             ..Self::default()
         }
+    }
+
+    /// From now on, processes of other clusters refuse this client.
+    pub(crate) fn set_cluster(&self, cluster: ClusterId) {
+        self.cluster.set_id(cluster);
+        self.without_login.set_id(cluster);
     }
 
     /// Whether this client is a process of the cluster.
@@ -179,8 +191,7 @@ impl Links {
             connect::<KvRequest, KvResponse>(address, hello, &self.without_login, PROBE_TIMEOUT);
         // If this fails, so will the next call, and that reports it.
         if let Ok(connection) = connection.await {
-            self.cluster.set_id(connection.peer().cluster);
-            self.without_login.set_id(connection.peer().cluster);
+            self.set_cluster(connection.peer().cluster);
         }
     }
 }

@@ -1,16 +1,17 @@
 //! The client itself.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::access::{Name, Principal};
-use quorate_protocol::command::{Answer, Command, Txn};
+use quorate_protocol::command::{Answer, Command, CommandError, Txn};
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{ClientId, Index, NodeId, Revision};
+use quorate_protocol::ids::{ClientId, Index, NodeId, Revision, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvClient, KvRequest, KvResponse, Refused};
+use quorate_protocol::shard::Site;
 use quorate_transport::budget::PerKey;
 use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::until;
@@ -21,14 +22,16 @@ use tokio::time::Instant;
 use tracing::debug_span;
 
 use crate::address::{BadAddress, parse_address};
+use crate::backoff::Backoff;
 use crate::calls::Links;
 use crate::coordinator_call::CoordinatorCall;
 use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISFIT};
 use crate::finder::Finder;
 use crate::options::{ChangeOptions, ReadOptions};
 use crate::random::random;
-use crate::results::{Changed, Committed, Reading};
+use crate::results::{Applied, Changed, Committed, Reading};
 use crate::route::Route;
+use crate::router::{Router, ShardClient};
 use crate::tokens::Tokens;
 
 /// The most requests in flight of one client with all its clones. Further ones wait, within their
@@ -51,6 +54,8 @@ pub struct Client {
     user: Option<Principal>,
     /// That user's share of the requests in flight.
     user_slots: Option<Arc<Semaphore>>,
+    /// `None` if it serves only the shard of its addresses.
+    router: Option<Arc<Router<Self>>>,
     /// The only address that it reads from: see [`Client::via`].
     via: Option<Arc<str>>,
 }
@@ -63,6 +68,8 @@ struct Shared {
     tokens: Tokens,
     /// The newest committed index known; zero is none.
     newest: AtomicU64,
+    /// The newest entry in any answer.
+    newest_entry: Mutex<EntryId>,
     /// The newest revision in any answer.
     revision: AtomicU64,
     /// One permit for each request in flight.
@@ -104,10 +111,12 @@ impl Client {
         servers: impl IntoIterator<Item = impl AsRef<str>>,
         credentials: Credentials,
     ) -> Result<Self, ConnectError> {
-        Self::new(servers, Links::new(credentials, None))
+        let client = Self::new(servers, Links::new(credentials.clone(), None), ShardId(0))?;
+        Ok(Self { router: Some(Router::new(credentials)), ..client })
     }
 
-    /// A client for a gateway in the process of a node. That node answers all its reads and watches.
+    /// A client for a gateway in the process of a node. That node answers all its reads and watches, so it serves only
+    /// that node's shard.
     ///
     /// # Errors
     /// When an address is malformed.
@@ -116,12 +125,15 @@ impl Client {
         credentials: Credentials,
         node: &OwnNode,
     ) -> Result<Self, ConnectError> {
-        Self::new(servers, Links::new(credentials, Some(node.link())))
+        Self::new(servers, Links::new(credentials, Some(node.link())), ShardId(0))
     }
 
+    /// Its tokens end with the number `shard`, so that a request is repeated where it was first sent. Zero stands for
+    /// the addresses that the user gave.
     fn new(
         servers: impl IntoIterator<Item = impl AsRef<str>>,
         links: Links,
+        shard: ShardId,
     ) -> Result<Self, ConnectError> {
         let given = servers.into_iter().map(|address| parse_address(address.as_ref()));
         let given = given.collect::<Result<Vec<_>, _>>()?;
@@ -135,14 +147,16 @@ impl Client {
             shared: Arc::new(Shared {
                 finder,
                 _finder_task: finder_task,
-                tokens: Tokens::new(ClientId(random())),
+                tokens: Tokens::new(ClientId(random() << u16::BITS | u128::from(shard.0))),
                 newest: AtomicU64::new(0),
+                newest_entry: Mutex::default(),
                 revision: AtomicU64::new(0),
                 slots: Semaphore::new(REQUESTS_IN_FLIGHT_MAX),
                 user_slots: PerKey::default(),
             }),
             user: None,
             user_slots: None,
+            router: None,
             via: None,
         })
     }
@@ -156,16 +170,41 @@ impl Client {
         let share =
             || self.shared.user_slots.get(user.account(), || Semaphore::new(USER_REQUESTS_MAX));
         let user_slots = user.is_limited().then(share);
-        Self { shared: self.shared.clone(), user: Some(user), user_slots, via: self.via.clone() }
+        Self { user: Some(user), user_slots, ..self.clone() }
+    }
+
+    /// The same client for the shard of its addresses only. Keys of other shards fail with [`CommandError::Moved`].
+    #[must_use]
+    pub fn pinned(&self) -> Self {
+        Self { router: None, ..self.clone() }
+    }
+
+    /// The same client, on behalf of the user of `other`.
+    pub(crate) fn acting_like(self, other: &Self) -> Self {
+        Self { user: other.user.clone(), user_slots: other.user_slots.clone(), ..self }
+    }
+
+    pub(crate) fn router(&self) -> Option<&Router<Self>> {
+        self.router.as_deref()
+    }
+
+    /// The shard of the node of this process, if this is a gateway's client.
+    pub(crate) fn own_shard(&self) -> Option<ShardId> {
+        self.own_node()?.with_standing(|it| it.shard)
+    }
+
+    pub(crate) fn newest_entry(&self) -> EntryId {
+        *self.shared.newest_entry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// A client that shares the connections of this one, and sends its reads and lists only to the node or observer at
-    /// `address`. The address of a server stands for the node on its machine. Writes and watches go their usual way.
+    /// `address`. The address of a server stands for the node on its machine. Writes and watches go their usual way, within
+    /// this shard.
     ///
     /// # Errors
     /// When the address is malformed.
     pub fn via(&self, address: &str) -> Result<Self, BadAddress> {
-        Ok(Self { via: Some(parse_address(address)?.into()), ..self.clone() })
+        Ok(Self { via: Some(parse_address(address)?.into()), ..self.pinned() })
     }
 
     pub(crate) fn only_node(&self) -> Option<&str> {
@@ -259,16 +298,15 @@ impl Client {
     /// Runs a transaction, with options.
     pub async fn txn_with(&self, txn: Txn, options: ChangeOptions) -> Result<Committed, Error> {
         check_limits(&txn)?;
-        let result = |answer: Answer| match answer {
-            Answer::Txn(result) => Some(result),
-            _ => None,
+        let (entry_id, answer, by) = self.command(Command::Txn(txn), options).await?;
+        let Answer::Txn(result) = answer else {
+            unreachable!("the kind of the answer was checked")
         };
-        let (entry_id, result, by) = self.change(Command::Txn(txn), options, result).await?;
         Ok(Committed { entry_id, result, by })
     }
 
     /// A fresh token, for [`ChangeOptions::token`]. Calls the coordinator if this client has had no
-    /// answer yet.
+    /// answer yet. A token is for one shard: with several, ask the client of [`shard_of`](Self::shard_of).
     pub async fn token(&self, timeout: Duration) -> Result<Token, Error> {
         self.mint(Instant::now() + timeout.min(crate::TIMEOUT_MAX)).await
     }
@@ -296,6 +334,9 @@ impl Client {
 
     pub(crate) fn note_answer(&self, entry_id: EntryId, answer: &Answer) {
         self.note_committed(entry_id.index);
+        let mut newest = self.shared.newest_entry.lock().unwrap_or_else(PoisonError::into_inner);
+        *newest = entry_id.max(*newest);
+        drop(newest);
         if let Answer::Txn(result) = answer {
             self.shared.revision.fetch_max(result.revision.0, Ordering::Relaxed);
         }
@@ -310,17 +351,28 @@ impl Client {
         command: Command,
         options: ChangeOptions,
     ) -> Result<(EntryId, Answer, NodeId), Error> {
-        self.change(command, options, Some).await
+        // In boxes: a cluster that is not sharded needs none of these futures.
+        if let Some(token) = options.token {
+            let shard = Box::pin(self.shard_of_token(token, options.timeout)).await?;
+            return Box::pin(shard.change_here(&command, options)).await;
+        }
+        if !self.is_sharded() {
+            match self.change_here(&command, options).await {
+                Err(error) => Box::pin(self.expect_shards(error, options.timeout)).await?,
+                applied => return applied,
+            }
+        }
+        Box::pin(self.change_in_shards(&command, options.timeout)).await
     }
 
-    /// As [`Client::command`]. `extract` takes the result from the answer; `None` if that has the wrong type.
-    pub(crate) async fn change<T>(
+    /// Sends a command to the cluster of our addresses. One that meets a lock is sent again, unless it holds locks itself.
+    pub(crate) async fn change_here(
         &self,
-        command: Command,
+        command: &Command,
         options: ChangeOptions,
-        extract: fn(Answer) -> Option<T>,
-    ) -> Result<(EntryId, T, NodeId), Error> {
+    ) -> Result<Applied, Error> {
         let deadline = Instant::now() + options.timeout;
+        let mut backoff = Backoff::new();
         let _slot = self.acquire_slot(deadline).await?;
         let mut token = match options.token {
             Some(token) => token,
@@ -347,13 +399,23 @@ impl Client {
                     if let Some(own) = &self.finder().links.own {
                         own.note_committed(entry_id, by);
                     }
-                    if let Answer::Failed(failure) = answer {
-                        return Err(Error::Failed(failure));
+                    match answer {
+                        Answer::Failed(locked @ CommandError::Locked)
+                            if options.token.is_none() && !matches!(command, Command::Shard(_)) =>
+                        {
+                            let wait = backoff.wait();
+                            if Instant::now() + wait >= deadline {
+                                return Err(Error::Unavailable { why: locked.to_string() });
+                            }
+                            tokio::time::sleep(wait).await;
+                            token = self.mint(deadline).await?;
+                            open = Some(self.shared.tokens.open(token));
+                            continue;
+                        }
+                        Answer::Failed(failure) => return Err(Error::Failed(failure)),
+                        answer if fits(command, &answer) => return Ok((entry_id, answer, by)),
+                        _ => Error::Unknown { token, why: MISFIT.to_owned() },
                     }
-                    if let Some(result) = extract(answer) {
-                        return Ok((entry_id, result, by));
-                    }
-                    Error::Unknown { token, why: MISFIT.to_owned() }
                 }
                 Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
                     if unanswered || options.token.is_some() {
@@ -430,10 +492,31 @@ impl Client {
     }
 }
 
+/// Whether an answer that is no failure is of the kind that a command gets.
+fn fits(command: &Command, answer: &Answer) -> bool {
+    match command {
+        Command::Grant { .. } => *answer == Answer::Done,
+        command => command.txn().is_none() || matches!(answer, Answer::Txn(_)),
+    }
+}
+
 /// Peers cannot decode a transaction that exceeds the limits, so they would not even refuse it.
 pub(crate) fn check_limits(txn: &Txn) -> Result<(), Error> {
     match txn.flaw() {
         Some(why) => Err(Error::Refused(Refused::Invalid { why })),
         None => Ok(()),
+    }
+}
+
+impl ShardClient for Client {
+    /// A client for a shard in the map.
+    fn of_shard(
+        shard: ShardId,
+        site: &Site,
+        credentials: Credentials,
+    ) -> Result<Self, ConnectError> {
+        let links = Links::new(credentials, None);
+        links.set_cluster(site.cluster);
+        Self::new(&site.addresses, links, shard)
     }
 }

@@ -20,7 +20,7 @@ use quorate_transport::CallError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;
-use crate::calls::{explain, refused_login};
+use crate::calls::{explain, had_no_time, refused_login};
 use crate::error::Error;
 use crate::finder::{Finder, Target};
 
@@ -72,7 +72,9 @@ impl CoordinatorCall<'_> {
                         return Err(Error::Refused(refused));
                     }
                     *unanswered |= !error.is_undelivered();
-                    why = Some(explain(&error));
+                    if why.is_none() || !had_no_time(&error) {
+                        why = Some(explain(&error));
+                    }
                     self.finder.doubt(generation);
                     self.pause(&mut backoff, generation).await;
                 }

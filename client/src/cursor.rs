@@ -113,7 +113,7 @@ impl Client {
                 Err(error) if is_outage(&error) => {}
                 Err(error) => return Err(error),
             }
-            self.stand_by(name).await?;
+            self.stand_by(name, range).await?;
         }
     }
 
@@ -124,7 +124,7 @@ impl Client {
         range: &Range,
         ttl: Duration,
     ) -> Result<Option<CursorReader>, Error> {
-        let lease = self.lease(ttl).await?;
+        let lease = self.lease_for(range.first().clone(), ttl).await?;
         let (name, range) = (name.clone(), range.clone());
         let holder = lease.id();
         let take =
@@ -152,7 +152,8 @@ impl Client {
         }
     }
 
-    /// Removes a cursor, so that it no longer holds the history back. Returns where it was.
+    /// Removes a cursor, so that it no longer holds the history back. Returns where it was. Each shard has its own
+    /// cursors: see [`shards`](Self::shards).
     ///
     /// # Errors
     /// `Failed` if there is no such cursor, or it has a reader.
@@ -161,7 +162,7 @@ impl Client {
         name: &CursorName,
         options: ChangeOptions,
     ) -> Result<Revision, Error> {
-        self.change_cursor(Operation::RemoveCursor(name.clone()), options).await
+        self.pinned().change_cursor(Operation::RemoveCursor(name.clone()), options).await
     }
 
     async fn change_cursor(
@@ -176,10 +177,14 @@ impl Client {
     }
 
     /// Waits until a cursor seems to be free. Only reads, so that waiting adds nothing to the log.
-    async fn stand_by(&self, name: &CursorName) -> Result<(), Error> {
+    async fn stand_by(&self, name: &CursorName, range: &Range) -> Result<(), Error> {
         loop {
             sleep(STANDBY_INTERVAL).await;
-            match self.cursors(DEFAULT_TIMEOUT).await {
+            let owner = match self.router().filter(|_| self.is_sharded()) {
+                Some(router) => self.shard(router.map().shard_of(range.first()))?,
+                None => self.pinned(),
+            };
+            match owner.cursors(DEFAULT_TIMEOUT).await {
                 Ok(all) if all.iter().any(|it| it.cursor.name == *name && it.is_held) => {}
                 Ok(_) => return Ok(()),
                 Err(error) if is_outage(&error) => {}

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_protocol::command::{Answer, Command, CommandError};
+use quorate_protocol::command::{Command, CommandError};
 use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_protocol::time::Millis;
 use quorate_transport::stub::until;
@@ -22,6 +23,7 @@ use crate::random::random;
 #[derive(Clone, Debug)]
 pub struct Lease {
     id: LeaseId,
+    key: Option<Key>,
     client: Client,
     alive_until: watch::Receiver<Instant>,
     /// Ends when the last clone is dropped.
@@ -30,15 +32,31 @@ pub struct Lease {
 
 impl Client {
     /// Begins a lease, and keeps it alive. Keys that are written with it are deleted when it ends.
+    ///
+    /// It stays in the shard of this client's addresses, and so must its keys. [`lease_for`](Self::lease_for) has no such
+    /// limit.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        self.grant(ttl, |_| None).await
+    }
+
+    /// As [`lease`](Self::lease), for this key and others in its shard. The lease moves with them.
+    pub async fn lease_for(&self, key: impl Into<Key>, ttl: Duration) -> Result<Lease, Error> {
+        let key = key.into();
+        self.grant(ttl, |_| Some(key.clone())).await
+    }
+
+    pub(crate) async fn grant(
+        &self,
+        ttl: Duration,
+        key_of: impl Fn(LeaseId) -> Option<Key>,
+    ) -> Result<Lease, Error> {
         let ttl = Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
         let begun = Instant::now();
         let id = loop {
             // Zero means no lease. The highest bit is zero, for languages with signed integers only.
             let id = LeaseId((random() as u64 >> 1).max(1));
-            let grant = Command::Grant { lease: id, ttl };
-            let granted = |answer: Answer| (answer == Answer::Done).then_some(());
-            match self.change(grant, ChangeOptions::default(), granted).await {
+            let grant = Command::Grant { lease: id, ttl, key: key_of(id) };
+            match self.command(grant, ChangeOptions::default()).await {
                 Ok(_) => break id,
                 Err(Error::Failed(CommandError::LeaseExists { .. })) => {}
                 Err(error) => return Err(error),
@@ -46,10 +64,11 @@ impl Client {
         };
         let ttl = Duration::from_millis(ttl.0);
         let (renewed, alive_until) = watch::channel(begun + ttl);
-        let client = self.clone();
+        let (client, key) = (self.clone(), key_of(id));
+        let named = key.clone();
         let mut keepalives = JoinSet::new();
-        keepalives.spawn(async move { client.run_keepalives(id, ttl, renewed).await });
-        Ok(Lease { id, client: self.clone(), alive_until, _keepalives: Arc::new(keepalives) })
+        keepalives.spawn(async move { client.run_keepalives(id, named, ttl, renewed).await });
+        Ok(Lease { id, key, client: self.clone(), alive_until, _keepalives: Arc::new(keepalives) })
     }
 
     /// Renews a lease for its full time. Returns the earliest time at which it can end, or `None` if it has ended.
@@ -58,7 +77,27 @@ impl Client {
         lease: LeaseId,
         timeout: Duration,
     ) -> Result<Option<Instant>, Error> {
-        self.ask_lease(lease, true, timeout).await
+        self.ask_lease(lease, None, true, timeout).await
+    }
+
+    /// The same for a lease that may be in any shard: in that of `key`, one of its keys.
+    pub async fn keep_alive_at(
+        &self,
+        lease: LeaseId,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Option<Instant>, Error> {
+        self.ask_lease(lease, Some(key), true, timeout).await
+    }
+
+    /// As [`lease_ends`](Self::lease_ends), in the shard of `key`.
+    pub async fn lease_ends_at(
+        &self,
+        lease: LeaseId,
+        key: &Key,
+        timeout: Duration,
+    ) -> Result<Option<Instant>, Error> {
+        self.ask_lease(lease, Some(key), false, timeout).await
     }
 
     /// The earliest time at which a lease can end without a further keepalive. `None` if it has ended.
@@ -67,7 +106,7 @@ impl Client {
         lease: LeaseId,
         timeout: Duration,
     ) -> Result<Option<Instant>, Error> {
-        self.ask_lease(lease, false, timeout).await
+        self.ask_lease(lease, None, false, timeout).await
     }
 
     /// Lists one lease with its keys, or all leases of this user without their keys. An administrator gets everybody's.
@@ -88,7 +127,12 @@ impl Client {
 
     /// Ends a lease now, and deletes its keys. It is not an error if the lease has ended already.
     pub async fn revoke(&self, lease: LeaseId) -> Result<(), Error> {
-        let command = Command::Revoke { lease, granted_at: None };
+        self.revoke_at(lease, None).await
+    }
+
+    /// The same for a lease that may be in any shard: in that of `key`, one of its keys.
+    pub async fn revoke_at(&self, lease: LeaseId, key: Option<Key>) -> Result<(), Error> {
+        let command = Command::Revoke { lease, granted_at: None, key };
         match self.command(command, ChangeOptions::default()).await {
             Ok(_) | Err(Error::Failed(CommandError::NoLease { .. })) => Ok(()),
             Err(error) => Err(error),
@@ -98,27 +142,39 @@ impl Client {
     async fn ask_lease(
         &self,
         lease: LeaseId,
+        key: Option<&Key>,
         renew: bool,
         timeout: Duration,
     ) -> Result<Option<Instant>, Error> {
         let begun = Instant::now();
-        match self
-            .coordinator()
-            .keep_alive(until(begun + timeout), lease, renew, self.acts_for())
-            .await?
-        {
-            KeepAliveReply::Alive { ttl } => Ok(Some(begun + ttl.into())),
-            KeepAliveReply::Gone => Ok(None),
-            KeepAliveReply::Refused(why) => Err(Error::Refused(why)),
-        }
+        let ask = |owner: Self| async move {
+            let context = until(begun + timeout);
+            match owner
+                .coordinator()
+                .keep_alive(context, lease, key.cloned(), renew, owner.acts_for())
+                .await?
+            {
+                KeepAliveReply::Alive { ttl } => Ok(Some(begun + ttl.into())),
+                KeepAliveReply::Gone => Ok(None),
+                KeepAliveReply::Refused(why) => Err(Error::Refused(why)),
+                KeepAliveReply::Failed(why) => Err(Error::Failed(why)),
+            }
+        };
+        self.at_owner(key, timeout, ask).await
     }
 
     /// Renews a lease until it has ended.
-    async fn run_keepalives(&self, lease: LeaseId, ttl: Duration, renewed: watch::Sender<Instant>) {
+    async fn run_keepalives(
+        &self,
+        lease: LeaseId,
+        key: Option<Key>,
+        ttl: Duration,
+        renewed: watch::Sender<Instant>,
+    ) {
         loop {
             let until = *renewed.borrow();
             sleep_until(until - ttl * 2 / 3).await;
-            match self.keep_alive(lease, ttl / 3).await {
+            match self.ask_lease(lease, key.as_ref(), true, ttl / 3).await {
                 Ok(Some(until)) => drop(renewed.send_replace(until)),
                 Ok(None) => return,
                 // Leases do not end without a coordinator, and a new one gives them their full time.
@@ -160,6 +216,6 @@ impl Lease {
 
     /// Ends it now, and deletes its keys.
     pub async fn revoke(self) -> Result<(), Error> {
-        self.client.revoke(self.id).await
+        self.client.revoke_at(self.id, self.key).await
     }
 }

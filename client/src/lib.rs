@@ -46,6 +46,7 @@
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `route`: whether the coordinator or any node answers a request.
+//! * [`shards`]: requests to several shards; `router`: the map, and a client for each shard.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
 //! * `any_node`: requests that any node answers; `preferences`: which node to ask.
 //! * `finder`: finding the coordinator.
@@ -65,6 +66,7 @@ mod lease;
 mod lock;
 mod transaction;
 mod cursor;
+pub mod shards;
 mod backup;
 mod access;
 mod options;
@@ -73,6 +75,7 @@ mod error;
 mod address;
 mod tokens;
 mod route;
+mod router;
 mod coordinator_call;
 mod any_node;
 mod backoff;
@@ -83,13 +86,13 @@ mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
 pub use backup::{
-    Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
+    AsOf, Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
     put_from_json, take_bytes,
 };
 pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
 pub use cursor::{CursorReader, Delivery};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
-pub use health::{Health, Observer, ObserverState, Warning};
+pub use health::{Health, Observer, ObserverState, ShardHealth, ShardsHealth, Warning};
 pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};
@@ -98,7 +101,7 @@ pub use quorate_protocol::access::Denial;
 pub use quorate_protocol::command;
 pub use quorate_protocol::entry::Token;
 pub use quorate_protocol::entry_id::EntryId;
-pub use quorate_protocol::ids::{LeaseId, Revision};
+pub use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 pub use quorate_protocol::record::{Headers, Key, Value};
 pub use quorate_protocol::rpc::kv::{AGE_UNKNOWN, Agreement, Level, Refused};
 pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};

@@ -12,14 +12,17 @@
 use std::future::pending;
 use std::time::Duration;
 
-use quorate_protocol::command::{Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn};
+use quorate_protocol::command::{
+    CommandError, Compare, Get, Item, Operation, OperationResult, Put, Range, Relation, ShardError,
+    Target, Txn,
+};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, MISFIT};
 use crate::lease::Lease;
 use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
 
@@ -110,8 +113,9 @@ impl Client {
         wait: Option<Duration>,
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, Error> {
-        let mut lease = self.lease(ttl).await?;
-        let key = Key::from(format!("{name}/{:016x}", lease.id().0));
+        let key_of = |lease: LeaseId| Key::from(format!("{name}/{:016x}", lease.0));
+        let mut lease = self.grant(ttl, |lease| Some(key_of(lease))).await?;
+        let key = key_of(lease.id());
         let put = Put { lease: Some(lease.id()), ..Put::of(key.clone(), value) };
         let turn = async {
             let token = self.txn(Txn::of([Operation::Put(put)])).await?.result.revision;
@@ -178,7 +182,8 @@ impl Client {
         let touch = Put::touch(holder.key.clone());
         let compares = vec![held_condition(holder.key.clone(), holder.created)];
         self.txn(Txn { compares, ..Txn::of([Operation::Put(touch)]) }).await?;
-        let lease = self.leases(Some(holder.lease), DEFAULT_TIMEOUT).await?.pop();
+        let shard = self.shard_of(&holder.key, DEFAULT_TIMEOUT).await?;
+        let lease = shard.leases(Some(holder.lease), DEFAULT_TIMEOUT).await?.pop();
         let ttl = lease.map_or(Duration::ZERO, |lease| lease.ttl.into());
         let is_gone = |item: Option<&Item>| item.is_none_or(|it| it.created != holder.created);
         let gone = self.wait_for_key(&holder.key, |item| is_gone(item).then_some(()));
@@ -190,7 +195,7 @@ impl Client {
     }
 
     async fn take_by_force(&self, holder: &Item) -> Result<(), Error> {
-        match self.revoke(holder.lease).await {
+        match self.revoke_at(holder.lease, Some(holder.key.clone())).await {
             // The lease is another user's. The right to write its key is enough to take the lock.
             Err(Error::Refused(Refused::Denied(_))) => {
                 let compares = vec![held_condition(holder.key.clone(), holder.created)];
@@ -208,7 +213,20 @@ impl Client {
 
     async fn queue(&self, name: &[u8], keys_only: bool) -> Result<(Vec<Item>, Revision), Error> {
         let get = Get { keys_only, ..Get::of(Range::prefix(&[name, b"/"].concat().into())) };
-        let (mut got, found) = self.get(get, ReadOptions::default()).await?;
+        // The order of the queue is that of its revisions, so it must be in one shard. Only then is this branch allowed.
+        let txn =
+            Txn { otherwise: vec![Operation::Get(get.clone())], ..Txn::of([Operation::Get(get)]) };
+        let mut found = self.query(txn, ReadOptions::default()).await.map_err(|error| match error {
+            Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {
+                let name = String::from_utf8_lossy(name);
+                let why = format!("the keys of the lock {name} are in several shards; move the prefix {name}/ to one");
+                Error::Failed(ShardError::Invalid(why).into())
+            }
+            error => error,
+        })?;
+        let Some(OperationResult::Get(mut got)) = found.result.results.pop() else {
+            return Err(Error::Unavailable { why: MISFIT.to_owned() });
+        };
         got.items.retain(|item| is_in_queue(item, name));
         got.items.sort_by_key(|item| item.created);
         Ok((got.items, found.result.revision))

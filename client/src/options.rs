@@ -49,7 +49,7 @@ impl ReadOptions {
     }
 
     /// Waits until the answering node has this revision. Pass the revision of your last write or read,
-    /// and weak reads never go back in time.
+    /// and weak reads never go back in time. With shards, it must be a revision of the shard that has the keys.
     #[must_use]
     pub fn at_least(mut self, revision: Revision) -> Self {
         self.at_least = revision;

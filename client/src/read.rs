@@ -1,25 +1,33 @@
 //! Reads, from the coordinator or from any node, and lists of keys in pages.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
-    Answer, CursorInfo, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
+    Answer, CommandError, CursorInfo, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
 };
-use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::{AGE_UNKNOWN, Level, Principals, Read, ReadReply, RightsReply};
+use quorate_protocol::rpc::kv::{
+    AGE_UNKNOWN, KvClient, Level, Principals, Read, ReadReply, RightsReply,
+};
+use quorate_protocol::shard::is_in_no_map;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 use tracing::debug_span;
 
+use crate::backoff::Backoff;
 use crate::client::{Client, check_limits};
 use crate::error::Error;
 use crate::error::MISFIT;
 use crate::options::ReadOptions;
 use crate::results::QueryResult;
 use crate::route::Route;
+use crate::shards::Cut;
+use crate::shards::core::one_revision;
+use crate::watch::Changes;
 
 /// How long a read waits for one node before it tries another.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -28,8 +36,42 @@ const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 const PAGE_BYTES: u32 = 1 << 20;
 
 impl Client {
-    /// Runs a transaction that only reads. It reads everything at one revision.
+    /// Runs a transaction that only reads. It reads everything at one moment, unless it is a weak read of several shards.
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
+        if !self.is_sharded() {
+            match self.query_here(&txn, options).await {
+                Err(error) => Box::pin(self.expect_shards(error, options.timeout)).await?,
+                found => return found,
+            }
+        }
+        check_limits(&txn)?;
+        Ok(Box::pin(self.read_in_shards(&txn, options)).await?.0)
+    }
+
+    /// Reads at the cluster of our addresses, and again if it meets a lock.
+    pub(crate) async fn query_here(
+        &self,
+        txn: &Txn,
+        options: ReadOptions,
+    ) -> Result<QueryResult, Error> {
+        let (deadline, mut backoff) = (Instant::now() + options.timeout, Backoff::new());
+        loop {
+            let left = deadline.saturating_duration_since(Instant::now());
+            match self.query_once(txn.clone(), options.timeout(left)).await {
+                Err(Error::Failed(locked @ CommandError::Locked)) => match backoff.wait() {
+                    wait if Instant::now() + wait < deadline => tokio::time::sleep(wait).await,
+                    _ => return Err(Error::Unavailable { why: locked.to_string() }),
+                },
+                outcome => return outcome,
+            }
+        }
+    }
+
+    pub(crate) async fn query_once(
+        &self,
+        txn: Txn,
+        options: ReadOptions,
+    ) -> Result<QueryResult, Error> {
         check_limits(&txn)?;
         let ReadOptions { mut level, at_least, max_age, timeout } = options;
         let deadline = Instant::now() + timeout;
@@ -64,14 +106,17 @@ impl Client {
                         Ok(QueryResult { result, applied, by, heard_ms_ago, agreement })
                     }
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
-                    Answer::Done => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+                    Answer::Done | Answer::Shard(_) => {
+                        Err(Error::Unavailable { why: MISFIT.to_owned() })
+                    }
                 }
             }
             ReadReply::Refused(why) => Err(Error::Refused(why)),
         }
     }
 
-    /// The revision that the store had at a time, for [`Get::at`]. Times are those of the coordinators' clocks.
+    /// The revision that the store had at a time, for [`Get::at`]. Times are those of the coordinators' clocks. With
+    /// shards, ask the one that has the keys: see [`parts`](Self::parts).
     pub async fn revision_at(
         &self,
         time: Timestamp,
@@ -82,7 +127,7 @@ impl Client {
         found.map_err(Error::Refused)?.map_err(Error::Failed)
     }
 
-    /// The cursors that this client may change, as one node has them. They may be a moment old.
+    /// The cursors that this client may change, as one node has them. They may be a moment old. Each shard has its own.
     pub async fn cursors(&self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
         let node = self.route(Level::Weak, None).client();
         let found = node.cursors(until(Instant::now() + timeout), self.acts_for()).await?;
@@ -97,6 +142,10 @@ impl Client {
     ) -> Result<RightsReply, Error> {
         let node = self.route(Level::Weak, None).client();
         node.rights(until(Instant::now() + timeout), Principals(of)).await?.map_err(Error::Refused)
+    }
+
+    pub(crate) fn any_node(&self) -> KvClient<Route<'_>> {
+        self.route(Level::Weak, None).client()
     }
 
     fn route(&self, level: Level, max_age: Option<Duration>) -> Route<'_> {
@@ -123,12 +172,17 @@ impl Client {
         }
     }
 
-    /// Lists the result of a [`Get`] in pages, all as of one revision. Only one page is in memory at a
+    /// Lists the result of a [`Get`] in pages, all as of one moment. Only one page is in memory at a
     /// time.
     #[must_use]
     pub fn list(&self, get: Get, options: ReadOptions) -> Listing {
         Listing {
             client: self.clone(),
+            source: self.pinned(),
+            range: get.range.clone(),
+            at: None,
+            cut: None,
+            later: VecDeque::new(),
             get: Some(get),
             options,
             first: None,
@@ -142,6 +196,15 @@ impl Client {
 #[derive(Debug)]
 pub struct Listing {
     client: Client,
+    /// The shard that has the next page.
+    source: Client,
+    range: Range,
+    /// The revision of the first page.
+    at: Option<Revision>,
+    /// The moment of the list, if it is of a sharded cluster.
+    cut: Option<Cut>,
+    /// The parts of the cut that come after the current one.
+    later: VecDeque<(Range, ShardId, Revision)>,
     /// The request for the next page; `None` after the last one.
     get: Option<Get>,
     options: ReadOptions,
@@ -151,16 +214,74 @@ pub struct Listing {
 }
 
 impl Listing {
+    /// Lists as of the [`cut`](Self::cut) of an earlier list, whose range covers this one.
+    #[must_use]
+    pub fn as_of(self, cut: &Cut) -> Self {
+        Self { cut: Some(cut.within(&self.range)), ..self }
+    }
+
     /// The next page; `None` after the last one. A page may be empty.
     ///
     /// # Errors
     /// See [`Error`]. `Failed` with `CommandError::Compacted` if listing took so long that the history no
     /// longer has its revision.
     pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
+        if self.first.is_none() && !self.client.is_sharded() {
+            match self.next_page().await {
+                Err(error) => {
+                    Box::pin(self.client.expect_shards(error, self.options.timeout)).await?;
+                }
+                page => return page,
+            }
+        }
+        if self.first.is_none() {
+            Box::pin(self.take_cut()).await?;
+        }
+        self.next_page().await
+    }
+
+    /// Finds one moment of all shards that have a part of the range.
+    async fn take_cut(&mut self) -> Result<(), Error> {
+        let Some(get) = self.get.clone() else { return Ok(()) };
+        if let Some(cut) = &self.cut {
+            self.later = cut.0.iter().cloned().collect();
+            self.get = self.next_part(&get)?;
+            return Ok(());
+        }
+        if is_in_no_map(&get.range) {
+            if get.system {
+                self.source = self.client.shard(ShardId::FIRST)?;
+            }
+            return Ok(());
+        }
+        let (mut found, mut cut) = self.client.cut(&get.range, self.options).await?;
+        match (get.at, &mut cut.0[..]) {
+            (None, _) => {}
+            (Some(at), [(_, _, revision)]) => (*revision, found.result.revision) = (at, at),
+            (Some(_), _) => return Err(one_revision(&get.range)),
+        }
+        self.later = cut.0.iter().cloned().collect();
+        self.get = self.next_part(&get)?;
+        (self.first, self.cut) = (Some(found), Some(cut));
+        Ok(())
+    }
+
+    /// Goes on with the next part of the cut, if there is one.
+    fn next_part(&mut self, get: &Get) -> Result<Option<Get>, Error> {
+        let part = if get.reverse { self.later.pop_back() } else { self.later.pop_front() };
+        let Some((range, shard, at)) = part.filter(|_| !self.more || get.count) else {
+            return Ok(None);
+        };
+        self.source = self.client.shard(shard)?;
+        self.options.at_least = at;
+        Ok(Some(Get { range, at: Some(at), ..get.clone() }))
+    }
+
+    async fn next_page(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let Some(get) = self.get.clone() else { return Ok(None) };
         let asked = Get { bytes_max: Some(get.bytes_max.unwrap_or(PAGE_BYTES)), ..get.clone() };
         let (GetResult { items, more, count, next }, found) =
-            self.client.get(asked, self.options).await?;
+            self.source.get(asked, self.options).await?;
         let at = get.at.unwrap_or(found.result.revision);
         let is_of_observer = found.by.is_observer();
         self.first.get_or_insert(found);
@@ -174,12 +295,13 @@ impl Listing {
             // The same state has the same revision, so there is nothing left to confirm.
             self.options.level = Level::Weak;
         }
-        self.get = next.map(|next| Get {
-            range: remaining(&get.range, next, get.reverse),
-            at: Some(at),
-            limit: get.limit.map(|limit| limit.saturating_sub(items.len() as u32)),
-            ..get
-        });
+        let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
+        let get = Get { at: Some(at), limit, ..get };
+        self.get = match next {
+            Some(next) => Some(Get { range: remaining(&get.range, next, get.reverse), ..get }),
+            None => self.next_part(&get)?,
+        };
+        self.at.get_or_insert(at);
         Ok(Some(items))
     }
 
@@ -202,6 +324,22 @@ impl Listing {
     #[must_use]
     pub fn first(&self) -> Option<&QueryResult> {
         self.first.as_ref()
+    }
+
+    /// The revision of each shard, once the first page is here. `None` if the cluster is not sharded.
+    #[must_use]
+    pub fn cut(&self) -> Option<&Cut> {
+        self.cut.as_ref()
+    }
+
+    /// Watches what happens in the range after the moment of this list. `None` before the first page.
+    #[must_use]
+    pub fn changes(&self) -> Option<Changes> {
+        let changes = self.client.changes(self.range.clone(), self.at?);
+        Some(match &self.cut {
+            Some(cut) => changes.after_cut(cut),
+            None => changes.of_own_cluster(),
+        })
     }
 
     /// Whether the last page is here.

@@ -1,10 +1,13 @@
 //! The results of successful requests.
 
-use quorate_protocol::command::TxnResult;
+use quorate_protocol::command::{Answer, TxnResult};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::record::Value;
 use quorate_protocol::rpc::kv::Agreement;
+
+/// The answer to a command, its entry, and the node that replied.
+pub type Applied = (EntryId, Answer, NodeId);
 
 /// The result of a transaction that only reads.
 #[derive(Clone, Debug, PartialEq, Eq)]

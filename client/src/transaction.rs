@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_protocol::command::{
-    Compare, Delete, Get, Item, Operation, Publish, Put, Range, Relation, Target, Txn,
+    Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
+    Txn,
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::Error;
+use crate::error::{Error, MISFIT};
 use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
 
 /// A transaction under way: see [`Client::transaction`].
@@ -28,12 +29,15 @@ pub struct Transaction {
 
 #[derive(Debug, Default)]
 struct ReadWriteSet {
-    /// The revision of the first read. All others read the same, so the code never sees half a change.
+    /// The revision of the first read. All others read the same, so the code never sees half a change. With shards
+    /// it may: each read is of the present.
     as_of: Option<Revision>,
     /// Each key that was read, with the revision of its last change; zero if there is no such key.
     read: BTreeMap<Key, Revision>,
     /// Each range that was read, and at which revision.
     ranges: Vec<(Range, Revision)>,
+    /// All that was read, each with the revision of its shard.
+    seen: Vec<(Range, Revision)>,
     /// The buffered writes; `None` deletes the key.
     written: BTreeMap<Key, Option<(Value, LeaseId)>>,
     /// The buffered events, in order.
@@ -86,11 +90,18 @@ impl Client {
         let mut backoff = Backoff::new();
         loop {
             let transaction = Transaction { client: self.clone(), recorded: Arc::default() };
-            let result = run(transaction.clone()).await?;
-            match transaction.commit(more).await {
-                Ok(true) => return Ok(Ok(result)),
-                Ok(false) => {}
-                Err(error) => return Ok(Err(error)),
+            match run(transaction.clone()).await {
+                Ok(result) => match transaction.commit(more).await {
+                    Ok(true) => return Ok(Ok(result)),
+                    Ok(false) => {}
+                    Err(error) => return Ok(Err(error)),
+                },
+                // Its error may come from having seen half a change.
+                Err(failure) => match transaction.was_consistent().await {
+                    Ok(true) => return Err(failure),
+                    Ok(false) => {}
+                    Err(error) => return Ok(Err(error)),
+                },
             }
             if Instant::now() >= deadline {
                 let why = "others changed what the transaction had read, each time".to_owned();
@@ -136,12 +147,39 @@ impl Transaction {
 
     /// Reads a range. Also returns at which revision.
     async fn read(&self, range: Range) -> Result<(Vec<Item>, Revision), Error> {
-        let at = self.recorded().as_of;
-        let get = Get { at, ..Get::of(range) };
-        let (got, found) = self.client.get(get, ReadOptions::default()).await?;
-        let as_of = at.unwrap_or(found.result.revision);
-        self.recorded().as_of.get_or_insert(as_of);
-        Ok((got.items, as_of))
+        let options = ReadOptions::default();
+        if !self.client.is_sharded() {
+            let at = self.recorded().as_of;
+            match self.client.pinned().get(Get { at, ..Get::of(range.clone()) }, options).await {
+                Ok((got, found)) => {
+                    let as_of = at.unwrap_or(found.result.revision);
+                    let mut recorded = self.recorded();
+                    recorded.as_of.get_or_insert(as_of);
+                    recorded.seen.push((range, as_of));
+                    return Ok((got.items, as_of));
+                }
+                Err(error) => self.client.expect_shards(error, options.timeout).await?,
+            }
+        }
+        let txn = Txn::of([Operation::Get(Get::of(range))]);
+        let (mut found, cut) = self.client.read_in_shards(&txn, options).await?;
+        self.recorded()
+            .seen
+            .extend(cut.0.into_iter().map(|(range, _, revision)| (range, revision)));
+        match found.result.results.pop() {
+            Some(OperationResult::Get(got)) => Ok((got.items, found.result.revision)),
+            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+        }
+    }
+
+    /// Whether all that was read was there at one moment.
+    async fn was_consistent(&self) -> Result<bool, Error> {
+        let seen = std::mem::take(&mut self.recorded().seen);
+        if seen.len() <= 1 || !self.client.is_sharded() {
+            return Ok(true);
+        }
+        let txn = Txn { compares: unchanged(seen), ..Txn::default() };
+        Ok(self.client.query(txn, ReadOptions::default()).await?.result.succeeded)
     }
 
     /// Writes a key when the transaction commits.
@@ -166,7 +204,7 @@ impl Transaction {
 
     /// Applies the writes if nothing that was read has changed. Returns whether it did.
     async fn commit(&self, more: &[Operation]) -> Result<bool, Error> {
-        let ReadWriteSet { read, ranges, written, published, .. } =
+        let ReadWriteSet { read, ranges, seen, written, published, .. } =
             std::mem::take(&mut *self.recorded());
         let keys = read.into_iter().map(|(key, modified)| Compare {
             range: Range::Key(key),
@@ -187,7 +225,11 @@ impl Transaction {
         });
         let events = published.into_iter().map(Operation::Publish);
         let txn = Txn {
-            compares: keys.chain(ranges).collect(),
+            compares: if self.client.is_sharded() {
+                unchanged(seen)
+            } else {
+                keys.chain(ranges).collect()
+            },
             then: writes.chain(events).chain(more.iter().cloned()).collect(),
             otherwise: Vec::new(),
         };
@@ -199,4 +241,11 @@ impl Transaction {
         };
         Ok(succeeded)
     }
+}
+
+/// The conditions for what was read from shards. They go by the history, so they also notice a key that came and went.
+fn unchanged(mut seen: Vec<(Range, Revision)>) -> Vec<Compare> {
+    seen.sort();
+    seen.dedup();
+    seen.into_iter().map(|(range, revision)| Compare::unchanged(range, revision)).collect()
 }

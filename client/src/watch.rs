@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::TxnResult;
 use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition, WatchScope};
+use quorate_protocol::command::{ShardError, TxnResult};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
@@ -14,6 +14,7 @@ use crate::client::Client;
 use crate::error::Error;
 use crate::options::ReadOptions;
 use crate::route::Route;
+use crate::shards::{Cut, Polls};
 
 /// The timeout of a long poll. The node answers by then, even if nothing has changed.
 pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(20);
@@ -26,6 +27,12 @@ const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 pub struct Changes {
     client: Client,
     watch: Watch,
+    /// Its position is a revision of the cluster of the client's addresses.
+    is_local: bool,
+    /// Once the range has had to do with another shard, these have the position.
+    polls: Option<Box<Polls>>,
+    /// Changes that were fetched, and are beyond what the caller has asked for.
+    held: Vec<KeyChange>,
 }
 
 /// The answer to one poll: see [`WatchReply::Changes`].
@@ -39,14 +46,49 @@ pub struct Polled {
 impl Client {
     /// One long poll, for gateways. It gives each node `timeout` to answer. Others use [`Client::changes`].
     pub async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
-        let node = Route::AnyNode { finder: self.finder(), timeout, max_age: None }.client();
-        match node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await? {
+        match self.poll_reply(watch, timeout).await? {
             WatchReply::Changes { changes, up_to, access_changed } => {
                 Ok(Polled { changes, up_to, access_changed })
             }
             WatchReply::Compacted { oldest } => Err(Error::Compacted { oldest }),
             WatchReply::Refused(why) => Err(Error::Refused(why)),
+            WatchReply::Tenures { .. } => {
+                let why = "a part of the watched keys has moved to another shard".to_owned();
+                Err(Error::Failed(ShardError::Invalid(why).into()))
+            }
         }
+    }
+
+    /// The same with the node's reply as it is, for a watch that asks for tenures.
+    pub async fn poll_reply(&self, watch: Watch, timeout: Duration) -> Result<WatchReply, Error> {
+        let node = Route::AnyNode { finder: self.finder(), timeout, max_age: None }.client();
+        Ok(node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await?)
+    }
+
+    /// Polls the nodes until one answers, perhaps without changes.
+    pub(crate) async fn poll_until_answered(
+        &self,
+        watch: &Watch,
+        mut timeout: Duration,
+    ) -> Result<WatchReply, Error> {
+        loop {
+            match self.poll_reply(watch.clone(), timeout).await {
+                // The nodes are down, or they need more time for the answer.
+                Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
+                answer => return answer,
+            }
+        }
+    }
+
+    /// Watches a range from now on, also one that spans shards.
+    pub async fn changes_from_now(
+        &self,
+        range: Range,
+        options: ReadOptions,
+    ) -> Result<Changes, Error> {
+        let mut listing = self.list(Get { limit: Some(0), ..Get::of(range) }, options);
+        listing.next().await?;
+        Ok(listing.changes().expect("a page was read"))
     }
 
     /// Calls `each` with the changes of a key, and returns the oldest revision that is kept if older ones were dropped.
@@ -94,7 +136,8 @@ impl Client {
     /// Watches a range: returns each change after a revision exactly once, in order. A failed node only
     /// delays changes.
     ///
-    /// To keep a copy of a range, read it, and watch it from the revision of that answer.
+    /// To keep a copy of a range, read it, and watch it from the revision of that answer. A revision is of one shard, so
+    /// a range that spans shards needs [`Listing::changes`](crate::Listing::changes). Its changes are in order for each key.
     #[must_use]
     pub fn changes(&self, range: Range, after: Revision) -> Changes {
         let after = WatchPosition { revision: after, changes: 0 };
@@ -106,7 +149,11 @@ impl Client {
                 previous: false,
                 eager: false,
                 scope: WatchScope::Changes,
+                tenures_seen: Some(Revision(0)),
             },
+            is_local: false,
+            polls: None,
+            held: Vec::new(),
         }
     }
 
@@ -142,6 +189,14 @@ impl Client {
 }
 
 impl Changes {
+    pub(crate) fn after_cut(self, cut: &Cut) -> Self {
+        Self { polls: Some(Polls::after_cut(cut)), ..self }
+    }
+
+    pub(crate) fn of_own_cluster(self) -> Self {
+        Self { is_local: true, ..self }
+    }
+
     /// Also returns the old value of each change.
     #[must_use]
     pub fn with_previous(mut self) -> Self {
@@ -159,7 +214,13 @@ impl Changes {
     /// The position up to which all changes were returned.
     #[must_use]
     pub fn position(&self) -> WatchPosition {
-        self.watch.after
+        let before_held = self
+            .held
+            .first()
+            .map(|it| WatchPosition { revision: Revision(it.revision.0 - 1), changes: 0 });
+        before_held.unwrap_or_else(|| {
+            self.polls.as_ref().map_or(self.watch.after, |polls| polls.position())
+        })
     }
 
     /// Waits for the next changes. Cancel safe: if the future is dropped, the next call returns them.
@@ -179,13 +240,24 @@ impl Changes {
     /// The next changes up to the revision `last`; `None` once all were returned.
     pub async fn next_until(&mut self, last: Revision) -> Result<Option<Vec<KeyChange>>, Error> {
         let end = WatchPosition { revision: last, changes: 0 };
-        while self.watch.after < end {
+        while self.position() < end {
             let mut changes = self.poll(HISTORY_POLL_TIMEOUT).await?;
-            if self.watch.after > end {
-                // Later changes are fetched again by the next call.
-                self.watch.after = end;
-                changes.retain(|change| change.revision <= last);
+            self.held = changes.extract_if(.., |change| change.revision > last).collect();
+            if !changes.is_empty() {
+                return Ok(Some(changes));
             }
+        }
+        Ok(None)
+    }
+
+    /// The remaining changes of the revision that [`next`](Self::next) has returned last, or of an earlier one; `None` once
+    /// it is complete. Unlike [`next_until`](Self::next_until), this works over several shards.
+    pub async fn rest_of(&mut self, revision: Revision) -> Result<Option<Vec<KeyChange>>, Error> {
+        let Some(polls) = &mut self.polls else { return self.next_until(revision).await };
+        while let Some(shard) = polls.shard_within(revision) {
+            let polled = polls.poll(&self.client, &self.watch, Some(shard), HISTORY_POLL_TIMEOUT);
+            let mut changes = Box::pin(polled).await?;
+            self.held.extend(changes.extract_if(.., |change| change.revision > revision));
             if !changes.is_empty() {
                 return Ok(Some(changes));
             }
@@ -196,20 +268,33 @@ impl Changes {
     /// Goes on after this revision.
     pub(crate) fn skip_to(&mut self, revision: Revision) {
         self.watch.after = WatchPosition { revision, changes: 0 };
+        (self.polls, self.held) = (None, Vec::new());
     }
 
     /// Polls the nodes until one answers, perhaps without changes.
-    pub(crate) async fn poll(&mut self, mut timeout: Duration) -> Result<Vec<KeyChange>, Error> {
-        loop {
-            match self.client.poll(self.watch.clone(), timeout).await {
-                Ok(Polled { changes, up_to, .. }) => {
-                    self.watch.after = up_to;
+    pub(crate) async fn poll(&mut self, timeout: Duration) -> Result<Vec<KeyChange>, Error> {
+        if !self.held.is_empty() {
+            return Ok(std::mem::take(&mut self.held));
+        }
+        if self.polls.is_none() && (self.is_local || !self.client.is_sharded()) {
+            match self.client.poll_until_answered(&self.watch, timeout).await? {
+                WatchReply::Changes { changes, up_to, .. } => {
+                    (self.watch.after, self.is_local) = (up_to, true);
                     return Ok(changes);
                 }
-                // The nodes are down, or they need more time for the answer.
-                Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
-                Err(error) => return Err(error),
+                WatchReply::Tenures { up_to, .. } => {
+                    (self.watch.after, self.is_local) = (up_to, true);
+                }
+                WatchReply::Compacted { oldest } => return Err(Error::Compacted { oldest }),
+                WatchReply::Refused(why) => return Err(Error::Refused(why)),
             }
         }
+        let polls = match &mut self.polls {
+            Some(polls) => polls,
+            none => {
+                none.insert(Box::pin(Polls::after(&self.client, &self.watch, self.is_local)).await?)
+            }
+        };
+        Box::pin(polls.poll(&self.client, &self.watch, None, timeout)).await
     }
 }

@@ -5,6 +5,7 @@ use quorate_protocol::command::Txn;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Fingerprint, LeaseId, NodeId};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::kv::{Change, ChangeReply};
@@ -80,7 +81,7 @@ pub enum Query {
     /// From a client: read this. It changes nothing.
     Read(Principal, Txn),
     /// From a client: how long does a lease live? `renew` gives it its full time again.
-    KeepAlive { who: Principal, lease: LeaseId, renew: bool },
+    KeepAlive { who: Principal, lease: LeaseId, key: Option<Key>, renew: bool },
     /// From a node that answers reads itself: what does a majority hold? Answered by
     /// [`Effect::Confirm`](super::effect::Effect::Confirm). If the node may count in a quorum, it says what it had
     /// promised when it asked.

@@ -12,6 +12,8 @@ use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
+const REVOKE_AGAIN_AFTER: Millis = Millis(20);
+
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     granted_at: Index,
@@ -35,6 +37,12 @@ impl Leases {
         let state = state.map(|lease| (lease.granted_at, lease.ttl));
         let known = self.known.get(&id).copied();
         if known.map(|lease| lease.granted_at) == state.map(|(granted_at, _)| granted_at) {
+            if let Some(lease) = self.known.get_mut(&id).filter(|lease| lease.is_ending) {
+                // Its end has met the lock of a transaction across shards.
+                self.by_expiry.remove(&(lease.expires, id));
+                lease.expires = now + REVOKE_AGAIN_AFTER;
+                self.by_expiry.insert((lease.expires, id));
+            }
             return;
         }
         if let Some(lease) = known {
@@ -74,7 +82,7 @@ impl Leases {
             if let Some(lease) = self.known.get_mut(&id) {
                 lease.is_ending = true;
                 let granted_at = Some(lease.granted_at);
-                commands.push(Command::Revoke { lease: id, granted_at });
+                commands.push(Command::Revoke { lease: id, granted_at, key: None });
             }
         }
         commands

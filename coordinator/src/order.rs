@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use quorate_protocol::access::Author;
 use quorate_protocol::command::{
-    Barrier, COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, Txn,
+    Barrier, COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
 };
-use quorate_protocol::entry::Entry;
+use quorate_protocol::entry::{Entry, FRAME_BODY_BYTES_MAX};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvResponse, Refused};
@@ -36,8 +36,8 @@ struct Ordered {
     entry_id: EntryId,
     /// The waiting caller.
     call: Option<(CallId, Claim)>,
-    /// The lease that it grants or ends.
-    lease: Option<LeaseId>,
+    /// The leases that it grants, ends or moves.
+    leases: Vec<LeaseId>,
 }
 
 /// The requests that wait to be ordered, and the ordered ones that wait for their answer.
@@ -130,11 +130,16 @@ impl Orderer {
     }
 
     fn add(&mut self, batch: &mut BytesMut, entry: &Entry, call: Option<(CallId, Claim)>) {
-        let lease = match entry.command {
-            Command::Grant { lease, .. } | Command::Revoke { lease, .. } => Some(lease),
-            _ => None,
+        let leases = match &entry.command {
+            Command::Grant { lease, .. } | Command::Revoke { lease, .. } => vec![*lease],
+            Command::Shard(command) => match &**command {
+                ShardCommand::Give(plan) => plan.leases.clone(),
+                ShardCommand::Take(slice) => slice.leases.iter().map(|lease| lease.id).collect(),
+                _ => Vec::new(),
+            },
+            _ => Vec::new(),
         };
-        self.ordered.push_back(Ordered { entry_id: entry.id, call, lease });
+        self.ordered.push_back(Ordered { entry_id: entry.id, call, leases });
         entry.encode(batch);
     }
 
@@ -150,7 +155,7 @@ impl Orderer {
         let mut replies = replies.into_iter().peekable();
         let mut leases = Vec::new();
         while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
-            leases.extend(ordered.lease);
+            leases.extend(ordered.leases);
             let Some((call, claim)) = ordered.call else { continue };
             while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
             // If it is missing, our state was copied from another node, without the results.
@@ -209,6 +214,13 @@ fn check(
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
+        Command::Shard(command) => command.txn().map_or(Ok(()), |txn| check_txn(txn, patterns))?,
+        // The lease of a cursor names the start of its range, which may be the empty key.
+        Command::Grant { key: Some(key), .. } | Command::Revoke { key: Some(key), .. }
+            if !key.is_empty() =>
+        {
+            patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
+        }
         Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
         Command::RaiseRules { to } if *to > replica.rules_known => {
             let known = replica.rules_known;
@@ -218,7 +230,11 @@ fn check(
         }
         _ => {}
     }
-    if waiting.bytes > COMMAND_BYTES_MAX {
+    // A slice holds the largest value, and must not be refused.
+    let is_slice = matches!(command, Command::Shard(it) if matches!(**it, ShardCommand::Take(_)));
+    if waiting.bytes
+        > if is_slice { FRAME_BODY_BYTES_MAX - FRAME_BYTES_ABOUT * 8 } else { COMMAND_BYTES_MAX }
+    {
         let max = COMMAND_BYTES_MAX >> 20;
         return Err(invalid(format!("the transaction writes more than {max} MiB; split it")));
     }

@@ -17,7 +17,7 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::mutant::{self, Mutant};
-use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, ReadReply, Refused};
+use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, Level, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Members, View};
@@ -242,19 +242,24 @@ impl Round {
         let agreement = self.agreement(by, members);
         for waiting in std::mem::take(&mut self.waiting) {
             let reply = match &waiting.query {
-                Query::Read(who, txn) => shares.read(store, who, txn, now).map(|answer| {
-                    let (heard_ms_ago, agreement) = (None, agreement.clone());
-                    KvResponse::Read(ReadReply::Served {
-                        answer,
-                        applied,
-                        by,
-                        heard_ms_ago,
-                        agreement,
+                Query::Read(who, txn) => {
+                    shares.read(store, who, (txn, Level::Majority), now).map(|answer| {
+                        let (heard_ms_ago, agreement) = (None, agreement.clone());
+                        KvResponse::Read(ReadReply::Served {
+                            answer,
+                            applied,
+                            by,
+                            heard_ms_ago,
+                            agreement,
+                        })
                     })
-                }),
-                Query::KeepAlive { who, lease, renew } => {
+                }
+                Query::KeepAlive { who, lease, key, renew } => {
                     let action = if *renew { Action::UseLease(*lease) } else { Action::Inquire };
                     store.authorize(who, action).map_err(Refused::Denied).map(|()| {
+                        if let Err(error) = store.owns_key(key.as_ref()) {
+                            return KvResponse::KeepAlive(KeepAliveReply::Failed(error));
+                        }
                         let left = leases.time_left(now, *lease, *renew);
                         KvResponse::KeepAlive(
                             left.map_or(KeepAliveReply::Gone, |ttl| KeepAliveReply::Alive { ttl }),

@@ -1,4 +1,4 @@
-# Alerts for `quorate sink postgres --http ADDR`. Scrape the sinks over plain HTTP, in a job named quorate-sink.
+# Alerts for `quorate sink postgres --http HOST:4745`. Scrape the sinks over plain HTTP, in a job named quorate-sink.
 # alerts.yaml warns of a cursor that is about to lose changes.
 groups:
   - name: quorate-sink

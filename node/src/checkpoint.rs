@@ -5,6 +5,7 @@
 //! DIR/checkpoint.next       one that is being written; never read
 //! DIR/checkpoint.damaged-N  one that cannot be used, set aside for the operator; safe to delete
 //! DIR/checkpoint.older      at an observer: the last one of a history that the cluster has given up
+//! DIR/checkpoint.older-N    the same for the second such history, and so on
 //!
 //! magic 8 bytes "quorckp1" | disk id u128 LE | crc32c of both u32 LE | the parts of a snapshot
 //! ```
@@ -81,13 +82,20 @@ pub fn set_aside(dir: &Path) -> io::Result<Option<PathBuf>> {
     Ok(Some(aside))
 }
 
-/// Gives the newest checkpoint a second name, under which it outlives the next one. Returns that.
+/// Gives the newest checkpoint a second name, under which it outlives the next one. Returns that. It never
+/// replaces one that was kept before.
 pub fn keep(dir: &Path) -> io::Result<PathBuf> {
-    let (next, kept) = (dir.join(format!("{NAME}.older.next")), dir.join(format!("{NAME}.older")));
-    // Left over if the process ended here before, or if both names were of one file.
-    let _ = fs::remove_file(&next);
-    fs::hard_link(dir.join(NAME), &next)?;
-    fs::rename(&next, &kept)?;
+    let path = dir.join(NAME);
+    let inode = path.metadata()?.ino();
+    let (mut kept, mut number) = (dir.join(format!("{NAME}.older")), 1);
+    // An attempt that was interrupted may have kept this very file.
+    while kept.symlink_metadata().is_ok_and(|other| other.ino() != inode) {
+        number += 1;
+        kept = dir.join(format!("{NAME}.older-{number}"));
+    }
+    if !kept.exists() {
+        fs::hard_link(&path, &kept)?;
+    }
     quorate_disk::sync(dir)?;
     Ok(kept)
 }
@@ -232,6 +240,22 @@ mod tests {
         assert_eq!(replace(File::create(&path).unwrap()), (3, 1));
         fs::hard_link(&path, &link).unwrap();
         assert_eq!(replace(File::create(&link).unwrap()), (0, 3 * FREE_BYTES + 1));
+    }
+
+    #[test]
+    fn each_kept_checkpoint_gets_one_name_of_its_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let names = [(1, "checkpoint.older"), (2, "checkpoint.older-2"), (3, "checkpoint.older-3")];
+        for (keys, name) in names {
+            save(dir.path(), &mut filled(keys));
+            for _ in 0..2 {
+                assert_eq!(keep(dir.path()).unwrap(), dir.path().join(name));
+            }
+        }
+        for (keys, name) in names {
+            let kept = load_file(&dir.path().join(name), None).unwrap().unwrap();
+            assert_eq!(kept.applied(), EntryId::new(1, keys));
+        }
     }
 
     #[test]

@@ -94,6 +94,20 @@ number!(
     "l"
 );
 
+number!(
+    /// The number of a shard. The first one has 1, and none is used twice.
+    ShardId(u32),
+    "shard "
+);
+
+impl ShardId {
+    /// It keeps the map and the users. A cluster that is sharded becomes this one.
+    pub const FIRST: Self = Self(1);
+
+    /// A client's id has room for numbers up to this one.
+    pub const LAST: Self = Self(u16::MAX as u32);
+}
+
 impl NodeId {
     const OBSERVERS: u32 = 1 << 31;
 
@@ -157,6 +171,10 @@ macro_rules! name128 {
     };
 }
 
+name128!(
+    /// The random name of one try of a transaction across shards.
+    AttemptId
+);
 name128!(
     /// The random name of a data directory. An emptied directory gets a new one, so its node never returns under its
     /// old node id.

@@ -8,6 +8,7 @@
 //! * [`ids`], [`entry_id`], [`quorum`], [`view`]: nodes, log positions, majorities and configurations.
 //! * [`epoch_index`]: which entries a log holds.
 //! * [`record`], `range`: keys, values, and ranges of keys; [`range_index`]: the ranges that contain a key.
+//! * [`range_map`], [`shard`]: a value for each range; which shard owns which.
 //! * [`access`]: who calls, and which users and roles there are.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
 //! * [`exact`], [`list`]: strict decoding: no trailing bytes, and bounded lists.
@@ -28,6 +29,8 @@ pub mod epoch_index;
 pub mod record;
 mod range;
 pub mod range_index;
+pub mod range_map;
+pub mod shard;
 pub mod access;
 pub mod command;
 pub mod entry;

@@ -96,6 +96,22 @@ mutants! {
     ObserveUncommitted,
     /// An observer copies a snapshot that is not ahead of its state.
     ObserveOlderSnapshot,
+    /// A prepared part does not lock what it has read.
+    ShardNoSharedLocks,
+    /// A majority read ignores the locks of prepared parts.
+    ShardReadIgnoresLocks,
+    /// A home forgets a decision before every part is finished.
+    ShardForgetsEarly,
+    /// A home answers that an attempt has not committed, and still lets it commit.
+    ShardNoHorizon,
+    /// A client drops its parts after a commit without an answer.
+    ShardAbortsUnanswered,
+    /// A session does not keep the answer `Moved`.
+    ShardForgetsMoved,
+    /// The target of a slice does not raise its revision above the source's.
+    ShardKeepsRevision,
+    /// A target takes a slice whose number it has passed.
+    ShardStaleMove,
     /// An MQTT connection writes without the condition on its generation.
     MqttWithoutGeneration,
     /// An MQTT gateway sends PUBREL before it has stored the PUBREC.

@@ -23,6 +23,26 @@ impl Range {
         Self::Span(Key::default(), None)
     }
 
+    /// No key.
+    #[must_use]
+    pub fn none() -> Self {
+        Self::Span(Key::default(), Some(Key::default()))
+    }
+
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        !self.contains(self.first())
+    }
+
+    /// The first key after the range; `None` at the end of the key space.
+    #[must_use]
+    pub fn end(&self) -> Option<Key> {
+        match self {
+            Self::Key(key) => Some(key.successor()),
+            Self::Span(_, end) => end.clone(),
+        }
+    }
+
     /// Every key with this prefix.
     #[must_use]
     pub fn prefix(prefix: &Key) -> Self {

@@ -24,7 +24,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// This program's version of the protocol. It rises with each release that changes a message.
 /// Until the first release, a change may also raise it by two, which refuses all older programs.
-pub const PROTOCOL_VERSION: u16 = 19;
+pub const PROTOCOL_VERSION: u16 = 21;
 
 /// The previous version, which is supported as well.
 pub const PROTOCOL_VERSION_BEFORE: u16 = PROTOCOL_VERSION - 1;

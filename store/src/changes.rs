@@ -46,6 +46,8 @@ pub struct Change {
     pub(crate) earlier: ChangeSeq,
     /// The key has not changed: `after` is an event, and nothing links to it.
     pub(crate) is_event: bool,
+    /// The key has not changed: it has come from another shard, or left for one.
+    pub(crate) is_move: bool,
 }
 
 impl Change {
@@ -80,7 +82,9 @@ impl Change {
         if self.key.is_system() {
             return scope == WatchScope::Layers && self.key.is_layer();
         }
-        range.contains(&self.key) && (!self.is_event || scope >= WatchScope::Events)
+        !self.is_move
+            && range.contains(&self.key)
+            && (!self.is_event || scope >= WatchScope::Events)
     }
 }
 
@@ -173,7 +177,16 @@ impl Changes {
         } else if before.is_none() {
             self.deleted.remove(&key);
         }
-        self.append(Change { revision, origin, key, before, after, earlier, is_event: false });
+        self.append(Change {
+            revision,
+            origin,
+            key,
+            before,
+            after,
+            earlier,
+            is_event: false,
+            is_move: false,
+        });
     }
 
     pub(crate) fn push_event(&mut self, origin: Origin, key: Key, event: Record) {
@@ -185,7 +198,24 @@ impl Changes {
             after: Some(Arc::new(event)),
             earlier: ChangeSeq::NONE,
             is_event: true,
+            is_move: false,
         });
+    }
+
+    /// The last change only moves its key between shards.
+    pub(crate) fn hide_last(&mut self) {
+        self.kept.back_mut().expect("a change was just made").is_move = true;
+    }
+
+    /// The revision of a key's last change; zero if that is not kept. `live` is its current record.
+    pub(crate) fn last_revision(&self, key: &Key, live: Option<&Arc<Record>>) -> Revision {
+        self.get(self.last_of(key, live)).map_or(Revision(0), |change| change.revision)
+    }
+
+    /// The keys that were changed after a revision, which must not be below `oldest`.
+    pub(crate) fn keys_after(&self, after: Revision) -> impl Iterator<Item = &Key> {
+        let changes = self.kept.range(self.count_through(after)..);
+        changes.filter(|change| !change.is_event).map(|change| &change.key)
     }
 
     fn append(&mut self, change: Change) {

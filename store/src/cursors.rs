@@ -124,7 +124,7 @@ impl Store {
     }
 
     /// Each cursor with the time at which it was set.
-    fn all_cursors(&self) -> Vec<(Cursor, Timestamp)> {
+    pub(crate) fn all_cursors(&self) -> Vec<(Cursor, Timestamp)> {
         let keys = CursorName::all_keys();
         let cursors = self.records.range(&keys).filter_map(|(key, record)| {
             self.spend(cost::STEP);

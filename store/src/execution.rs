@@ -15,10 +15,12 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::ids::{AttemptId, LeaseId};
 use quorate_protocol::record::Key;
+use quorate_protocol::rpc::steward::Decision;
 
 use crate::changes::Origin;
+use crate::part::Prepared;
 use crate::read::Budget;
 use crate::record::ChangeSeq;
 use crate::record::Record;
@@ -43,13 +45,26 @@ pub(crate) struct Execution {
     /// Whether the conditions of each nested transaction hold, in the order in which they run.
     nested: vec::IntoIter<bool>,
     deleting: Option<Deleting>,
-    /// The lease to end.
-    ending: Option<LeaseId>,
+    ending: Ending,
     budget: Budget,
     /// The first change it makes.
     first: ChangeSeq,
-    /// Why it failed. Its changes are being undone.
-    failure: Option<CommandError>,
+    /// Its answer, if it has failed or is only prepared. Its changes are being undone.
+    undoing: Option<Answer>,
+}
+
+/// What happens when all operations have run.
+#[derive(Debug, Default)]
+pub(crate) enum Ending {
+    #[default]
+    Nothing,
+    Revoke(LeaseId),
+    /// If the conditions hold, this part is kept. The changes are undone.
+    Prepare(Arc<Prepared>),
+    /// If the conditions hold, this decision is kept.
+    Decide(Decision),
+    /// This part is finished.
+    Unlock(AttemptId),
 }
 
 /// One transaction, without those nested in it.
@@ -77,7 +92,7 @@ impl Execution {
         let mut nested = Vec::new();
         match evaluate(store, &txn, &mut nested, &mut execution.budget) {
             Ok(succeeded) => execution.level = Level::of(txn, succeeded),
-            Err(failure) => execution.failure = Some(failure),
+            Err(failure) => execution.undoing = Some(Answer::Failed(failure)),
         }
         execution.nested = nested.into_iter();
         execution
@@ -87,9 +102,13 @@ impl Execution {
         Self {
             level: Level { succeeded: true, ..Level::default() },
             deleting: Some(Deleting { lease, ..Deleting::default() }),
-            ending: Some(lease),
+            ending: Ending::Revoke(lease),
             ..Self::new(store, request)
         }
+    }
+
+    pub(crate) fn with(self, ending: Ending) -> Self {
+        Self { ending, ..self }
     }
 
     fn new(store: &Store, request: Request) -> Self {
@@ -99,10 +118,10 @@ impl Execution {
             outer: Vec::new(),
             nested: Vec::new().into_iter(),
             deleting: None,
-            ending: None,
+            ending: Ending::Nothing,
             budget: Budget::default(),
             first: store.changes.next_seq(),
-            failure: None,
+            undoing: None,
         }
     }
 
@@ -111,9 +130,9 @@ impl Execution {
         let end = store.cost() + cost::SLICE;
         while store.cost() < end {
             store.spend(cost::STEP);
-            if self.failure.is_some() {
+            if self.undoing.is_some() {
                 if !store.undo_last(self.first) {
-                    return self.failure.take().map(Answer::Failed);
+                    return Some(self.end_undone(store));
                 }
                 continue;
             }
@@ -131,6 +150,10 @@ impl Execution {
                                 results: level.results,
                             }))
                         }
+                        None if matches!(self.ending, Ending::Prepare(_)) => {
+                            self.undoing = Some(self.answer(store));
+                            continue;
+                        }
                         None => return Some(self.end(store)),
                     },
                 },
@@ -141,7 +164,7 @@ impl Execution {
                     self.level.results.push(done);
                 }
                 Ok(None) => {}
-                Err(failure) => self.failure = Some(failure),
+                Err(failure) => self.undoing = Some(Answer::Failed(failure)),
             }
         }
         None
@@ -203,7 +226,7 @@ impl Execution {
                 Some(value) => (value, headers),
                 None => existing().map(|old| (old.value.clone(), old.headers.clone()))?,
             };
-            let lease = lease.map_or_else(|| Ok(existing()?.lease), Ok)?;
+            let lease = lease.map_or_else(|| existing().map(|old| old.lease), Ok)?;
             if lease != LeaseId::NONE && leases.get(lease).is_none() {
                 return Err(CommandError::NoLease { lease });
             }
@@ -220,12 +243,33 @@ impl Execution {
     }
 
     fn end(&mut self, store: &mut Store) -> Answer {
-        if let Some(lease) = self.ending {
-            store.leases.remove(lease);
+        match (mem::take(&mut self.ending), &mut store.shard) {
+            (Ending::Revoke(lease), _) => store.leases.remove(lease),
+            (Ending::Decide(decision), Some(shard)) if self.level.succeeded => {
+                shard.decide(decision);
+            }
+            (Ending::Unlock(attempt), Some(shard)) => shard.remove_part(attempt),
+            _ => {}
         }
         if store.changes.next_seq() > self.first {
             store.revision = store.revision.next();
         }
+        self.answer(store)
+    }
+
+    fn end_undone(&mut self, store: &mut Store) -> Answer {
+        let answer = self.undoing.take().expect("only an answer is undone");
+        let has_succeeded = matches!(&answer, Answer::Txn(result) if result.succeeded);
+        match (mem::take(&mut self.ending), &mut store.shard) {
+            (Ending::Prepare(part), Some(shard)) if has_succeeded => shard.keep_part(part),
+            // Only if its shard has lost data can a part fail. Its locks must not stay for ever.
+            (Ending::Unlock(attempt), Some(shard)) => shard.remove_part(attempt),
+            _ => {}
+        }
+        answer
+    }
+
+    fn answer(&mut self, store: &Store) -> Answer {
         let Level { succeeded, results, .. } = mem::take(&mut self.level);
         Answer::Txn(TxnResult { revision: store.revision, succeeded, results })
     }

@@ -22,6 +22,8 @@ pub struct Lease {
     pub ttl: Millis,
     /// `None`: everybody, because it was granted while access control was off.
     pub owner: Option<Name>,
+    /// It lives in the shard of this key. Without one, it stays in this shard.
+    pub key: Option<Key>,
     /// Snapshots leave them out: each record names its lease.
     #[serde(skip)]
     pub keys: BTreeSet<Key>,
@@ -32,6 +34,8 @@ pub struct Lease {
 pub(crate) struct Leases {
     all: BTreeMap<LeaseId, Lease>,
     owned: BTreeMap<Name, BTreeSet<LeaseId>>,
+    /// The length of the keys that they name.
+    key_bytes: usize,
 }
 
 impl Leases {
@@ -39,19 +43,33 @@ impl Leases {
         if id == LeaseId::NONE || self.all.contains_key(&id) {
             return Answer::Failed(CommandError::LeaseExists { lease: id });
         }
-        if let Some(owner) = &lease.owner {
-            let owned = self.owned.entry(owner.clone()).or_default();
-            if owned.len() >= LEASES_OF_USER_MAX && !owner.is_root() {
-                return Answer::Failed(CommandError::TooManyLeases);
-            }
-            owned.insert(id);
+        let limited = lease.owner.as_ref().filter(|owner| !owner.is_root());
+        if limited
+            .and_then(|owner| self.owned.get(owner))
+            .is_some_and(|it| it.len() >= LEASES_OF_USER_MAX)
+        {
+            return Answer::Failed(CommandError::TooManyLeases);
         }
-        self.all.insert(id, lease);
+        self.adopt(id, lease);
         Answer::Done
     }
 
+    /// Takes a lease that was granted elsewhere or earlier, so no limit applies. An id that is in use keeps its lease.
+    pub(crate) fn adopt(&mut self, id: LeaseId, lease: Lease) {
+        if id == LeaseId::NONE || self.all.contains_key(&id) {
+            return;
+        }
+        if let Some(owner) = &lease.owner {
+            self.owned.entry(owner.clone()).or_default().insert(id);
+        }
+        self.key_bytes += lease.key.as_ref().map_or(0, Key::len);
+        self.all.insert(id, lease);
+    }
+
     pub(crate) fn remove(&mut self, id: LeaseId) {
-        let Some(owner) = self.all.remove(&id).and_then(|lease| lease.owner) else { return };
+        let Some(Lease { owner, key, .. }) = self.all.remove(&id) else { return };
+        self.key_bytes -= key.as_ref().map_or(0, Key::len);
+        let Some(owner) = owner else { return };
         let owned = self.owned.get_mut(&owner).expect("each owner has a set");
         owned.remove(&id);
         if owned.is_empty() {
@@ -89,7 +107,7 @@ impl Leases {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.all.len() * LEASE_BYTES
+        self.all.len() * LEASE_BYTES + self.key_bytes
     }
 
     pub(crate) fn bytes_of(&self, owner: &Name) -> usize {

@@ -69,8 +69,10 @@
 //! * `sessions`, `leases`: as above.
 //! * `read`: ranges and conditions, now and as of an earlier revision.
 //! * `execution`: runs one transaction, in slices.
+//! * `apply`: one entry, from its session to its answer.
 //! * `rights`, `users`: who may do what; changes of users and roles.
 //! * `cursors`: named watch positions.
+//! * `shard`: what a shard keeps besides its keys: ownership, prepared parts (`part`), decisions and moves.
 //! * `shares`: what each user costs a node, and who has to wait.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
 //!
@@ -84,22 +86,24 @@ mod sessions;
 mod leases;
 mod read;
 mod execution;
+mod apply;
 mod rights;
 mod users;
 mod cursors;
+mod part;
+mod shard;
 mod shares;
 mod snapshot;
 mod load;
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::access::{Author, Denial, Name, Principal, Via};
-use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
-use quorate_protocol::entry::{Entry, Token};
+use quorate_protocol::access::Name;
+use quorate_protocol::command::CommandError;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Epoch, Fingerprint, Incarnation, Index, LeaseId, Revision};
+use quorate_protocol::ids::{Fingerprint, Incarnation, Index, LeaseId, Revision};
 use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::StateMemory;
@@ -114,11 +118,12 @@ pub use shares::Shares;
 pub use snapshot::{Part, SnapshotId};
 
 use changes::{Change, Changes, Origin};
-use execution::{Execution, Request};
+use execution::Execution;
 use leases::Leases;
 use record::{ChangeSeq, Record};
 use records::Records;
 use sessions::Sessions;
+use shard::Shard;
 use snapshot::Snapshot;
 
 /// The fingerprints of this many recent entries are kept.
@@ -147,6 +152,8 @@ pub struct Store {
     watched: Revision,
     leases: Leases,
     sessions: Sessions,
+    /// `None` if the cluster was never sharded.
+    shard: Option<Box<Shard>>,
     /// The transaction under way. Its changes belong to the next revision.
     execution: Option<Box<Execution>>,
     /// The fingerprint after each recent entry, the newest last.
@@ -157,6 +164,8 @@ pub struct Store {
     damaged: Cell<bool>,
     /// No user or role has changed after this revision.
     access_changed: Revision,
+    /// No range has come or left after this revision.
+    owners_changed: Revision,
     /// How much all conditions and reads so far have scanned. Only differences matter.
     scanned: Cell<u64>,
     /// The cost of all work so far.
@@ -196,170 +205,20 @@ impl Store {
             watched: Revision(u64::MAX),
             leases: Leases::default(),
             sessions: Sessions::load(limits, BTreeMap::new(), Index(0)),
+            shard: None,
             execution: None,
             fingerprints: VecDeque::from([Fingerprint::default()]),
             snapshots: BTreeMap::new(),
             next_snapshot: SnapshotId(1),
             damaged: Cell::new(false),
             access_changed: Revision(0),
+            owners_changed: Revision(0),
             scanned: Cell::new(0),
             cost: Cell::new(0),
             entry_cost: 0,
             work: RefCell::default(),
             turn: Turn::default(),
         }
-    }
-
-    /// Applies the next entry. Returns `None` if it takes several slices: then call [`apply_more`](Self::apply_more)
-    /// until that returns the result.
-    ///
-    /// # Panics
-    /// When the entry does not follow the last one, or the last one is not finished.
-    pub fn apply(&mut self, entry: Entry) -> Option<ApplyResult> {
-        let Entry { id: entry_id, time, author, token, command } = entry;
-        assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
-        assert!(self.execution.is_none(), "the entry before is finished first");
-        self.entry_cost = 0;
-        let cost_before = self.cost();
-        if let Some(result) = self.admit(entry_id, &author, token, &command) {
-            self.finish_entry(entry_id);
-            return Some(result);
-        }
-        let origin = Origin { time, user: author.who.name().cloned() };
-        let request = Request { entry_id, token, origin, who: author.who };
-        let answer = match command {
-            // An example for the tests of an upgrade: version 2 does not let transactions be empty.
-            #[cfg(test)]
-            Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
-                Answer::Failed(CommandError::TooLarge)
-            }
-            Command::Txn(txn) | Command::Layer { txn, .. } => {
-                return self.run_slice(cost_before, Execution::of_txn(self, request, txn));
-            }
-            Command::Revoke { lease, granted_at } => match self.leases.get(lease) {
-                Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                    return self.run_slice(cost_before, Execution::of_revoke(self, request, lease));
-                }
-                _ => Answer::Failed(CommandError::NoLease { lease }),
-            },
-            Command::Grant { lease, ttl } => {
-                let (granted_at, owner) = (entry_id.index, self.owner(&request.who));
-                self.leases.grant(lease, Lease { granted_at, ttl, owner, keys: BTreeSet::new() })
-            }
-            Command::Compact { revision } => {
-                self.changes.compact(revision.min(self.compactable()));
-                Answer::Done
-            }
-            Command::Shrink { revision } => {
-                self.changes.compact(revision.min(self.revision));
-                Answer::Done
-            }
-            Command::SkipTo { revision } => {
-                if revision > self.revision {
-                    self.revision = revision.min(SKIPPED_REVISION_MAX).max(self.revision);
-                    self.changes.begin_anew(self.revision, time);
-                }
-                Answer::Done
-            }
-            Command::Access(changes) => self.change_access(changes, &request.origin),
-            Command::RaiseRules { to } => self.raise_rules(to, &request.origin),
-            Command::Barrier(barrier) => self.open_epoch(entry_id, time, &barrier),
-        };
-        self.charge_entry(cost_before);
-        Some(self.record_answer(request, answer))
-    }
-
-    /// The result of an entry that must not be executed.
-    ///
-    /// The sessions come before the rights: the retry of a request that ran gets its answer, whatever has changed since.
-    fn admit(
-        &mut self,
-        entry_id: EntryId,
-        author: &Author,
-        token: Option<Token>,
-        command: &Command,
-    ) -> Option<ApplyResult> {
-        let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
-            true => Ok(()),
-            false => self.authorize_command(author, command),
-        };
-        if let Some(token) = token {
-            // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
-            let owner = match author.via {
-                Via::Gateway => Principal::Machine.account(),
-                Via::ObserverGateway => Principal::Observer.account(),
-                Via::Direct | Via::Observer => self.owner(&author.who),
-            };
-            // A client without a user was ordered before access control came on. It gets no user's answers.
-            let is_nobody = owner.is_none() && self.access_is_on();
-            if is_nobody && self.sessions.is_owned(token.client) {
-                return Some(ApplyResult::Denied(Denial::NoLogin));
-            }
-            if let Some(result) = self.sessions.admit(token, owner, entry_id.index) {
-                return Some(result);
-            }
-        }
-        rights.err().map(ApplyResult::Denied)
-    }
-
-    /// Runs one slice, and charges all cost since `cost_before` to applying.
-    fn run_slice(&mut self, cost_before: u64, mut execution: Execution) -> Option<ApplyResult> {
-        let answer = execution.advance(self);
-        self.charge_entry(cost_before);
-        let Some(answer) = answer else {
-            self.execution = Some(Box::new(execution));
-            return None;
-        };
-        Some(self.record_answer(execution.request, answer))
-    }
-
-    fn charge_entry(&mut self, cost_before: u64) {
-        let cost = self.cost() - cost_before;
-        self.turn.apply_cost += cost;
-        self.entry_cost += cost;
-    }
-
-    /// Runs the next slice of the entry under way. Returns `None` if there are more.
-    pub fn apply_more(&mut self) -> Option<ApplyResult> {
-        let execution = self.execution.take()?;
-        self.run_slice(self.cost(), *execution)
-    }
-
-    /// After `abandon-data` and after `rebuild` a new history begins: writes may be lost, and their revisions must not
-    /// come again. An old login or watch would take them for its own.
-    fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
-        let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
-        if barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD {
-            self.incarnation = self.incarnation.max(barrier.view.incarnation);
-            self.revision = Revision(self.revision.0.saturating_add(REVISION_GAP));
-            self.changes.begin_anew(self.revision, time);
-        }
-        Answer::Done
-    }
-
-    fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {
-        let Request { entry_id, token, origin: Origin { user, .. }, .. } = request;
-        self.entry_cost += shares::sending_cost(&answer);
-        self.count_work(user.as_ref(), self.entry_cost);
-        let stored = Arc::new(StoredAnswer { entry_id, user, answer });
-        if let Some(token) = token {
-            self.sessions.keep(token, &stored);
-        }
-        self.finish_entry(entry_id);
-        ApplyResult::Answer(stored)
-    }
-
-    fn finish_entry(&mut self, entry_id: EntryId) {
-        self.applied = entry_id;
-        self.fingerprints.push_back(self.records.fingerprint());
-        if self.fingerprints.len() > FINGERPRINTS_MAX {
-            self.fingerprints.pop_front();
-        }
-        if mutant::is_on(Mutant::CompactAlone) && self.fingerprints.len().is_multiple_of(16) {
-            self.changes.compact(self.revision);
-        }
-        let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
-        self.changes.drop_old(needed, self.watched, DROPPED_AT_ONCE);
     }
 
     /// Frees more compacted history than `apply` does. Call it from time to time.
@@ -438,6 +297,18 @@ impl Store {
     #[must_use]
     pub fn access_changed(&self) -> Revision {
         self.access_changed
+    }
+
+    /// No range has come to this shard or left it after this revision.
+    #[must_use]
+    pub fn owners_changed(&self) -> Revision {
+        self.owners_changed
+    }
+
+    /// A hash of the records, and of what a shard keeps besides them.
+    fn fingerprint(&self) -> Fingerprint {
+        let of_shard = self.shard.as_deref().map_or(0, Shard::hash);
+        Fingerprint(self.records.fingerprint().0.wrapping_add(of_shard))
     }
 
     /// Whether reads have cost so much in this turn that further ones should be refused.
@@ -522,7 +393,7 @@ impl Store {
     /// The part of that for keys and leases: what only their owners can free. It decides whether the state is full.
     #[must_use]
     pub fn live_bytes(&self) -> usize {
-        self.records.bytes() + self.leases.bytes()
+        self.records.bytes() + self.leases.bytes() + self.shard.as_deref().map_or(0, Shard::bytes)
     }
 
     /// What takes the memory.

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{FRAME_HEADER_BYTES, split_header};
-use quorate_protocol::ids::{ClientId, Revision};
+use quorate_protocol::ids::{ClientId, LeaseId, Revision};
 use quorate_protocol::record::Key;
 
 use crate::Store;
@@ -15,6 +14,7 @@ use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::records::Records;
 use crate::sessions::{Session, Sessions};
+use crate::shard::Shard;
 use crate::snapshot::{Head, Part, SavedRecord};
 
 /// No part is longer. The longest has one change, with two records of the largest size.
@@ -35,6 +35,7 @@ pub struct Loading {
     head: Option<Box<Head>>,
     sessions: BTreeMap<ClientId, Arc<Session>>,
     leases: Leases,
+    shard: Option<Box<Shard>>,
     changes: VecDeque<Change>,
     records: Vec<(Key, Arc<Record>)>,
     parts: usize,
@@ -91,9 +92,10 @@ impl Loading {
             }
             Part::Leases(leases) => {
                 for (id, lease) in leases {
-                    if self.leases.grant(id, lease) != Answer::Done {
+                    if id == LeaseId::NONE || self.leases.get(id).is_some() {
                         return wrong("it has a lease that could not have been granted");
                     }
+                    self.leases.adopt(id, lease);
                 }
             }
             Part::Changes(changes) => {
@@ -139,6 +141,7 @@ impl Loading {
                     self.records.push((key, record));
                 }
             }
+            Part::Shard(piece) => self.shard.get_or_insert_default().load(piece),
             Part::End => self.is_whole = true,
         }
         self.parts += 1;
@@ -160,7 +163,9 @@ impl Loading {
             return Err(BadSnapshot { part, why: "it is missing" });
         };
         let records: Records = self.records.into_iter().collect();
-        if records.fingerprint() != head.fingerprint || records.len() as u64 != head.keys {
+        let fingerprint =
+            records.fingerprint().0.wrapping_add(self.shard.as_deref().map_or(0, Shard::hash));
+        if fingerprint != head.fingerprint.0 || records.len() as u64 != head.keys {
             return Err(BadSnapshot { part, why: "the records do not match its fingerprint" });
         }
         Ok(Store {
@@ -176,7 +181,9 @@ impl Loading {
             watched: Revision(u64::MAX),
             leases: self.leases,
             sessions: Sessions::load(head.session_limits, self.sessions, head.forgotten),
+            shard: self.shard,
             access_changed: head.revision,
+            owners_changed: head.revision,
             fingerprints: VecDeque::from([head.fingerprint]),
             ..Store::new()
         })

@@ -60,12 +60,22 @@ fn run(
 }
 
 impl Store {
-    /// Runs a transaction that only reads.
+    /// Runs a transaction that only reads. In a shard it fails if it meets a lock.
     ///
     /// # Panics
     /// When it changes something.
     #[must_use]
     pub fn read(&self, txn: &Txn) -> Answer {
+        self.admits(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
+    }
+
+    /// The same, but it ignores locks.
+    #[must_use]
+    pub fn read_weakly(&self, txn: &Txn) -> Answer {
+        self.admits_weakly(txn).map_or_else(Answer::Failed, |()| self.run_read(txn))
+    }
+
+    fn run_read(&self, txn: &Txn) -> Answer {
         match run(self, txn, &mut Budget::default()) {
             Ok((succeeded, results)) => {
                 Answer::Txn(TxnResult { revision: self.revision, succeeded, results })
@@ -89,8 +99,14 @@ impl Store {
     }
 
     fn holds(&self, compare: &Compare, budget: &mut Budget) -> Result<bool, CommandError> {
-        let (mut holds, end) = (satisfies(None, compare), budget.end(self));
-        let range = compare.range.before_system();
+        let (range, end) = (compare.range.before_system(), budget.end(self));
+        if let Target::Unchanged(after) = compare.target {
+            let holds = self.is_unchanged(&range, after, end);
+            // Too many changes to look at are no error: the caller reads again.
+            budget.scanned = end.saturating_sub(self.scanned.get());
+            return Ok(holds);
+        }
+        let mut holds = satisfies(None, compare);
         for (key, record) in self.select(&range, self.revision, false) {
             if let Some(record) = record {
                 self.check(key, record);
@@ -105,6 +121,21 @@ impl Store {
         }
         budget.scanned = end.checked_sub(self.scanned.get()).ok_or(CommandError::TooLarge)?;
         Ok(holds)
+    }
+
+    /// Whether the history shows that a range has not changed after a revision. It scans up to the count `end`.
+    fn is_unchanged(&self, range: &Range, after: Revision, end: u64) -> bool {
+        self.scan(scan::RECORD);
+        if after < self.changes.oldest().max(self.owned_since(range)) {
+            return false;
+        }
+        if let Range::Key(key) = range {
+            return self.changes.last_revision(key, self.records.get(key)) <= after;
+        }
+        self.changes.keys_after(after).all(|key| {
+            self.scan(scan::NEXT_KEY);
+            self.scanned.get() <= end && !range.contains(key)
+        })
     }
 
     /// Reads a range, at `now` unless the request names a revision.
@@ -239,6 +270,7 @@ fn satisfies(record: Option<&Arc<Record>>, compare: &Compare) -> bool {
             Some(record) => record.value.cmp(value),
             None => return false,
         },
+        Target::Unchanged(_) => unreachable!("it is no property of a record"),
     };
     match compare.relation {
         Relation::Equal => ordering == Ordering::Equal,

@@ -67,6 +67,15 @@ impl Record {
         record
     }
 
+    /// The record of a key that comes from another shard. It keeps its revisions.
+    pub(crate) fn of_item(item: Item, seq: ChangeSeq) -> Self {
+        let Item { key, value, headers, created, modified, changes, lease, time } = item;
+        let mut record =
+            Self { value, headers, created, modified, changes, lease, time, seq, hash: [0; 2] };
+        record.hash = record.compute_hash(&key);
+        record
+    }
+
     /// The size of its value and headers.
     pub(crate) fn bytes(&self) -> usize {
         self.value.len() + self.headers.len()

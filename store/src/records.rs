@@ -48,7 +48,7 @@ impl Records {
         };
         if let Some(after) = &after {
             self.fingerprint = self.fingerprint.wrapping_add(after.hash());
-            self.bytes += bytes(key, after);
+            self.bytes += bytes_of(key, after);
             self.system_keys += usize::from(key.is_system());
         }
         let before = match (entry, after) {
@@ -62,7 +62,7 @@ impl Records {
         };
         if let Some(before) = &before {
             self.fingerprint = self.fingerprint.wrapping_sub(before.hash());
-            self.bytes -= bytes(key, before);
+            self.bytes -= bytes_of(key, before);
             self.system_keys -= usize::from(key.is_system());
         }
         Ok(before)
@@ -93,7 +93,8 @@ impl Records {
     }
 }
 
-fn bytes(key: &Key, record: &Record) -> usize {
+/// About how much memory a key takes.
+pub(crate) fn bytes_of(key: &Key, record: &Record) -> usize {
     key.len() + record.bytes() + RECORD_BYTES
 }
 
@@ -103,7 +104,7 @@ impl FromIterator<(Key, Arc<Record>)> for Records {
         let (mut fingerprint, mut all_bytes) = (0u128, 0);
         let records = records.into_iter().inspect(|(key, record)| {
             fingerprint = fingerprint.wrapping_add(record.hash());
-            all_bytes += bytes(key, record);
+            all_bytes += bytes_of(key, record);
         });
         let live: BTreeMap<Key, _> = records.collect();
         let system_keys = live.keys().rev().take_while(|key| key.is_system()).count();

@@ -4,7 +4,7 @@ use quorate_protocol::access::{
     Author, Denial, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
     USER_PLACEHOLDER, User,
 };
-use quorate_protocol::command::{Command, CursorName, Range, Txn};
+use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
 use quorate_protocol::ids::LeaseId;
 use quorate_protocol::mutant::{self, Mutant};
@@ -74,8 +74,16 @@ impl Store {
             match command {
                 Command::Txn(_) | Command::Layer { .. } | Command::Compact { .. } => {}
                 Command::Grant { .. } | Command::Revoke { .. } => {}
+                Command::Shard(command) if command.txn().is_some() => {}
+                Command::Shard(command)
+                    if matches!(**command, ShardCommand::Finish { commit: false, .. }) => {}
                 _ => return deny("change users, roles or the cluster"),
             }
+        }
+        let is_of_steward = matches!(command, Command::Shard(command) if command.is_of_steward());
+        if is_of_steward && author.who != Principal::Machine {
+            let user = author.who.account().ok_or(Denial::NoLogin)?;
+            return Err(Denial::NoRight { user, what: "do what only a machine may".to_owned() });
         }
         self.authorize(&author.who, Action::of(author, command))
     }
@@ -194,7 +202,27 @@ impl LimitedUser<'_> {
             Action::UseLease(lease) => self.lease(lease),
             Action::Command(Command::Grant { .. }) => self.writes_any(),
             Action::Command(Command::Revoke { lease, .. }) => self.lease(*lease),
+            Action::Command(Command::Shard(command)) => self.shard(command),
             Action::Command(_) | Action::Administer => Err("do what only root may".to_owned()),
+        }
+    }
+
+    fn shard(&self, command: &ShardCommand) -> Result<(), String> {
+        match command {
+            ShardCommand::Prepare { txn, .. } | ShardCommand::Commit { txn, .. } => {
+                // Locks hold up others, and decisions take memory.
+                self.writes_any()?;
+                self.txn(txn, |_| false)
+            }
+            ShardCommand::Finish { attempt, commit: false } => {
+                match self.store.owner_of_part(*attempt) {
+                    Some(owner) if owner != self.name => {
+                        Err("end the transaction of another user".to_owned())
+                    }
+                    _ => Ok(()),
+                }
+            }
+            _ => Err("do what only root may".to_owned()),
         }
     }
 

@@ -344,6 +344,6 @@ pub(crate) fn answer_bytes(answer: &Answer) -> usize {
         + match answer {
             Answer::Txn(result) => results_bytes(&result.results),
             Answer::Failed(failure) => failure.key().map_or(0, Key::len),
-            Answer::Done => 0,
+            Answer::Done | Answer::Shard(_) => 0,
         }
 }

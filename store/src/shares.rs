@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::command::{Answer, Command, Range, Txn};
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
+use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::time::{Millis, Moment};
 
@@ -94,14 +95,14 @@ impl Shares {
         &mut self,
         store: &Store,
         who: &Principal,
-        txn: &Txn,
+        (txn, level): (&Txn, Level),
         now: Moment,
     ) -> Result<Answer, Refused> {
         store.authorize(who, Action::Txn(txn))?;
         // Without keys, it only asks for the revision.
         self.admit(store, if txn.count() == 0 { &Principal::Machine } else { who }, now)?;
         let before = store.cost();
-        let answer = store.read(txn);
+        let answer = if level == Level::Weak { store.read_weakly(txn) } else { store.read(txn) };
         let cost = store.cost() - before + sending_cost(&answer);
         self.bill(store, who, cost, now);
         if store.is_damaged() { Err(Refused::Damaged) } else { Ok(answer) }
@@ -180,25 +181,25 @@ impl Store {
             Range::Key(key) => self.records.get(key).map_or(0, |record| record.value.len() as u64),
             Range::Span(..) => cost::UNKNOWN,
         };
-        match command {
-            Command::Txn(txn) | Command::Layer { txn, .. } => {
+        match (command, command.txn()) {
+            (_, Some(txn)) => {
                 let compared = txn.all_compares().into_iter().map(|it| of_stored(&it.range));
                 let touched = txn.footprints().map(|it| {
                     let keeps_value = it.grows && it.value.is_none();
                     let is_blind = matches!(*it.range, Range::Key(_)) && !it.reads && !keeps_value;
                     match it {
-                        _ if it.is_past => cost::UNKNOWN,
+                        _ if it.at.is_some() => cost::UNKNOWN,
                         _ if is_blind => 0,
                         _ => of_stored(&it.range),
                     }
                 });
                 txn.count() as u64 * cost::STEP + compared.chain(touched).sum::<u64>()
             }
-            Command::Revoke { lease, .. } => {
+            (Command::Revoke { lease, .. }, _) => {
                 let keys = self.leases.get(*lease).map_or(0, |lease| lease.keys.len());
                 (keys as u64 + 1) * cost::STEP
             }
-            Command::Access(changes) => changes.len() as u64 * cost::STEP,
+            (Command::Access(changes), _) => changes.len() as u64 * cost::STEP,
             _ => cost::STEP,
         }
     }

@@ -29,6 +29,7 @@ use crate::read::merge;
 use crate::record::ChangeSeq;
 use crate::record::Record;
 use crate::sessions::{Session, SessionLimits};
+use crate::shard::{Piece, Shard};
 
 /// The most elements of a part. Records that are too new for the snapshot also count, as finding them takes time.
 const PART_ELEMENTS_MAX: usize = 2_048;
@@ -52,6 +53,8 @@ pub enum Part {
     Records(Vec<(Key, SavedRecord)>),
     /// The last part: the snapshot is complete.
     End,
+    /// What a shard keeps besides its keys. These come right after the head.
+    Shard(Piece),
 }
 
 /// The parts of a state that are single values, not lists.
@@ -97,6 +100,7 @@ impl Part {
 #[derive(Debug)]
 enum Stage {
     Head,
+    Shard,
     /// After this answer of the first session that is left.
     Sessions(Option<RequestNumber>),
     Leases,
@@ -114,6 +118,7 @@ pub(crate) struct Snapshot {
     end: ChangeSeq,
     sessions: BTreeMap<ClientId, Arc<Session>>,
     leases: Vec<(LeaseId, Lease)>,
+    shard: Vec<Piece>,
     /// The old records of keys that changed before they were read.
     pins: BTreeMap<Key, Arc<Record>>,
 }
@@ -156,7 +161,9 @@ impl Snapshot {
     /// The first change that this snapshot has yet to read.
     pub(crate) fn needs_changes_from(&self) -> Option<ChangeSeq> {
         match self.stage {
-            Stage::Head | Stage::Sessions(_) | Stage::Leases => Some(self.head.first_change),
+            Stage::Head | Stage::Shard | Stage::Sessions(_) | Stage::Leases => {
+                Some(self.head.first_change)
+            }
             Stage::Changes(next) => Some(next),
             Stage::Records(_) | Stage::End => None,
         }
@@ -181,10 +188,18 @@ impl Store {
             session_limits: self.sessions.limits(),
             forgotten: self.sessions.forgotten(),
             keys: self.records.len() as u64,
-            fingerprint: self.records.fingerprint(),
+            fingerprint: self.fingerprint(),
         };
         let without_keys = |(id, lease): (LeaseId, &Lease)| {
-            (id, Lease { owner: lease.owner.clone(), keys: BTreeSet::new(), ..*lease })
+            (
+                id,
+                Lease {
+                    owner: lease.owner.clone(),
+                    key: lease.key.clone(),
+                    keys: BTreeSet::new(),
+                    ..*lease
+                },
+            )
         };
         let snapshot = Snapshot {
             stage: Stage::Head,
@@ -192,6 +207,7 @@ impl Store {
             end: self.changes.next_seq(),
             sessions: self.sessions.clients().clone(),
             leases: self.leases.iter().map(without_keys).collect(),
+            shard: self.shard.as_deref().map(Shard::pieces).unwrap_or_default(),
             pins: BTreeMap::new(),
         };
         self.snapshots.insert(id, snapshot);
@@ -216,7 +232,11 @@ impl Store {
 
     fn next_part(&self, snapshot: &mut Snapshot, bytes_max: usize) -> Option<(Part, Stage)> {
         Some(match &snapshot.stage {
-            Stage::Head => (Part::Head(Box::new(snapshot.head.clone())), Stage::Sessions(None)),
+            Stage::Head => (Part::Head(Box::new(snapshot.head.clone())), Stage::Shard),
+            Stage::Shard => match snapshot.shard.pop() {
+                Some(piece) => (Part::Shard(piece), Stage::Shard),
+                None => snapshot.next_sessions(None, bytes_max),
+            },
             &Stage::Sessions(after) => snapshot.next_sessions(after, bytes_max),
             Stage::Leases => {
                 let start = snapshot.leases.len().saturating_sub(PART_ELEMENTS_MAX);

@@ -1,6 +1,6 @@
 //! Golden scripts in `testscripts/`, one claim a file, random commands against a naive model, and the frozen logs.
 //!
-//! Each command of a script is one entry, unless it says otherwise.
+//! Each command of a script is one entry, unless it says otherwise. Those of shards are in `shards.rs`.
 //!
 //! ```text
 //! put KEY VALUE [lease=1|keep] [prev=]    VALUE may be `keep`; `times=` repeats it; `system/…` is a system key,
@@ -9,10 +9,10 @@
 //! cursor NAME KEYS LEASE [from=] [to=], remove-cursor NAME
 //! delete KEY | FROM.. | FROM..TO [prev=]
 //! get KEY | FROM.. | FROM..TO [at=REVISION] [limit=] [bytes=] [reverse=] [keys=] [count=] [system=]
-//! if KEY created|modified|changes|lease|value is|not|below|above WHAT     a condition of the next transaction
+//! if KEY created|modified|changes|lease|value|unchanged is|not|below|above WHAT     a condition of the next transaction
 //! then put …, else delete …               an operation of the next transaction; `then txn … end` nests
 //! commit [layer=]                         applies that transaction
-//! grant LEASE TTL_MS, revoke LEASE [at=INDEX], compact REVISION, shrink REVISION, barrier [incarnation=] [epoch=]
+//! grant LEASE TTL_MS [key=], revoke LEASE [at=INDEX] [key=], compact REVISION, shrink REVISION, barrier [incarnation=] [epoch=]
 //! access CHANGE… [more=]                  changes users and roles, see `access.rs`; `more`: together with the next
 //! raise VERSION                           raises the rules
 //! by WHO [gateway=] [observer=]           the author from now on, see `access.rs`; at first a machine
@@ -39,6 +39,7 @@
 
 mod access;
 mod script;
+mod shards;
 mod model;
 mod frozen;
 
@@ -46,5 +47,5 @@ use quorate_golden_scripts::run_all;
 
 #[test]
 fn scripts() {
-    run_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts"), script::Runner::default);
+    run_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/testscripts"), shards::Runner::default);
 }

@@ -55,7 +55,7 @@ impl Store {
         self.note_change(key, before, after, origin);
     }
 
-    fn write_system(&mut self, writes: Writes, origin: &Origin) -> Answer {
+    pub(crate) fn write_system(&mut self, writes: Writes, origin: &Origin) -> Answer {
         let first = self.changes.next_seq();
         for (key, value) in writes {
             let before = self.records.get(&key).map(Arc::as_ref);

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use postcard::ser_flavors::Size;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{NodeId, Revision};
+use quorate_protocol::ids::{NodeId, Revision, ShardId};
 use quorate_protocol::rpc::kv::{DeviceCounts, KvRequest, KvResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
@@ -66,6 +66,8 @@ pub struct Standing {
     pub has_caught_up: bool,
     /// It follows a coordinator that has a majority, and its state is recent.
     pub is_current: bool,
+    /// Which shard its state is, if it is one.
+    pub shard: Option<ShardId>,
 }
 
 impl OwnNode {

@@ -4,8 +4,9 @@ use quorate_protocol::rpc::source::{Followed, Offer, SourceRequest, SourceRespon
 use quorate_traces::{Fields, Level};
 
 use crate::Traced;
-use quorate_protocol::command::{Answer, Command, Description, Txn};
+use quorate_protocol::command::{Answer, Command, Description, ShardCommand, Txn};
 use quorate_protocol::entry::{Token, count_frames};
+use quorate_protocol::ids::AttemptId;
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::appoint::{AppointeeRequest, AppointeeResponse};
 use quorate_protocol::rpc::bulk::{BulkRequest, BulkResponse};
@@ -28,6 +29,7 @@ impl Traced for KvRequest {
                 Command::Access(_) => "store.access",
                 Command::SkipTo { .. } => "store.skip_to",
                 Command::RaiseRules { .. } => "store.raise_rules",
+                Command::Shard(command) => command.traced_as(),
                 Command::Barrier(_) => "store.barrier",
             },
             Self::Watch { .. } => "store.watch",
@@ -41,7 +43,14 @@ impl Traced for KvRequest {
             Self::Cursors { .. } => "store.cursors",
             Self::Rights { .. } => "store.rights",
             Self::Settings {} => "store.settings",
+            Self::Shard { .. } => "shard.status",
+            Self::Pause { .. } => "shard.pause",
+            Self::Steward { .. } => "shard.steward",
         }
+    }
+
+    fn level(&self) -> Level {
+        if matches!(self, Self::Steward { .. }) { Level::Trace } else { Level::Debug }
     }
 
     fn key(&self) -> Option<Key> {
@@ -68,6 +77,9 @@ impl Traced for KvRequest {
         match self {
             Self::Read { read, .. } => out.field("level", format_args!("{:?}", read.level)),
             Self::Change { change, .. } => {
+                if let Some(attempt) = attempt_of(&change.command) {
+                    out.field("attempt", format_args!("{:08x}", attempt.0 >> 96));
+                }
                 let Some(txn) = change.command.txn() else { return out };
                 let values = txn.footprints().filter_map(|footprint| footprint.value);
                 out.field("bytes", values.map(Value::len).sum::<usize>())
@@ -75,6 +87,18 @@ impl Traced for KvRequest {
             Self::KeepAlive { lease, .. } => out.field("lease", lease),
             _ => out,
         }
+    }
+}
+
+/// It ties the steps of a transaction across shards together.
+fn attempt_of(command: &Command) -> Option<AttemptId> {
+    let Command::Shard(command) = command else { return None };
+    match &**command {
+        ShardCommand::Prepare { attempt, .. }
+        | ShardCommand::Commit { attempt, .. }
+        | ShardCommand::Resolve { attempt } => Some(attempt.id),
+        ShardCommand::Finish { attempt, .. } => Some(*attempt),
+        _ => None,
     }
 }
 

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use quorate_client::{ChangeOptions, Client, ReadOptions};
+use quorate_client::{Client, ReadOptions};
 use quorate_protocol::access::{AccessChange, Name, Principal, Proof, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::registry::AdminCommand;
@@ -25,6 +25,7 @@ use crate::args::{Issue, Renew, Revoke};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
 use crate::connect::Target;
+use crate::data::shards;
 
 /// The file with the private key of the authority.
 const AUTHORITY_KEY: &str = "ca-key.pem";
@@ -110,7 +111,6 @@ pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
 /// The servers revoke the certificates of machines, of observers and of root. Those of other users are revoked in their records.
 pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
     let timeout = args.operator.timeout;
-    let options = ChangeOptions::default().timeout(timeout);
     let target = Target::with_login(&args.operator.connect)?;
     let Some(tls) = &target.credentials.tls else {
         return Err(Failure::usage("give the certificate of root or of a machine with --tls DIR"));
@@ -124,7 +124,7 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
         let client = target.connect(timeout).await?;
         warn_if_unknown(&client, user, timeout).await?;
         let change = AccessChange::RevokeAll { user: user.clone(), now: Timestamp(now_ms()) };
-        client.change_access(vec![change], options).await?;
+        shards::change_access(&client, vec![change], timeout).await?;
         print_message(&format!(
             "all certificates that were issued for user {user} so far are revoked"
         ));
@@ -143,12 +143,39 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
                     "a serial does not name its user: this has no effect unless it is that of {user}"
                 ));
             }
-            client.change_access(vec![AccessChange::Revoke { user, serial }], options).await?;
+            shards::change_access(&client, vec![AccessChange::Revoke { user, serial }], timeout)
+                .await?;
         }
-        None => client.admin(AdminCommand::Revoke { serial }, timeout).await?,
+        None => revoke_at_servers(&client, serial, timeout).await?,
     }
     print_message(&format!("certificate {serial} is revoked, with all its renewals"));
     Ok(Code::Done)
+}
+
+/// Each shard has a registry of its own. Ours comes first, because that needs no node.
+pub(super) async fn revoke_at_servers(
+    client: &Client,
+    serial: Serial,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    client.admin(AdminCommand::Revoke { serial }, timeout).await?;
+    let all = client.shards(timeout).await.unwrap_or_else(|why| {
+        print_message(&format!(
+            "warning: no node says whether this cluster has other shards; if it has, run this again later: {why}"
+        ));
+        Vec::new()
+    });
+    let mut missed = Vec::new();
+    for (id, shard) in all {
+        if let Err(why) = shard.admin(AdminCommand::Revoke { serial }, timeout).await {
+            missed.push(format!("{id} may still accept certificate {serial}: {why}"));
+        }
+    }
+    match missed.is_empty() {
+        true => Ok(()),
+        false => Err(Failure::new(Code::Unknown, missed.join("\n"))
+            .hint("the other shards have revoked it; run this again when all shards serve")),
+    }
 }
 
 /// A certificate may be revoked before its user is added. More often the name is misspelt.

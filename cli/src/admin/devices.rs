@@ -22,6 +22,7 @@ use crate::args::{DeviceCommand, Format, NewDevice, OperatorArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{escaped, print_data, print_message, table};
 use crate::connect::{STATUS_TIMEOUT, Target};
+use crate::data::shards;
 use crate::data::time::span;
 
 /// The role of all devices. It begins with each device's own topics, and operators may change it.
@@ -250,7 +251,7 @@ impl Admin {
     }
 
     async fn change_access(&self, changes: Vec<AccessChange>) -> Result<(), Failure> {
-        Ok(self.client.change_access(changes, self.change_options()).await?)
+        Ok(shards::change_access(&self.client, changes, self.timeout).await?)
     }
 
     fn read_options(&self) -> ReadOptions {

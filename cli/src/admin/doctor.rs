@@ -1,10 +1,11 @@
 //! `quorate doctor`: checks a cluster for common problems, and suggests remedies.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_client::Health;
 use quorate_client::{Client, ClusterStatus, ConnectError, Error, Level, NodeReport, ReadOptions};
+use quorate_client::{Health, ShardId, ShardsHealth, Warning};
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
@@ -53,9 +54,41 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
     {
         return Err(why.into());
     }
+    let mut findings = check_machines(target, &client, &health, timeout).await?;
+    if let Some(shards) = ShardsHealth::take(&client, &health, timeout).await {
+        findings = name_shard(shards.own, findings);
+        findings.extend(check_shards(target, &client, &shards, timeout).await?);
+    }
+    let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
+    for Finding { what, remedy } in &findings {
+        let mark = if remedy.is_some() { "!" } else { "ok" };
+        print_data(format!("{mark:<3} {what}\n"))?;
+        if let Some(remedy) = remedy {
+            print_data(format!("    -> {remedy}\n"))?;
+        }
+    }
+    let summary = match troubles {
+        0 => "all is well".to_owned(),
+        _ => format!("{troubles} of {} findings need attention", findings.len()),
+    };
+    let code = match health.outage() {
+        Some(_) => Code::Unavailable,
+        None if troubles == 0 => Code::Done,
+        None => Code::Degraded,
+    };
+    Ok((code, summary))
+}
+
+/// The findings for one cluster, or one shard.
+async fn check_machines(
+    target: &Target,
+    client: &Client,
+    health: &Health,
+    timeout: Duration,
+) -> Result<Vec<Finding>, Failure> {
     let outage = health.outage();
     let mut findings = match health.is_of_observers() {
-        true => observer_routes(&client, &health, timeout).await,
+        true => observer_routes(client, health, timeout).await,
         false => vec![servers(&health.found)],
     };
     if let Some(why) = outage.as_ref().filter(|_| !health.is_of_observers()) {
@@ -64,8 +97,8 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
         findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
     }
-    findings.extend(cluster_findings(&health));
-    findings.extend(zone_findings(target, &health, timeout).await?);
+    findings.extend(cluster_findings(health));
+    findings.extend(zone_findings(target, health, timeout).await?);
     let settings = client.settings(timeout).await.unwrap_or_else(|why| {
         findings.push(bad(
             format!("the settings cannot be read: {why}"),
@@ -78,14 +111,14 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
         let name = node.node.map_or_else(|| node.address.clone(), |id| id.to_string());
         let answer = match &node.status {
             Ok(status) => {
-                let measured = measure(&client, &node.address, timeout).await;
+                let measured = measure(client, &node.address, timeout).await;
                 measured.map(|measured| (status, measured)).map_err(|why| why.to_string())
             }
             Err(why) => Err(why.clone()),
         };
         match answer {
             Err(why) => {
-                let remedy = remedy_for_silence(&health, node);
+                let remedy = remedy_for_silence(health, node);
                 findings.push(bad(format!("{name} does not answer: {why}"), remedy));
             }
             Ok((status, (metrics, clock_ms))) => {
@@ -105,26 +138,56 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
             "upgrade the others: a release works only with the one before it and the one after it",
         )),
     });
-    findings.extend(observer_findings(&health));
-    findings.extend(security(target, &health));
-    let troubles = findings.iter().filter(|finding| finding.remedy.is_some()).count();
-    for Finding { what, remedy } in &findings {
-        let mark = if remedy.is_some() { "!" } else { "ok" };
-        print_data(format!("{mark:<3} {what}\n"))?;
-        if let Some(remedy) = remedy {
-            print_data(format!("    -> {remedy}\n"))?;
+    findings.extend(observer_findings(health));
+    findings.extend(security(target, health));
+    Ok(findings)
+}
+
+/// The findings for the other shards, and for what is between shards.
+async fn check_shards(
+    target: &Target,
+    client: &Client,
+    shards: &ShardsHealth,
+    timeout: Duration,
+) -> Result<Vec<Finding>, Failure> {
+    if let Err(why) = &shards.all {
+        let what = format!("the other shards are unknown: {why}");
+        return Ok(vec![bad(what, "log in with --user root")]);
+    }
+    let (mut findings, mut revoked) = (Vec::new(), Vec::new());
+    for shard in shards.iter().filter(|it| it.health.reached()) {
+        let client = client.shard(shard.id)?;
+        if shard.id != shards.own {
+            let target = Target { addresses: shard.addresses.clone(), ..target.clone() };
+            let found = check_machines(&target, &client, &shard.health, timeout).await?;
+            findings.extend(name_shard(shard.id, found));
+        }
+        revoked.extend(client.settings(timeout).await.map(|it| (shard.id, it.revoked)));
+    }
+    let all: BTreeSet<_> = revoked.iter().flat_map(|(_, serials)| serials.iter()).collect();
+    for (id, serials) in &revoked {
+        for serial in all.iter().filter(|serial| !serials.contains(serial)) {
+            let what =
+                format!("{id} accepts certificate {serial}, which another shard has revoked");
+            findings.push(bad(what, &format!("run `quorate certs revoke {serial}`")));
         }
     }
-    let summary = match troubles {
-        0 => "all is well".to_owned(),
-        _ => format!("{troubles} of {} findings need attention", findings.len()),
-    };
-    let code = match outage {
-        Some(_) => Code::Unavailable,
-        None if troubles == 0 => Code::Done,
-        None => Code::Degraded,
-    };
-    Ok((code, summary))
+    let warnings = shards.warnings();
+    if warnings.is_empty() && shards.iter().all(|it| it.outage().is_none()) {
+        findings.push(good(format!("all {} shards serve", shards.iter().count())));
+    }
+    // The checks of a shard's machines may have found the same.
+    for Warning { what, remedy } in warnings {
+        if findings.iter().all(|found| found.what != what) {
+            findings.push(bad(what, &remedy));
+        }
+    }
+    Ok(findings)
+}
+
+fn name_shard(shard: ShardId, findings: Vec<Finding>) -> Vec<Finding> {
+    let named = |it: Finding| Finding { what: format!("{shard}: {}", it.what), ..it };
+    findings.into_iter().map(named).collect()
 }
 
 /// Whether each observer follows the cluster, and will after an upgrade.

@@ -7,9 +7,11 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Health;
 use quorate_client::{Client, OperatorError};
+use quorate_protocol::access::Serial;
 use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
 
+use super::certs;
 use crate::args::{Machine, MachineCommand, OperatorArgs};
 use crate::common::address::server_address;
 use crate::common::exit::{Code, Failure};
@@ -112,6 +114,32 @@ impl Parts {
     }
 }
 
+/// What the registry knows of a machine's certificate.
+#[derive(Clone, Copy)]
+enum Certificate {
+    Unknown,
+    /// Other machines use it too.
+    Shared(Serial),
+    Own(Serial),
+}
+
+impl Certificate {
+    /// What becomes of it when the machine goes.
+    fn fate(self) -> String {
+        match self {
+            Self::Unknown => "its certificate is not known here; if no other machine uses it, run `quorate certs revoke DIR`".to_owned(),
+            Self::Shared(serial) => format!(
+                "its certificate stays valid, because other machines use it too; give them new ones, and \
+                 run `quorate certs revoke {serial}`"
+            ),
+            Self::Own(serial) => format!(
+                "its certificate {serial} is revoked as soon as `quorate status` no longer lists it; to \
+                 come back, it needs a new one from `quorate certs issue`"
+            ),
+        }
+    }
+}
+
 /// The registry of a cluster, as an operator uses it.
 struct Registry {
     client: Client,
@@ -183,7 +211,7 @@ impl Registry {
 
     async fn remove(&self, parts: Parts) -> Result<(), Failure> {
         let (name, Parts { server, nodes }) = (parts.name(), parts);
-        let certificate = self.certificate_note(&nodes).await?;
+        let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::RemoveMachine { server, nodes: nodes.clone() }).await?;
         let is_gone =
             |status: &ServerStatus| nodes.iter().all(|it| !status.nodes.contains_key(&it));
@@ -193,14 +221,11 @@ impl Registry {
                 "{name} is being removed; keep its data until `quorate status` no longer lists it"
             ),
         });
-        if let Some(note) = certificate {
-            print_message(&note);
-        }
-        Ok(())
+        self.settle(certificate, &nodes).await
     }
 
-    /// Says what becomes of the certificate of a machine with these nodes when it goes. `None` without TLS.
-    async fn certificate_note(&self, nodes: &Members) -> Result<Option<String>, Failure> {
+    /// The certificate of a machine with these nodes. `None` without TLS.
+    async fn certificate(&self, nodes: &Members) -> Result<Option<Certificate>, Failure> {
         if !self.has_tls {
             return Ok(None);
         }
@@ -208,16 +233,37 @@ impl Registry {
         let serial = nodes.iter().filter_map(|node| all.get(&node)?.certificate).last();
         let others = || all.iter().filter(|(node, _)| !nodes.contains(**node));
         Ok(Some(match serial {
-            None => "its certificate is not known here; if no other machine uses it, run `quorate certs revoke DIR`".to_owned(),
-            Some(serial) if others().any(|(_, it)| it.certificate == Some(serial)) => format!(
-                "its certificate stays valid, because other machines use it too; give them new ones, and \
-                 run `quorate certs revoke {serial}`"
-            ),
-            Some(serial) => format!(
-                "its certificate {serial} is revoked as soon as `quorate status` no longer lists it; to \
-                 come back, it needs a new one from `quorate certs issue`"
-            ),
+            None => Certificate::Unknown,
+            Some(serial) if others().any(|(_, it)| it.certificate == Some(serial)) => {
+                Certificate::Shared(serial)
+            }
+            Some(serial) => Certificate::Own(serial),
         }))
+    }
+
+    /// Says what becomes of the certificate of a machine that goes. Its registry revokes it, but those of other shards
+    /// must be told.
+    async fn settle(
+        &self,
+        certificate: Option<Certificate>,
+        nodes: &Members,
+    ) -> Result<(), Failure> {
+        let Some(certificate) = certificate else { return Ok(()) };
+        print_message(&certificate.fate());
+        let Certificate::Own(serial) = certificate else { return Ok(()) };
+        let health = self.client.status(STATUS_TIMEOUT).await;
+        if !health.nodes.iter().any(|it| it.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
+            return Ok(());
+        }
+        let by_hand =
+            format!("the other shards may still accept it: run `quorate certs revoke {serial}`");
+        let listed = self.status().await?.nodes;
+        if nodes.iter().any(|node| listed.contains_key(&node)) {
+            print_message(&format!("{by_hand} when it is no longer listed"));
+            return Ok(());
+        }
+        let revoked = certs::revoke_at_servers(&self.client, serial, self.timeout).await;
+        revoked.map_err(|failure| failure.hint(by_hand))
     }
 
     async fn replace(&self, old: Machine, new: String) -> Result<(), Failure> {
@@ -232,7 +278,8 @@ impl Registry {
                 })?
             }
         };
-        let certificate = self.certificate_note(&self.status().await?.nodes.beside(&old)).await?;
+        let nodes = self.status().await?.nodes.beside(&old);
+        let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() }).await?;
         print_message(&match self.wait_until(|status| votes(status, &new)).await {
             true => format!("{new} has taken the place of {old}"),
@@ -243,10 +290,7 @@ impl Registry {
                 "the data of {old} may still be needed: keep its disk until `quorate status` no longer lists it"
             ));
         }
-        if let Some(note) = certificate {
-            print_message(&note);
-        }
-        Ok(())
+        self.settle(certificate, &nodes).await
     }
 
     /// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.

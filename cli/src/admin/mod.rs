@@ -3,10 +3,12 @@
 pub(crate) mod status;
 mod machine_table;
 mod observers;
+mod shard_table;
 pub(crate) mod doctor;
 mod zones;
 pub(crate) mod settings;
 pub(crate) mod machine;
+pub(crate) mod shard;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;

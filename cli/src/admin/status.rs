@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::{Client, ConnectError, Health};
+use quorate_client::{Client, ConnectError, Health, ShardsHealth};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::DeviceCounts;
@@ -16,7 +16,7 @@ use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
 use super::machine_table::{self, Row};
-use super::{observers, upgrade};
+use super::{observers, shard_table, upgrade};
 use crate::args::{Format, Status};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message, table};
@@ -36,12 +36,13 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
     loop {
         let health = Health::take(&client, args.timeout).await;
         let costliest = costliest(&client, &health, args.timeout).await;
-        print(&health, &costliest, format)?;
+        let shards = ShardsHealth::take(&client, &health, args.timeout).await;
+        print(&health, shards.as_ref(), &costliest, format)?;
         if args.verbose && format == Format::Text && health.reached() {
             let (cluster, state) = (cluster_details(&health), state_details(&health, &costliest));
             print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
         }
-        let mut verdict = judge(&health);
+        let mut verdict = judge(&health, shards.as_ref());
         if !health.reached() {
             verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
         }
@@ -85,6 +86,7 @@ pub(crate) async fn costliest(
 /// Prints the summary as text, or everything as JSON.
 pub(crate) fn print(
     health: &Health,
+    shards: Option<&ShardsHealth>,
     costliest: &[UserCost],
     format: Format,
 ) -> Result<(), Failure> {
@@ -93,6 +95,9 @@ pub(crate) fn print(
             let cost = |it: &UserCost| json!({ "user": it.user.as_str(), "work": it.work, "bytes": it.bytes });
             let mut all = health.json();
             all["costliest"] = costliest.iter().map(cost).collect();
+            if let Some(shards) = shards {
+                shards.put(&mut all);
+            }
             format!("{all}\n")
         }
         // The error says it all.
@@ -103,15 +108,21 @@ pub(crate) fn print(
         Format::Text => {
             let machines = machine_table::rows(health);
             let (summary, table) = (summary(health, &machines), machine_table::text(&machines));
-            format!("{summary}\n{table}{}", observers::text(health))
+            let of_shards = shards.into_iter().flat_map(shard_table::summary);
+            let summary: String =
+                [summary].into_iter().chain(of_shards.map(|it| it + "\n")).collect();
+            let shards = shards.map(shard_table::text).unwrap_or_default();
+            format!("{summary}\n{table}{}{shards}", observers::text(health))
         }
     })
 }
 
-/// Fails if the cluster does not serve or is degraded, so that the exit code is a health check.
-pub(crate) fn judge(health: &Health) -> Result<(), Failure> {
+/// Fails if the cluster does not serve or is degraded, so that the exit code is a health check. Trouble in another shard
+/// counts as degraded.
+pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
     check_serves(health)?;
-    match health.degraded().or_else(|| health.full()) {
+    let of_shards = || Some(shards?.warnings().into_iter().next()?.what);
+    match health.degraded().or_else(|| health.full()).or_else(of_shards) {
         Some(why) => Err(Failure::new(Code::Degraded, why)),
         None => Ok(()),
     }
@@ -246,7 +257,7 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
 }
 
 /// A size for people, rounded up.
-fn size(bytes: u64) -> String {
+pub(super) fn size(bytes: u64) -> String {
     match bytes < 10 << 20 {
         true => format!("{} KiB", bytes.div_ceil(1 << 10)),
         false => format!("{} MiB", bytes.div_ceil(1 << 20)),

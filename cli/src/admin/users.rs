@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_client::command::{CommandError, Range};
-use quorate_client::{ChangeOptions, Client, Error, Health, ReadOptions, put_bytes};
+use quorate_client::{Client, Error, Health, ReadOptions, put_bytes};
 use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -16,6 +16,7 @@ use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message};
 use crate::common::password::ask_password;
 use crate::connect::{STATUS_TIMEOUT, Target};
+use crate::data::shards;
 
 const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
 
@@ -133,7 +134,7 @@ impl Users {
     }
 
     async fn change(&self, changes: Vec<AccessChange>) -> Result<(), Error> {
-        self.client.change_access(changes, ChangeOptions::default().timeout(self.timeout)).await
+        shards::change_access(&self.client, changes, self.timeout).await
     }
 
     /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.

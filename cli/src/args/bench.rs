@@ -25,7 +25,8 @@ const RATE_MAX: i64 = 1_000_000;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Bench {
-    /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys
+    /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys; `transfer`
+    /// runs transactions that move 1 from a key below `bench/a/` to one below `bench/b/`, or back
     #[arg(long, env = "QUORATE_WORKLOAD", default_value = "write")]
     pub(crate) workload: Workload,
     /// Percentage of reads in `mixed` and `zipf` [default: 50]
@@ -82,12 +83,13 @@ pub(crate) enum Workload {
     Read,
     Mixed,
     Zipf,
+    Transfer,
 }
 
 impl Bench {
     pub(crate) fn reads_percent(&self) -> u8 {
         match self.workload {
-            Workload::Write => 0,
+            Workload::Write | Workload::Transfer => 0,
             Workload::Read => 100,
             Workload::Mixed | Workload::Zipf => self.reads.unwrap_or(50),
         }

@@ -526,7 +526,7 @@ pub(crate) struct Backup {
     #[arg(long)]
     pub(crate) force: bool,
     /// Read an observer's data directory, or a checkpoint file in it, instead of asking a cluster
-    #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via"])]
+    #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via", "max_age"])]
     pub(crate) checkpoint: Option<PathBuf>,
     /// Only keys with this prefix
     #[arg(long, default_value = "")]

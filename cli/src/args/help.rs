@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 8] = [
     ),
     ("Locks, leaders and services", "lock elect register"),
     ("Backups and history", "backup verify restore export import sink"),
-    ("Run a cluster", "serve server node observe status doctor settings machine upgrade"),
+    ("Run a cluster", "serve server node observe status doctor settings machine shard upgrade"),
     ("Recover from a disaster", "rebuild abandon-data"),
     ("Access", "context certs auth user role device"),
     ("Tools", "run sleep trace bench completions manual help"),

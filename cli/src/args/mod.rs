@@ -9,6 +9,7 @@ mod data;
 mod at;
 mod cluster;
 mod access;
+mod shard;
 mod device;
 mod spool;
 mod sink;
@@ -45,6 +46,7 @@ pub(crate) use data::{
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
+pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
 pub(crate) use sink::{PostgresSink, SinkCommand};
 pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;
@@ -133,6 +135,16 @@ pub(crate) enum Command {
     Machine {
         #[command(subcommand)]
         command: MachineCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
+    /// Spread the keys over several clusters: add shards, and move keys between them
+    #[command(after_help = shard::EXAMPLES)]
+    Shard {
+        #[command(subcommand)]
+        command: ShardCommand,
+        #[command(flatten)]
+        output: OutputArgs,
         #[command(flatten)]
         operator: OperatorArgs,
     },
@@ -286,7 +298,8 @@ pub(crate) struct Consistency {
     #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
     #[arg(value_parser = PossibleValuesParser::new(LEVELS).map(|name| parse_level(&name)))]
     pub(crate) level: Level,
-    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s
+    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s. With another --level, no
+    /// answer is old
     #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
     pub(crate) max_age: Option<Duration>,
 }
@@ -422,6 +435,11 @@ pub(crate) struct Start {
     #[arg(long, env = "QUORATE_OBSERVERS", value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(0..=i64::from(NODES_MAX)))]
     pub(crate) observers: Option<u32>,
+    /// How many shards, each a cluster of its own. The first has all keys until `quorate shard move` or `balance`
+    /// spreads them [default: as many as there were, else 1]
+    #[arg(long, env = "QUORATE_SHARDS", value_name = "N")]
+    #[arg(value_parser = value_parser!(u32).range(1..=i64::from(NODES_MAX)))]
+    pub(crate) shards: Option<u32>,
     /// Keep the data in a temporary directory, and remove it when the cluster stops
     #[arg(long, env = "QUORATE_TEMPORARY", value_parser = FalseyValueParser::new())]
     pub(crate) temporary: bool,
@@ -446,7 +464,7 @@ pub(crate) struct Start {
     pub(crate) request: RequestArgs,
 }
 
-/// The most nodes `quorate up` starts, and the most observers.
+/// The most nodes `quorate up` starts, and the most observers and shards.
 pub(crate) const NODES_MAX: u32 = 10;
 
 #[derive(Debug, Subcommand)]
@@ -475,6 +493,9 @@ pub(crate) struct LocalCluster {
     /// The directory of the cluster [default: .quorate, here or in a parent directory]
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
+    /// The shard of the machine [default: 1]
+    #[arg(long, value_name = "N", value_parser = shard::parse_id)]
+    pub(crate) shard: Option<quorate_client::ShardId>,
 }
 
 /// Parses a node id: `2` or `n2`.
@@ -521,7 +542,7 @@ fn parse_wait(text: &str) -> Result<Duration, String> {
     let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { "s" } else { "" };
     let ms = units::parse(&format!("{text}{unit}"), TIMES);
     match ms.map(Duration::from_millis) {
-        None => Err("write a time such as 500ms, 10s, 5m or 1h30m".to_owned()),
+        None => Err("write a time such as 500ms, 10s, 5m, 1h30m or 90d".to_owned()),
         Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
         Some(time) => Ok(time),
     }
@@ -549,7 +570,7 @@ mod tests {
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via checkpoint observer";
+                            status position-key via checkpoint observer shard into replaces";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
+use quorate_protocol::ids::ClusterId;
 
 use super::{ConnectArgs, Format, parse_duration};
 
@@ -38,17 +39,25 @@ pub(crate) struct PostgresSink {
     #[arg(long, env = "QUORATE_FILL_FROM", hide_env_values = true, value_name = "URL")]
     #[arg(value_delimiter = ' ')]
     pub(crate) fill_from: Vec<String>,
-    /// Take the device's time from this field of a JSON value: a date with an offset, or seconds or milliseconds since
-    /// 1970 [default: the time that `quorate spool` sends]
+    /// Take the device's time from this field of a JSON value: a date with an offset, or seconds, milliseconds,
+    /// microseconds or nanoseconds since 1970 [default: the time that `quorate spool` sends]
     #[arg(long, env = "QUORATE_TIME_FIELD", value_name = "NAME")]
     pub(crate) time_field: Option<String>,
     /// Delete changes that are older than this, such as 90d [default: keep all]
-    #[arg(long, env = "QUORATE_KEEP", value_name = "TIME", value_parser = parse_duration)]
+    #[arg(long, env = "QUORATE_KEEP", value_name = "TIME", value_parser = parse_keep)]
     pub(crate) keep: Option<Duration>,
+    /// Go on with the cluster of this id, although it does not continue the database's history, as after a restore. Keeps
+    /// all rows, and records a gap
+    #[arg(long, env = "QUORATE_ADOPT_CLUSTER", value_name = "ID")]
+    pub(crate) adopt_cluster: Option<ClusterId>,
+    /// Connect again if a database does not answer within this time
+    #[arg(long, env = "QUORATE_DATABASE_TIMEOUT", value_name = "TIME", default_value = "2m")]
+    #[arg(value_parser = parse_duration)]
+    pub(crate) database_timeout: Duration,
     /// Stop once the database has caught up
     #[arg(long, env = "QUORATE_ONCE", value_parser = FalseyValueParser::new())]
     pub(crate) once: bool,
-    /// Serve health checks and metrics for Prometheus here, such as 127.0.0.1:4781
+    /// Serve health checks and metrics for Prometheus here, such as 127.0.0.1:4745
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<String>,
     /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
@@ -59,4 +68,23 @@ pub(crate) struct PostgresSink {
     pub(crate) log_format: Format,
     #[command(flatten)]
     pub(crate) connect: ConnectArgs,
+}
+
+/// Elsewhere a bare number is seconds. Here that mistake would delete the history.
+fn parse_keep(text: &str) -> Result<Duration, String> {
+    if text.ends_with(|last: char| last.is_ascii_digit()) {
+        return Err("it needs a unit, such as 90d for days or 12h for hours".to_owned());
+    }
+    parse_duration(text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keep_needs_a_unit() {
+        assert!(parse_keep("90").is_err());
+        assert_eq!(parse_keep("90d"), Ok(Duration::from_secs(90 * 86_400)));
+    }
 }

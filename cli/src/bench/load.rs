@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_client::{ChangeOptions, Client, DEFAULT_TIMEOUT, Error, ReadOptions};
+use quorate_client::{ChangeOptions, Client, DEFAULT_TIMEOUT, Error, ReadOptions, Transaction};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinSet;
 
@@ -83,6 +83,18 @@ impl Load {
         client.read_with(key_name(key), options.timeout(self.plan.timeout)).await.map(drop)
     }
 
+    /// Reads a balance on each side, and moves 1 between them. A missing key has the balance 0.
+    async fn transfer(&self, client: &Client, random: &mut SeededRng) -> Result<(), Error> {
+        let keys = self.plan.keys.div_ceil(2);
+        let [a, b] = &["a", "b"].map(|side| format!("{PREFIX}{side}/{:08}", below(random, keys)));
+        let amount = if below(random, 2) == 0 { 1 } else { -1 };
+        let run = |transaction: Transaction| async move {
+            tokio::try_join!(add(&transaction, a, -amount), add(&transaction, b, amount)).map(drop)
+        };
+        let ended = tokio::time::timeout(self.plan.timeout, client.transaction(run)).await;
+        ended.map_err(|_| Error::Unavailable { why: "a transfer took too long".to_owned() })?
+    }
+
     /// Spreads the clients of the benchmark, or the keys, over the connections.
     fn client(&self, number: u32) -> &Client {
         &self.clients[number as usize % self.clients.len()]
@@ -155,6 +167,9 @@ impl Run {
             self.tally().unanswered += 1;
             let outcome = match reads {
                 true => load.read(client, key).await,
+                false if load.plan.workload == Workload::Transfer => {
+                    load.transfer(client, &mut random).await
+                }
                 false => {
                     let offset = below(&mut random, OFFSETS);
                     load.write(client, key, offset, load.plan.timeout).await
@@ -163,6 +178,13 @@ impl Run {
             self.tally().count(reads, start, Instant::now(), outcome.err().as_ref());
         }
     }
+}
+
+async fn add(transaction: &Transaction, key: &str, amount: i64) -> Result<(), Error> {
+    let value = transaction.get(key).await?;
+    let balance = value.and_then(|value| value.to_string().parse::<i64>().ok());
+    transaction.put(key, balance.unwrap_or(0).wrapping_add(amount).to_string());
+    Ok(())
 }
 
 fn key_name(key: u32) -> String {

@@ -66,7 +66,7 @@ pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
 
 /// Checks what clap cannot: arguments that do not fit together.
 fn check(plan: &Bench) -> Result<(), Failure> {
-    if plan.reads.is_some() && matches!(plan.workload, Workload::Write | Workload::Read) {
+    if plan.reads.is_some() && !matches!(plan.workload, Workload::Mixed | Workload::Zipf) {
         return Err(Failure::usage(
             "--reads is for mixed and zipf; leave it out, or say --workload mixed",
         ));

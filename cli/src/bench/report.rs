@@ -7,7 +7,7 @@ use quorate_client::Error;
 use serde_json::{Value as Json, json};
 
 use super::PREFIX;
-use crate::args::Bench;
+use crate::args::{Bench, Workload};
 use crate::common::exit::Code;
 use crate::common::output::table;
 
@@ -119,6 +119,7 @@ impl Report {
         let reads = ("reads", &self.tally.reads);
         let writes = ("writes", &self.tally.writes);
         match self.plan.reads_percent() {
+            _ if self.plan.workload == Workload::Transfer => vec![("transfers", writes.1)],
             0 => vec![writes],
             100 => vec![reads],
             _ => vec![reads, writes],
@@ -138,13 +139,15 @@ impl Report {
 
     pub(crate) fn text(&self) -> String {
         let Self { plan, tally, interrupted } = self;
+        let (reads, keys, bytes) = (plan.reads_percent(), plan.keys, plan.value_bytes);
+        let requests = match plan.workload {
+            Workload::Transfer => format!("{keys} keys"),
+            _ => format!("{reads}% reads, {keys} keys, {bytes}-byte values"),
+        };
         let mut text = format!(
-            "{:?}: {}% reads, {} keys, {}-byte values, {} clients, {} connections, level {:?}\n\
+            "{:?}: {requests}, {} clients, {} connections, level {:?}\n\
              measured {:.2?} after a warm-up of {:?}{}\n",
             plan.workload,
-            plan.reads_percent(),
-            plan.keys,
-            plan.value_bytes,
             plan.clients,
             plan.connections(),
             plan.consistency.level,

@@ -34,7 +34,7 @@ pub(crate) fn open_endpoints(
                     cluster: node.cluster.clone(),
                     mqtt: mqtt.clone(),
                 };
-                spawn_thread("http", async move {
+                spawn_thread("http", move || async move {
                     Ok(quorate_web::serve(TcpListener::from_std(listener)?, config).await?)
                 })?;
             }
@@ -60,7 +60,7 @@ pub(crate) fn open_endpoints(
         let (servers, own, cluster) =
             (node.servers.clone(), node.own.clone(), node.cluster.clone());
         let mqtt = mqtt.clone();
-        spawn_thread("etcd", async move {
+        spawn_thread("etcd", move || async move {
             let listener = TcpListener::from_std(listener)?;
             let client = Client::for_gateway(&servers, cluster.credentials().clone(), &own)?;
             let measured = (client.clone(), own.address().to_owned(), mqtt);
@@ -144,7 +144,7 @@ fn open_mqtt(
     let (servers, own, cluster) = (node.servers.clone(), node.own.clone(), node.cluster.clone());
     let monitor = quorate_mqtt::Monitor::default();
     let shown = monitor.clone();
-    spawn_thread("mqtt", async move {
+    spawn_thread("mqtt", move || async move {
         let mut listeners = Vec::new();
         for (socket, tls, needs_login) in ports {
             let socket = TcpListener::from_std(socket)?;
@@ -157,13 +157,15 @@ fn open_mqtt(
 }
 
 /// Runs `work` on its own thread until the process ends.
-pub(crate) fn spawn_thread(
+pub(crate) fn spawn_thread<
+    Work: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>>,
+>(
     name: &'static str,
-    work: impl Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>> + Send + 'static,
+    work: impl FnOnce() -> Work + Send + 'static,
 ) -> Result<(), Failure> {
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let ended = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(work));
+        let ended = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(work()));
         if let Err(error) = ended {
             tracing::error!(name, %error, "ended");
         }

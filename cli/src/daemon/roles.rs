@@ -3,11 +3,13 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use quorate_client::shards::run_steward;
 use quorate_node::OpenFailed;
 use quorate_protocol::settings::Settings;
 use quorate_transport::trace_context;
 use tokio::net::TcpListener;
 
+use super::gateways::spawn_thread;
 use crate::args::Child;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -52,6 +54,11 @@ pub(crate) async fn run_node(
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Code, Failure> {
     let listener = TcpListener::from_std(listener).map_err(Failure::unavailable)?;
+    let (servers, credentials, own) =
+        (config.servers.clone(), config.cluster.credentials().clone(), config.own.clone());
+    spawn_thread("steward", move || async move {
+        match run_steward(servers, credentials, own).await? {}
+    })?;
     run_spawned(quorate_node::run(config, listener, stop)).await
 }
 

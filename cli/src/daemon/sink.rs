@@ -51,5 +51,7 @@ fn config(args: &PostgresSink) -> Result<Config, Failure> {
         time_field: args.time_field.clone(),
         keep: args.keep,
         once: args.once,
+        adopt: args.adopt_cluster,
+        database_timeout: args.database_timeout,
     })
 }

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Operation, Put, Range, Txn};
 use quorate_client::{
-    BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Level, Refused, Revision,
-    Value, put_bytes, put_from_json,
+    AsOf, BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Level, ReadOptions,
+    Refused, Revision, Value, put_bytes, put_from_json,
 };
 use serde_json::{Value as Json, json};
 
@@ -18,7 +18,7 @@ use super::backup_file::{BackupFile, left_out};
 use super::keys::{LOCK_LOST, fenced, first, prefix_range, read_options, unfenced};
 use super::origin::last_heard;
 use super::setup::Setup;
-use super::time;
+use super::{shards, time};
 use crate::args::{self, Format};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{print_data, print_message, progress, progress_bar};
@@ -46,8 +46,9 @@ pub(crate) async fn backup(
     let args::Backup { file, force, prefix, at, consistency, common, .. } = args;
     let mut to = BackupFile::create(&file, force)?;
     let options = read_options(common.request, consistency);
-    let at = time::revision(client, at, options).await?;
-    let mut backup = client.backup(prefix_range(&prefix), at, options);
+    let range = prefix_range(&prefix);
+    let at = time::revision(client, at, &range, options).await?;
+    let mut backup = client.backup(range, at, options);
     if is_plain {
         backup = backup.plain();
     }
@@ -59,7 +60,13 @@ pub(crate) async fn backup(
     while let Some(lines) = backup.next().await.map_err(unread)? {
         to.write(&lines, backup.keys())?;
     }
-    to.finish(backup.keys(), backup.revision(), backup.expiring())?;
+    to.finish(backup.keys(), &backup.as_of(), backup.expiring())?;
+    if consistency.level == Level::Weak && matches!(backup.as_of(), AsOf::Shards(_)) {
+        print_message(
+            "warning: at level weak each shard is read at a moment of its own, so a transaction \
+             across shards may be only half in it",
+        );
+    }
     if let Some(ms) = backup.heard_ms_ago().filter(|ms| *ms > WARN_AGE_MS) {
         print_message(&format!(
             "warning: it may lack the newest writes: its source {}",
@@ -158,12 +165,13 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
         return Err(Failure::usage(why));
     };
     while reader.next_key().map_err(|why| bad(file, &why))?.is_some() {}
-    let (keys, revision) = (reader.keys(), reader.revision());
-    let mut result = json!({ "keys": keys, "revision": revision.0 });
+    let (keys, as_of) = (reader.keys(), reader.as_of());
+    let mut result = json!({ "keys": keys });
+    as_of.put(&mut result);
     put_bytes(&mut result, "file", path.as_os_str().as_encoded_bytes());
     print_data(match format {
         Format::Json => format!("{result}\n"),
-        Format::Text => format!("complete: {keys} keys as of revision {revision}\n"),
+        Format::Text => format!("complete: {keys} keys as of {as_of}\n"),
     })?;
     Ok(Code::Done)
 }
@@ -176,13 +184,13 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
     while checked.next_key(file)?.is_some() {
         all += 1;
     }
-    let newest = check_empty(client, args).await?;
-    // Skipping drops the history, so do not if the cluster is past the backup already.
+    check_empty(client, args).await?;
     if let Source::Backup(reader) = &checked
         && !args.merge
-        && newest < reader.revision()
     {
-        match skip_past(client, args, reader.revision()).await {
+        let old = reader.as_of().highest();
+        // Skipping drops the history, so do not if the cluster is past the backup already.
+        match skip_past(client, args, old, |newest| newest < old).await {
             Err(Error::Refused(Refused::Denied(_))) => print_message(
                 "warning: revisions will be lower than in the backup; only root may raise them",
             ),
@@ -190,10 +198,9 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
         }
     }
     let (done, found) = match checked {
-        Source::Backup(reader) => (
-            format!("{all} keys as of revision {} are restored", reader.revision()),
-            reader.into_setup(),
-        ),
+        Source::Backup(reader) => {
+            (format!("{all} keys as of {} are restored", reader.as_of()), reader.into_setup())
+        }
         Source::Plain(_, expiring) => {
             (format!("{all} keys are imported{}", left_out(expiring)), BackupSetup::default())
         }
@@ -227,11 +234,8 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
     Ok(())
 }
 
-/// Refuses a cluster that has keys, unless `--merge` is given. Returns its revision.
-pub(super) async fn check_empty(
-    client: &Client,
-    args: &args::Restore,
-) -> Result<Revision, Failure> {
+/// Refuses a cluster that has keys, unless `--merge` is given.
+pub(super) async fn check_empty(client: &Client, args: &args::Restore) -> Result<(), Failure> {
     let found = first(client, args.common.request, Range::all()).await?;
     if found.result.item().is_some() && !args.merge {
         return Err(Failure::refused(
@@ -239,19 +243,27 @@ pub(super) async fn check_empty(
              the same name and keep the others, or name an empty cluster with --server",
         ));
     }
-    Ok(found.result.revision)
+    Ok(())
 }
 
 /// Continues far above a revision of another cluster. A client that remembers one from there is told that it is
-/// compacted, and reads again.
+/// compacted, and reads again. Each shard skips if `needs_it` says so for its revision.
 pub(super) async fn skip_past(
     client: &Client,
     args: &args::Restore,
     old: Revision,
+    needs_it: impl Fn(Revision) -> bool,
 ) -> Result<(), Error> {
     let revision = Revision(old.0.saturating_add(REVISION_GAP));
-    let options = ChangeOptions::default().timeout(args.common.request.timeout);
-    client.command(Command::SkipTo { revision }, options).await.map(drop)
+    let timeout = args.common.request.timeout;
+    for (_, shard) in shards::each(client, timeout).await? {
+        let now = shard.query(Txn::default(), ReadOptions::default().timeout(timeout)).await?;
+        if needs_it(now.result.revision) {
+            let options = ChangeOptions::default().timeout(timeout);
+            shard.command(Command::SkipTo { revision }, options).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The keys to restore.
@@ -304,10 +316,9 @@ pub(super) async fn write_batch(
     resume: &str,
 ) -> Result<(), Failure> {
     let puts: Vec<_> = puts.into_iter().map(Operation::Put).collect();
-    let options = ChangeOptions::default().timeout(args.common.request.timeout);
     let txn = fenced(Txn::of(puts), &args.holding)?;
     let outcome = loop {
-        match client.txn_with(txn.clone(), options).await {
+        match shards::commit(client, txn.clone(), args.common.request.timeout).await {
             Err(Error::Refused(_)) if Instant::now() < limits_hold => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }

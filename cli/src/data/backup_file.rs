@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::Revision;
+use quorate_client::AsOf;
 
 use crate::common::exit::Failure;
 use crate::common::output::{print_message, progress};
@@ -45,12 +45,7 @@ impl<'a> BackupFile<'a> {
     }
 
     /// Makes it durable under its name, and says what it has.
-    pub(super) fn finish(
-        self,
-        keys: u64,
-        revision: Revision,
-        expiring: u64,
-    ) -> Result<(), Failure> {
+    pub(super) fn finish(self, keys: u64, as_of: &AsOf, expiring: u64) -> Result<(), Failure> {
         if let Some((name, file)) = &self.partial {
             file.sync_all().map_err(|error| self.cannot(&error))?;
             // The file may have appeared meanwhile.
@@ -61,7 +56,7 @@ impl<'a> BackupFile<'a> {
             let _ = quorate_disk::sync(quorate_disk::parent(self.path));
         }
         drop(self);
-        print_message(&format!("{keys} keys as of revision {revision}{}", left_out(expiring)));
+        print_message(&format!("{keys} keys as of {as_of}{}", left_out(expiring)));
         Ok(())
     }
 

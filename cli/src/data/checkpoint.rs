@@ -1,15 +1,19 @@
 //! `quorate backup --checkpoint`: a backup from an observer's files, for the day on which the cluster is gone.
 
+use std::fs::File;
+use std::io::Read as _;
 use std::path::Path;
 
-use quorate_client::BackupWriter;
 use quorate_client::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
+use quorate_client::shards::core::common_keys;
+use quorate_client::{AsOf, BackupWriter};
 use quorate_node::checkpoint::load_file;
 use quorate_node::shell::saved_news;
 use quorate_protocol::access::SystemKey;
 
 use super::backup_file::BackupFile;
 use super::keys::prefix_range;
+use super::time;
 use crate::args::{Backup, Data};
 use crate::common::exit::Failure;
 use crate::common::output::print_message;
@@ -27,6 +31,13 @@ pub(super) fn backup_if_named(command: &Data) -> Option<Result<(), Failure>> {
 fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let path = if named.is_dir() { named.join("checkpoint") } else { named.to_owned() };
     let dir = quorate_disk::parent(&path);
+    if is_json(&path) {
+        return Err(Failure::usage(format!(
+            "{} looks like a backup, not a checkpoint; `quorate restore` takes it as it is",
+            path.display()
+        )));
+    }
+    let age = path.metadata().and_then(|it| it.modified()).ok().and_then(|at| at.elapsed().ok());
     let mut to = BackupFile::create(&args.file, args.force)?;
     let loaded = load_file(&path, None).map_err(|why| {
         Failure::refused(why)
@@ -38,15 +49,19 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
             "there is no {shown}; name the data directory of an observer that has caught up once"
         ))
     })?;
-    let read = |get| store.read(&Txn::of([Operation::Get(get)]));
-    let mut writer = BackupWriter::default();
+    let read = |get| store.read_weakly(&Txn::of([Operation::Get(get)]));
+    let (mut writer, as_of) = (BackupWriter::default(), AsOf::Revision(store.revision()));
     if !is_plain {
-        writer.begin(store.revision());
+        writer.begin(&as_of);
     }
-    each_page(&read, Get::of(prefix_range(&args.prefix)), |items| {
-        writer.keys(items);
-        to.write(&writer.take_lines(), writer.key_count())
-    })?;
+    let (range, shard) = (prefix_range(&args.prefix), store.shard_status());
+    let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());
+    for part in owned.iter().filter_map(|owned| common_keys(owned, &range)) {
+        each_page(&read, Get::of(part), |items| {
+            writer.keys(items);
+            to.write(&writer.take_lines(), writer.key_count())
+        })?;
+    }
     let has_setup = !is_plain && args.prefix.is_empty();
     let news = saved_news(dir).filter(|_| has_setup);
     if has_setup {
@@ -62,7 +77,14 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
         writer.end();
     }
     to.write(&writer.take_lines(), writer.key_count())?;
-    to.finish(writer.key_count(), store.revision(), writer.expiring())?;
+    to.finish(writer.key_count(), &as_of, writer.expiring())?;
+    if let Some(age) = age {
+        let age = time::span(age.as_millis() as u64);
+        print_message(&format!("the checkpoint was written {age} ago, and has no later writes"));
+    }
+    if let Some(shard) = shard {
+        print_message(&format!("warning: it has only the keys of {}", shard.id));
+    }
     if has_setup && news.is_none() {
         print_message(
             "warning: it has users and roles, but no settings: an observer keeps those beside its checkpoint",
@@ -76,6 +98,11 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     Ok(())
 }
 
+fn is_json(path: &Path) -> bool {
+    let mut start = [0; 2];
+    File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok() && start == *b"{\""
+}
+
 /// Reads a range page by page.
 fn each_page(
     read: &impl Fn(Get) -> Answer,
@@ -87,7 +114,7 @@ fn each_page(
         let page = match read(get.clone()) {
             Answer::Txn(mut found) => found.results.pop(),
             Answer::Failed(why) => return Err(Failure::refused(why)),
-            Answer::Done => None,
+            Answer::Done | Answer::Shard(_) => None,
         };
         let Some(OperationResult::Get(page)) = page else {
             unreachable!("a store answers a read with its result")

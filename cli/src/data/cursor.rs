@@ -11,8 +11,8 @@ use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
-use super::time;
 use super::watch::{Run, print, watched_range};
+use super::{shards, time};
 use crate::args::{self, CursorCommand, Format, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message, table};
@@ -226,31 +226,67 @@ pub(crate) async fn cursor(
     match command {
         CursorCommand::List { common } => list(client, common.request).await.map(|()| None),
         CursorCommand::Remove { name, common } => {
-            let options = ChangeOptions::default().timeout(common.request.timeout);
-            let revision = match client.remove_cursor(&name, options).await {
-                Err(error @ Error::Failed(CommandError::Cursor(_, CursorError::Missing))) => {
-                    return Err(Failure::new(Code::Missing, error));
-                }
-                removed => removed?,
-            };
+            let revision = remove(client, &name, common.request.timeout).await?;
             let json = json!({ "cursor": name.as_str(), "removed": true, "revision": revision.0 });
             Ok(Some(CommandOutput::done("removed", json)))
         }
     }
 }
 
-async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
-    let cursors = client.cursors(request.timeout).await?;
-    if request.format() == Format::Json {
-        return cursors.iter().try_for_each(|info| print_data(format!("{}\n", as_json(info))));
+/// Removes the cursor of this name from every shard that has one. Returns where it was.
+async fn remove(
+    client: &Client,
+    name: &CursorName,
+    timeout: Duration,
+) -> Result<Revision, Failure> {
+    let missing = Error::Failed(CommandError::Cursor(name.clone(), CursorError::Missing));
+    let (mut removed, mut failure) = (None, None);
+    for (id, shard) in shards::each(client, timeout).await? {
+        match shard.remove_cursor(name, ChangeOptions::default().timeout(timeout)).await {
+            Ok(revision) => removed = Some(revision),
+            Err(error) if error == missing => {}
+            Err(error) => failure = Some(shards::failed_in(id)(error)),
+        }
     }
-    if cursors.is_empty() {
+    match (removed, failure) {
+        (Some(_), Some(failure)) => Err(failure.hint("it is removed from the other shards")),
+        (None, Some(failure)) => Err(failure),
+        (removed, None) => removed.ok_or_else(|| Failure::new(Code::Missing, missing)),
+    }
+}
+
+/// If a shard is down, it prints the cursors of the others, and then fails.
+async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
+    let (mut cursors, mut outcome) = (Vec::new(), Ok(()));
+    for (id, shard) in shards::each(client, request.timeout).await? {
+        match shard.cursors(request.timeout).await {
+            Ok(found) => cursors.extend(found.into_iter().map(|info| (id, info))),
+            Err(error) => outcome = Err(shards::failed_in(id)(error)),
+        }
+    }
+    if request.format() == Format::Json {
+        for (shard, info) in &cursors {
+            let mut fields = as_json(info);
+            if let Some(shard) = shard {
+                fields["shard"] = json!(shard.0);
+            }
+            print_data(format!("{fields}\n"))?;
+        }
+        return outcome;
+    }
+    let Some((first, _)) = cursors.first() else {
+        outcome?;
         print_message("there are no cursors; `watch --cursor NAME` creates one");
         return Ok(());
-    }
+    };
     let heads = ["CURSOR", "KEYS", "READER", "REVISION", "BEHIND", "HOLDS", "LOST", "OWNER", "SET"];
-    let rows = std::iter::once(heads.map(str::to_owned)).chain(cursors.iter().map(as_row));
-    print_data(table(&rows.collect::<Vec<_>>()))
+    let heads = heads.into_iter().chain(first.map(|_| "SHARD")).map(str::to_owned);
+    let mut rows: Vec<Vec<_>> = vec![heads.collect()];
+    for (shard, info) in &cursors {
+        rows.push(as_row(info).into_iter().chain(shard.map(|id| id.0.to_string())).collect());
+    }
+    print_data(table(&rows))?;
+    outcome
 }
 
 fn as_row(info: &CursorInfo) -> [String; 9] {

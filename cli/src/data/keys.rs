@@ -1,5 +1,6 @@
 //! The commands on keys: read, write, publish, delete, list, ttl, expire and keep.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_client::command::{
@@ -12,7 +13,7 @@ use quorate_client::{
 use serde_json::{Value as Json, json};
 
 use super::origin::origin;
-use super::{hints, time};
+use super::{hints, shards, time};
 use crate::args::{self, Consistency, Format, Holding, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message};
@@ -43,8 +44,9 @@ pub(crate) fn prefix_range(prefix: &str) -> Range {
 pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOutput, Failure> {
     let args::Read { key, at, consistency, common, .. } = args;
     let options = read_options(common.request, consistency);
-    let at = time::revision(client, at, options).await?;
-    let get = Get { at, ..Get::of(Range::Key(key.as_str().into())) };
+    let range = Range::Key(key.as_str().into());
+    let at = time::revision(client, at, &range, options).await?;
+    let get = Get { at, ..Get::of(range) };
     let txn = Txn::of([Operation::Get(get)]);
     let found = client.query(txn, options).await?;
     let newest = format!("its data is at revision {}", found.result.revision);
@@ -105,18 +107,25 @@ async fn change(
 ) -> Result<Result<Committed, CommandOutput>, Failure> {
     let look = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
     let otherwise = if compares.is_empty() { Vec::new() } else { vec![Operation::Get(look)] };
-    let txn = fenced(Txn { compares, then: vec![then], otherwise }, holding)?;
+    let txn = Txn { compares, ..Txn::of([then]) };
     let options = ChangeOptions::default().timeout(request.timeout);
-    let committed = client.txn_with(txn, options).await?;
+    let nested = fenced(Txn { otherwise, ..txn.clone() }, holding)?;
+    let committed = match client.txn_with(nested, options).await {
+        Err(error) if shards::spans_shards(&error) => {
+            shards::commit_flat(client, fenced(txn, holding)?, request.timeout).await?
+        }
+        outcome => outcome?,
+    };
     let (found, is_lost) = match unfenced(&committed) {
         Some((true, _)) => return Ok(Ok(committed)),
-        Some((false, results)) => match results.first() {
-            Some(OperationResult::Get(got)) => (got.items.first(), false),
-            _ => (None, false),
-        },
+        Some((false, [OperationResult::Get(got)])) => (got.items.first().cloned(), false),
+        // Across shards there is no else branch.
+        Some((false, _)) => {
+            (first(client, request, Range::Key(key.clone())).await?.result.item().cloned(), false)
+        }
         None => (None, true),
     };
-    let why = match found {
+    let why = match &found {
         _ if is_lost => LOCK_LOST.to_owned(),
         Some(item) => format!("not done: {key} is at revision {}", item.modified),
         None => format!("not done: there is no {key}"),
@@ -141,15 +150,16 @@ pub(crate) fn reply_to(
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
-/// A lease for keys that expire. Nothing renews it after this command.
+/// A lease for a key that expires, in that key's shard. Nothing renews it after this command.
 pub(crate) async fn lease_for(
     client: &Client,
     request: RequestArgs,
+    key: &Key,
     ttl: Duration,
 ) -> Result<Lease, Failure> {
-    // `lease` takes no deadline. So first wait for a coordinator, at most until ours.
+    // `lease_for` takes no deadline. So first wait for a coordinator, at most until ours.
     client.committed(request.timeout).await?;
-    Ok(client.lease(ttl).await?)
+    Ok(client.lease_for(key.clone(), ttl).await?)
 }
 
 pub(crate) async fn write(
@@ -167,7 +177,7 @@ pub(crate) async fn write(
     compares.extend(if_revision.map(|it| compare(&key, Target::Modified(Revision(it)))));
     compares.extend(if_value.map(|it| compare(&key, Target::Value(it.into()))));
     let lease = match ttl {
-        Some(ttl) => Some(lease_for(client, common.request, ttl).await?),
+        Some(ttl) => Some(lease_for(client, common.request, &key, ttl).await?),
         None => None,
     };
     let id = lease.as_ref().map_or(LeaseId::NONE, Lease::id);
@@ -257,7 +267,7 @@ pub(crate) async fn list(
         None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
     let options = read_options(common.request, consistency);
-    let (at, keys_only) = (time::revision(client, args.at, options).await?, keys || count);
+    let (at, keys_only) = (time::revision(client, args.at, &range, options).await?, keys || count);
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
     let mut listing = client.list(get, options);
     let mut counted = 0;
@@ -282,8 +292,17 @@ pub(crate) async fn list(
         print_data(lines)?;
     }
     if let Some(found) = listing.first().filter(|_| common.request.verbose) {
-        let revision = at.unwrap_or(found.result.revision);
-        print_message(&origin(found, &format!("revision {revision}")));
+        let moment = match listing.cut().map(|cut| &cut.0[..]) {
+            Some(parts @ [_, _, ..]) => {
+                let each: BTreeSet<_> = parts
+                    .iter()
+                    .map(|(_, shard, at)| format!("{shard} at revision {at}"))
+                    .collect();
+                Vec::from_iter(each).join(", ")
+            }
+            _ => format!("revision {}", at.unwrap_or(found.result.revision)),
+        };
+        print_message(&origin(found, &moment));
     }
     if let Some(prefix) = prefix.filter(|_| counted == 0) {
         hints::print_wildcard("list", &prefix);
@@ -301,7 +320,7 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
         let json = json!({ "key": key, "ttl_ms": null, "stays": true });
         return Ok(CommandOutput::text("does not expire", json));
     }
-    let ends = client.lease_ends(item.lease, common.request.timeout).await?;
+    let ends = client.lease_ends_at(item.lease, &item.key, common.request.timeout).await?;
     Ok(ends.map_or_else(missing, |ends| {
         let left = ends.saturating_duration_since(tokio::time::Instant::now());
         let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
@@ -312,7 +331,7 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
 
 pub(crate) async fn expire(client: &Client, args: args::Expire) -> Result<CommandOutput, Failure> {
     let args::Expire { key, ttl, holding, common } = args;
-    let lease = lease_for(client, common.request, ttl).await?;
+    let lease = lease_for(client, common.request, &key.as_str().into(), ttl).await?;
     let reply = set_lease(client, common.request, (&key, &holding), lease.id()).await?;
     if reply.code != Code::Done {
         // The lease has no key. If this fails, it expires by itself.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_client::command::{Get, Item, Operation, Put, Txn};
 use quorate_client::{
-    Broken, ChangeOptions, Client, Key, Lease, LeaseId, Lock, Loss, ReadOptions, Value, is_in_queue,
+    Broken, Client, Key, Lease, LeaseId, Lock, Loss, ReadOptions, Value, is_in_queue,
 };
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
@@ -18,6 +18,7 @@ use rustix::system::uname;
 use serde_json::json;
 
 use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
+use super::shards;
 use crate::args::{self, Format, LeaseTime, RequestArgs};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, escaped, print_data, print_message};
@@ -168,9 +169,9 @@ pub(crate) async fn register(
     let value = Value::from(value);
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let begin = async {
-        // `Client::lease` takes no timeout. So first wait for a coordinator, with ours.
+        // `Client::lease_for` takes no timeout. So first wait for a coordinator, with ours.
         client.committed(args.common.request.timeout).await?;
-        let lease = client.lease(args.ttl).await?;
+        let lease = client.lease_for(args.key.as_str(), args.ttl).await?;
         write_leased(client, args, &value, &lease).await?;
         Ok::<_, Failure>(lease)
     };
@@ -209,7 +210,7 @@ async fn write_leased(
     let timeout = args.common.request.timeout;
     let put = Put { lease: Some(lease.id()), ..Put::of(args.key.as_str().into(), value.clone()) };
     let txn = fenced(Txn::of([Operation::Put(put)]), &args.holding)?;
-    let committed = client.txn_with(txn, ChangeOptions::default().timeout(timeout)).await?;
+    let committed = shards::commit(client, txn, timeout).await?;
     match unfenced(&committed) {
         Some(_) => Ok(()),
         None => Err(Failure::new(Code::Unmet, LOCK_LOST)),
@@ -234,8 +235,8 @@ async fn replace_lost(client: &Client, args: &args::Register, value: &Value, lea
             }
         }
         // Ask, because it may have survived: leases do not end without a coordinator.
-        if let Ok(None) = client.keep_alive(lease.id(), args.common.request.timeout).await
-            && let Ok(new) = client.lease(args.ttl).await
+        if let Ok(None) = client.keep_alive_at(lease.id(), &key, args.common.request.timeout).await
+            && let Ok(new) = client.lease_for(key.clone(), args.ttl).await
         {
             // Even if the command ends during the write, `register` revokes this one.
             *lease = new;

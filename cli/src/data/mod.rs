@@ -6,6 +6,7 @@
 //! * [`hints`]: what to type instead, if a command finds nothing.
 //! * `origin`: which node answered a read, and which agreed.
 //! * `setup`: what a restore writes besides keys.
+//! * [`shards`]: what differs if the cluster has shards.
 //! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
 mod keys;
@@ -21,6 +22,7 @@ mod backup_file;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
+pub(crate) mod shards;
 pub(crate) mod time;
 pub(crate) mod value;
 pub(crate) mod words;
@@ -88,11 +90,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     if let Some(done) = checkpoint::backup_if_named(&command) {
         return done.map(|()| Code::Done);
     }
-    let mut target = Target::with_login(connect)?;
-    if let Some(address) = command.via() {
-        // The rest of the cluster may be out of reach.
-        (target.addresses, target.hint) = (vec![address.to_owned()], "check --via");
-    }
+    let target = Target::with_login_via(connect, command.via())?;
     let client = via(&target.connect(request.timeout).await?, &command)?;
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;

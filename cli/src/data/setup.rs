@@ -2,16 +2,18 @@
 //!
 //! Limits that the backup raises come before the keys. All other settings come after them, because keys may be older
 //! than a pattern or a limit. Users come last, because they may end the login of the restore itself.
+//! Each shard has settings of its own, and each gets those of the backup.
 
 use std::time::Duration;
 
-use quorate_client::{BackupSetup, ChangeOptions, Client};
+use quorate_client::{BackupSetup, Client};
 use quorate_protocol::access::{ACCESS_CHANGES_MAX, AccessChange, Name, SystemKey};
 use quorate_protocol::command::COMMAND_BYTES_MAX;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::units::{self, SIZES};
 
+use super::shards;
 use crate::common::exit::Failure;
 use crate::common::output::print_message;
 
@@ -38,7 +40,15 @@ impl<'a> Setup<'a> {
         if self.wanted.settings.is_empty() {
             return false;
         }
-        let Ok(mut now) = self.client.settings(self.timeout).await else { return false };
+        let mut has_raised = false;
+        for (_, shard) in shards::each(self.client, self.timeout).await.unwrap_or_default() {
+            has_raised |= self.raise_limits_of(&shard).await;
+        }
+        has_raised
+    }
+
+    async fn raise_limits_of(&self, client: &Client) -> bool {
+        let Ok(mut now) = client.settings(self.timeout).await else { return false };
         let version = now.version;
         for limit in LIMITS {
             let Some((_, value)) = self.wanted.settings.iter().find(|(name, _)| name == limit)
@@ -46,7 +56,7 @@ impl<'a> Setup<'a> {
                 continue;
             };
             if now.get(limit).is_ok_and(|has| bytes_allowed(value) > bytes_allowed(&has))
-                && let Ok(raised) = self.client.set_setting(limit, value, self.timeout).await
+                && let Ok(raised) = client.set_setting(limit, value, self.timeout).await
             {
                 now = raised;
             }
@@ -60,9 +70,7 @@ impl<'a> Setup<'a> {
         let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
         let has_users = !self.wanted.access.is_empty();
         for changes in transactions(self.wanted.access) {
-            self.client
-                .change_access(changes, ChangeOptions::default().timeout(self.timeout))
-                .await?;
+            shards::change_access(self.client, changes, self.timeout).await?;
         }
         if has_users {
             let switch = if has_switch { "; every client must log in now" } else { "" };
@@ -80,13 +88,20 @@ impl<'a> Setup<'a> {
             );
             return Ok(());
         }
-        let now = self.client.settings(self.timeout).await?;
-        for (name, value) in steps(now.clone(), &self.wanted.settings) {
-            self.client.set_setting(name, value, self.timeout).await?;
-            print_message(&format!("the setting {name} is now '{value}'"));
-        }
-        for &serial in self.wanted.revoked.iter().filter(|serial| !now.revoked.contains(serial)) {
-            self.client.admin(AdminCommand::Revoke { serial }, self.timeout).await?;
+        for (id, shard) in shards::each(self.client, self.timeout).await? {
+            let failed = shards::failed_in(id);
+            let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
+            let now = shard.settings(self.timeout).await.map_err(&failed)?;
+            for (name, value) in steps(now.clone(), &self.wanted.settings) {
+                shard.set_setting(name, value, self.timeout).await.map_err(&failed)?;
+                print_message(&format!("the setting {name} is now '{value}'{place}"));
+            }
+            for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
+                shard
+                    .admin(AdminCommand::Revoke { serial }, self.timeout)
+                    .await
+                    .map_err(&failed)?;
+            }
         }
         Ok(())
     }

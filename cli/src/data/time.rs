@@ -4,6 +4,8 @@ use std::fmt::Write as _;
 
 use jiff::Zoned;
 use jiff::tz::TimeZone;
+use quorate_client::command::Range;
+use quorate_client::shards::core::one_revision;
 use quorate_client::{Client, ReadOptions, Revision};
 use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::TIMES;
@@ -12,10 +14,11 @@ use crate::args::At;
 use crate::common::exit::Failure;
 use crate::common::output::print_message;
 
-/// The revision to read; `None` for the newest.
+/// The revision at which to read a range; `None` for the newest.
 pub(crate) async fn revision(
     client: &Client,
     at: Option<At>,
+    range: &Range,
     options: ReadOptions,
 ) -> Result<Option<Revision>, Failure> {
     Ok(match at {
@@ -26,7 +29,9 @@ pub(crate) async fn revision(
             let ms = ms.ok_or_else(|| {
                 Failure::usage("--at is in the future or before 1970; name a recent time")
             })?;
-            let revision = client.revision_at(Timestamp(ms), options).await?;
+            let parts = client.parts(range.clone(), options).await?;
+            let [owner] = &parts[..] else { return Err(one_revision(range).into()) };
+            let revision = owner.client.revision_at(Timestamp(ms), options).await?;
             if revision <= Revision(1) {
                 let time = local(Timestamp(ms));
                 print_message(&format!("warning: nothing had been written yet at {time}"));

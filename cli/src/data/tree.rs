@@ -1,6 +1,7 @@
 //! Keys as a tree, with `/` as the separator: for `ls`, and for completion in the shell.
 
-use quorate_client::command::{Get, Range};
+use quorate_client::command::{CommandError, Get, Item, Range};
+use quorate_client::shards::Cut;
 use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision, put_bytes};
 use serde_json::json;
 
@@ -13,11 +14,13 @@ use crate::common::output::{CommandOutput, escaped, print_data};
 /// How many keys one request reads. If they end inside a directory, the next request skips the rest of it.
 const PAGE_KEYS_MAX: u32 = 256;
 
-/// Lists the keys with a prefix, each cut after the next `/`, without repeats. All pages are of one revision.
+/// Lists the keys with a prefix, each cut after the next `/`, without repeats. All pages are of one moment.
 pub(crate) struct Children<'a> {
     client: &'a Client,
     prefix: Key,
     at: Option<Revision>,
+    /// The moment of the first page, if that came from shards. It replaces `at`.
+    cut: Option<Cut>,
     options: ReadOptions,
     /// Where the next page begins; `None` after the last one.
     from: Option<Key>,
@@ -31,7 +34,8 @@ impl<'a> Children<'a> {
         at: Option<Revision>,
         options: ReadOptions,
     ) -> Self {
-        Self { client, prefix: prefix.into(), at, options, from: Some(prefix.into()), last: None }
+        let from = Some(prefix.into());
+        Self { client, prefix: prefix.into(), at, cut: None, options, from, last: None }
     }
 
     /// The next page; `None` after the last one.
@@ -40,7 +44,11 @@ impl<'a> Children<'a> {
         let range = Range::Span(from, end_of(&self.prefix));
         let get =
             Get { at: self.at, limit: Some(PAGE_KEYS_MAX), keys_only: true, ..Get::of(range) };
-        let mut listing = self.client.list(get, self.options);
+        let mut listing = match (&self.cut, &self.last) {
+            (Some(cut), _) => self.client.list(get, self.options).as_of(cut),
+            (None, Some(_)) => self.client.pinned().list(get, self.options),
+            (None, None) => self.client.list(get, self.options),
+        };
         let (mut items, mut children) = (Vec::new(), Vec::new());
         while let Some(more) = listing.next().await? {
             items.extend(more);
@@ -58,7 +66,8 @@ impl<'a> Children<'a> {
             }
         }
         self.at = self.at.or(listing.first().map(|found| found.result.revision));
-        if let Some(at) = self.at {
+        self.cut = self.cut.take().or_else(|| listing.cut().cloned());
+        if let Some(at) = self.at.filter(|_| self.cut.is_none()) {
             // The next page may come from a node that lags.
             self.options = self.options.at_least(at);
         }
@@ -67,6 +76,20 @@ impl<'a> Children<'a> {
             self.from = None;
         }
         Ok(Some(children))
+    }
+
+    /// Looks for a key at the moment of the first page. `None` if that says nothing about the key's shard.
+    async fn beside(&self, key: Get) -> Result<Option<Vec<Item>>, Error> {
+        let shard = match self.cut.as_ref().map(|cut| &cut.0[..]) {
+            None => self.client.pinned(),
+            Some([(_, shard, _)]) => self.client.shard(*shard)?,
+            Some(_) => return Ok(None),
+        };
+        let options = self.options.at_least(self.at.unwrap_or_default());
+        match shard.list(Get { at: self.at, ..key }, options).all().await {
+            Err(Error::Failed(CommandError::Moved(_))) => Ok(None),
+            found => found.map(Some),
+        }
     }
 }
 
@@ -85,7 +108,7 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
     let is_prefix = name.is_empty() || name.ends_with('/');
     let prefix = if is_prefix { name.clone() } else { format!("{name}/") };
     let options = read_options(common.request, consistency);
-    let at = time::revision(client, at, options).await?;
+    let at = time::revision(client, at, &Range::prefix(&prefix.as_str().into()), options).await?;
     let print = |child: &Key| {
         let is_directory = child.len() > prefix.len() && child.as_bytes().ends_with(b"/");
         let mut json = json!({ "directory": is_directory });
@@ -101,8 +124,12 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
     let mut own = Vec::new();
     if !is_prefix {
         let range = Range::Key(name.as_str().into());
-        let get = Get { at: children.at, keys_only: true, ..Get::of(range) };
-        match client.list(get, children.options).all().await {
+        let get = Get { keys_only: true, ..Get::of(range) };
+        let found = match children.beside(get.clone()).await {
+            Ok(None) if at.is_none() => client.list(get, options).all().await,
+            found => found.map(Option::unwrap_or_default),
+        };
+        match found {
             // The user may have the right to the directory alone.
             Err(Error::Refused(Refused::Denied(_))) if !first_page.is_empty() => {}
             found => own = found?,

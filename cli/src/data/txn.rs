@@ -3,7 +3,6 @@
 //! The cluster can compare values, but not do arithmetic. So keys with numbers are read first, and the transaction is
 //! retried if one of them has changed since.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -11,12 +10,11 @@ use quorate_client::command::{
     Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
     Txn,
 };
-use quorate_client::{
-    ChangeOptions, Client, Committed, Key, Lease, ReadOptions, Revision, item_json,
-};
+use quorate_client::{Client, Committed, Key, Lease, ReadOptions, Revision, item_json};
 use serde_json::json;
 
 use super::keys::{LOCK_LOST, fenced, lease_for, prefix_range, reply_to, unfenced};
+use super::shards;
 use super::value::{read_file, take_value};
 use super::words::split_words;
 use crate::args::{self, Holding, RequestArgs};
@@ -63,8 +61,8 @@ struct AddLine {
 /// The keys that should have numbers, as they were read; `None` if there is no such key.
 type Numbers = BTreeMap<Key, Option<Item>>;
 
-/// One lease for each time to live in a transaction.
-type Leases = BTreeMap<Duration, Lease>;
+/// The lease for each key that gets a time to live.
+type Leases = BTreeMap<(Key, Duration), Lease>;
 
 /// Reads and parses the lines.
 pub(crate) fn take(args: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
@@ -93,18 +91,14 @@ impl Statements {
         request: RequestArgs,
         holding: &Holding,
     ) -> Result<(Committed, Numbers), Failure> {
-        let options = ChangeOptions::default().timeout(request.timeout);
         let deadline = Instant::now() + request.timeout;
         let mut leases = Leases::new();
         loop {
             let numbers = self.read_numbers(client, request).await?;
-            for ttl in self.then.ttls(&numbers).into_iter().chain(self.otherwise.ttls(&numbers)) {
-                if let Entry::Vacant(entry) = leases.entry(ttl) {
-                    entry.insert(lease_for(client, request, ttl).await?);
-                }
-            }
+            let wanted = [self.then.ttls(&numbers), self.otherwise.ttls(&numbers)].concat();
+            grant_missing(client, request, wanted, &mut leases).await?;
             let txn = fenced(self.txn(&numbers, &leases)?, holding)?;
-            let committed = client.txn_with(txn, options).await?;
+            let committed = shards::commit(client, txn, request.timeout).await?;
             let numbers_changed = unfenced(&committed).is_some_and(|(unchanged, _)| !unchanged);
             if numbers_changed && Instant::now() < deadline {
                 continue;
@@ -116,7 +110,11 @@ impl Statements {
                 taken.sums(&numbers)?;
                 used = taken.ttls(&numbers);
             }
-            for (_, lease) in leases.into_iter().filter(|(ttl, _)| !used.contains(ttl)) {
+            let mut settled: BTreeSet<_> = used.iter().map(|it| leases[it].id()).collect();
+            for lease in leases.into_values() {
+                if !settled.insert(lease.id()) {
+                    continue;
+                }
                 // The lease has no key. If this fails, it expires by itself.
                 let _ = lease.revoke().await;
             }
@@ -171,6 +169,25 @@ impl Statements {
     }
 }
 
+/// Keys with the same time to live share a lease. With shards each has its own, which lives in its shard.
+async fn grant_missing(
+    client: &Client,
+    request: RequestArgs,
+    wanted: Vec<(Key, Duration)>,
+    leases: &mut Leases,
+) -> Result<(), Failure> {
+    let may_share = wanted.len() > 1 && client.shard_status(request.timeout).await?.is_none();
+    for (key, ttl) in wanted {
+        let fits = |(other, same): &(Key, Duration)| *same == ttl && (may_share || *other == key);
+        let lease = match leases.iter().find(|(granted, _)| fits(granted)) {
+            Some((_, lease)) => lease.clone(),
+            None => lease_for(client, request, &key, ttl).await?,
+        };
+        leases.insert((key, ttl), lease);
+    }
+    Ok(())
+}
+
 impl NumberCondition {
     fn holds(&self, numbers: &Numbers) -> Result<bool, Failure> {
         let number = whole_number(numbers, &self.key)?;
@@ -201,10 +218,14 @@ impl Branch {
         self.adds.push(AddLine { key, more, ttl, after: self.operations.len() });
     }
 
-    /// The times to live that need a lease.
-    fn ttls(&self, numbers: &Numbers) -> Vec<Duration> {
+    /// The keys that need a lease, with its time to live.
+    fn ttls(&self, numbers: &Numbers) -> Vec<(Key, Duration)> {
         let new_counters = self.adds.iter().filter(|add| numbers[&add.key].is_none());
-        new_counters.filter_map(|add| add.ttl).chain(self.ttls.values().copied()).collect()
+        let written = self.ttls.iter().filter_map(|(at, ttl)| match &self.operations[*at] {
+            Operation::Put(put) => Some((put.key.clone(), *ttl)),
+            _ => None,
+        });
+        new_counters.filter_map(|add| Some((add.key.clone(), add.ttl?))).chain(written).collect()
     }
 
     /// All operations, in the order of their lines.
@@ -212,7 +233,7 @@ impl Branch {
         let mut operations = self.operations.clone();
         for (at, ttl) in &self.ttls {
             if let Operation::Put(put) = &mut operations[*at] {
-                put.lease = Some(leases[ttl].id());
+                put.lease = Some(leases[&(put.key.clone(), *ttl)].id());
             }
         }
         for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
@@ -220,7 +241,7 @@ impl Branch {
             let lease = match (&numbers[&add.key], add.ttl) {
                 // `None` keeps the lease of a key, which a new key does not have.
                 (Some(_), _) => None,
-                (None, Some(ttl)) => Some(leases[&ttl].id()),
+                (None, Some(ttl)) => Some(leases[&(add.key.clone(), ttl)].id()),
                 (None, None) => put.lease,
             };
             operations.insert(add.after, Operation::Put(Put { lease, ..put }));

@@ -5,13 +5,15 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use futures::FutureExt;
-use quorate_client::command::{self, Get, KeyChange, Range, Txn};
-use quorate_client::{Client, Error, ReadOptions, Revision, device_time, put_bytes};
+use quorate_client::command::{self, Get, Item, KeyChange, Range, Txn};
+use quorate_client::shards::Part;
+use quorate_client::shards::core::one_revision;
+use quorate_client::{Client, Error, Listing, ReadOptions, Revision, device_time, put_bytes};
 use quorate_protocol::access::Name;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::keys::{first, prefix_range};
+use super::keys::prefix_range;
 use super::time;
 use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
@@ -19,32 +21,37 @@ use crate::common::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, common: args::Common { request, .. } } = args;
-    let oldest = match key {
-        Some(key) => {
-            let options = ReadOptions::default().timeout(request.timeout);
-            let now = client.query(Txn::get(key.as_str()), options).await?.result;
-            client.history(&key, &now, |changes| print(&changes, request)).await?
+    let options = ReadOptions::default().timeout(request.timeout);
+    let report_dropped = |oldest: Option<Revision>| {
+        if let Some(oldest) = oldest {
+            let dropped = command::CommandError::Compacted { oldest };
+            let moved = "; a key's history also begins anew when it moves to another shard";
+            print_message(&format!("{dropped}{}", if client.is_sharded() { moved } else { "" }));
         }
-        None => range_history(client, prefix_range(&prefix.unwrap_or_default()), request).await?,
     };
-    if let Some(oldest) = oldest {
-        print_message(&command::CommandError::Compacted { oldest }.to_string());
+    if let Some(key) = key {
+        let now = client.query(Txn::get(key.as_str()), options).await?.result;
+        report_dropped(client.history(&key, &now, |changes| print(&changes, request)).await?);
+        return Ok(());
+    }
+    let parts = client.parts(prefix_range(&prefix.unwrap_or_default()), options).await?;
+    for part in &parts {
+        if parts.len() > 1 {
+            print_message(&format!("{}, with the revisions of its shard:", part.range));
+        }
+        report_dropped(range_history(part, request).await?);
     }
     Ok(())
 }
 
 /// Prints the changes of a range up to now. Returns the oldest revision that is kept, if older ones were dropped.
-async fn range_history(
-    client: &Client,
-    range: Range,
-    request: RequestArgs,
-) -> Result<Option<Revision>, Failure> {
-    let newest = first(client, request, range.clone()).await?.result.revision;
+async fn range_history(part: &Part, request: RequestArgs) -> Result<Option<Revision>, Failure> {
+    let Part { range, client, revision: newest } = part;
     // Revision 1 is the empty state, so there are no changes before it.
     let mut changes = client.changes(range.clone(), Revision(1));
     let mut dropped = None;
     loop {
-        match changes.next_until(newest).await {
+        match changes.next_until(*newest).await {
             Ok(None) => return Ok(dropped),
             Ok(Some(happened)) => print(&happened, request)?,
             Err(Error::Compacted { oldest }) => {
@@ -74,24 +81,29 @@ pub(super) fn watched_range(args: &args::Watch) -> Range {
 pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
     let range = watched_range(&args);
     let args::Watch { after, limit, initial, exec, events, common, .. } = args;
-    let newest = first(client, common.request, range.clone()).await?.result.revision;
-    let after = match after {
+    let request = common.request;
+    let get = Get { limit: (!initial).then_some(0), ..Get::of(range.clone()) };
+    let mut listing = client.list(get, ReadOptions::default().timeout(request.timeout));
+    let first_page = listing.next().await?.unwrap_or_default();
+    let newest = listing.first().expect("a page was read").result.revision;
+    let mut changes = match after {
+        Some(_) if listing.cut().is_some_and(|cut| cut.0.len() > 1) => {
+            return Err(one_revision(&range).into());
+        }
         // The nodes would wait for this revision, and skip all changes before it.
         Some(after) if after > newest.0 => {
             let failure = Failure::from(Error::Failed(command::CommandError::Future { newest }));
             return Err(failure.hint("that revision may be from another cluster"));
         }
         // Revision 1 is the empty state, so there are no changes before it.
-        Some(after) => Revision(after.max(1)),
-        None => newest,
+        Some(after) => client.changes(range, Revision(after.max(1))),
+        None => listing.changes().expect("a page was read"),
     };
-    let request = common.request;
     // The first run of `--exec` that failed.
     let mut failed = None;
     if initial {
-        failed = present_state(client, range.clone(), newest, exec.as_deref(), request).await?;
+        failed = present_state(listing, first_page, exec.as_deref(), request).await?;
     }
-    let mut changes = client.changes(range, after);
     if events {
         changes = changes.with_events();
     }
@@ -102,7 +114,7 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
     loop {
         let next = async {
             match left == 0 || pending.is_some() {
-                true => changes.next_until(last).await,
+                true => changes.rest_of(last).await,
                 false => changes.next().await.map(Some),
             }
         };
@@ -147,20 +159,22 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
     }
 }
 
-/// Reports the keys of a range as writes at `revision`, so that `--after` can continue from there.
+/// Reports the keys of a list as writes at its revision, so that `--after` can continue from there.
 async fn present_state(
-    client: &Client,
-    range: Range,
-    revision: Revision,
+    mut listing: Listing,
+    first_page: Vec<Item>,
     exec: Option<&str>,
     request: RequestArgs,
 ) -> Result<Option<Failure>, Failure> {
-    let options = ReadOptions::default().timeout(request.timeout);
-    let mut listing = client.list(Get { at: Some(revision), ..Get::of(range) }, options);
-    let mut run = exec.map(|command| Run::new(command, revision, 0)).transpose()?;
-    while let Some(items) = listing.next().await? {
+    let newest = listing.first().expect("a page was read").result.revision;
+    let cut = listing.cut().cloned().unwrap_or_default();
+    let mut run = exec.map(|command| Run::new(command, newest, 0)).transpose()?;
+    let mut page = Some(first_page);
+    while let Some(items) = page {
         for item in items {
             let (time, key) = (item.time, item.key.clone());
+            let part = cut.0.iter().find(|(range, ..)| range.contains(&key));
+            let revision = part.map_or(newest, |(_, _, revision)| *revision);
             // A record does not say who wrote it.
             let change = KeyChange {
                 revision,
@@ -176,6 +190,7 @@ async fn present_state(
                 None => print(&[change], request)?,
             }
         }
+        page = listing.next().await?;
     }
     match run {
         Some(run) => run.finish().await,

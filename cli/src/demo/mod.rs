@@ -91,6 +91,7 @@ async fn run(dir: &Path, trace: &Path) -> Result<Outcome, Failure> {
         servers: Vec::new(),
         nodes: Vec::new(),
         observers: Vec::new(),
+        shard: None,
     };
     let mut cluster = Cluster::new(data.path().to_owned(), runtime, false);
     let outcome = tokio::select! {

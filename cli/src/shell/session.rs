@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::{Client, Health};
+use quorate_client::{Client, Health, ShardsHealth};
 
 use super::grammar::{Grammar, Step};
 use crate::admin::{doctor, settings, status};
@@ -73,8 +73,9 @@ impl Session {
             Step::Status => {
                 let health = Health::take(&self.client, STATUS_TIMEOUT).await;
                 let costliest = status::costliest(&self.client, &health, STATUS_TIMEOUT).await;
-                status::print(&health, &costliest, self.request.format())?;
-                status::judge(&health)?;
+                let shards = ShardsHealth::take(&self.client, &health, STATUS_TIMEOUT).await;
+                status::print(&health, shards.as_ref(), &costliest, self.request.format())?;
+                status::judge(&health, shards.as_ref())?;
             }
             Step::Doctor => match doctor::examine(&self.target, self.request.timeout).await? {
                 (Code::Done, summary) => print_message(&summary),

@@ -43,6 +43,9 @@ const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// lines are still in the pipe.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
+/// How long it may take, after `--wait`, to find out why nobody answers.
+const REASON_TIMEOUT: Duration = Duration::from_millis(500);
+
 pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
     let Some(key) = args.key.as_deref().filter(|_| !args.status) else {
         return status::status(&args.dir, args.output.format()).map(|()| Code::Done);
@@ -58,7 +61,8 @@ pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
     let (identity, _lock) = files::claim(&args.dir, key)?;
     let queue = Queue::open(&args.dir, args.bytes_max).map_err(files::disk_failure(&args.dir))?;
     let shared = Shared::new(args.dir.clone(), queue);
-    let publisher = Publisher::new(shared.clone(), identity, position_key, cluster, args.timeout)?;
+    let publisher =
+        Publisher::new(shared.clone(), identity, position_key, cluster.clone(), args.timeout)?;
     let mut hooks = Hooks::new(args.on_online.clone(), args.on_offline.clone(), args.offline_after);
     let run = Run {
         shared,
@@ -66,6 +70,7 @@ pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
         has_input_ended: Cell::new(false),
         input_failure: Cell::new(None),
         is_stopping: Cell::new(false),
+        last_reason: Cell::new(None),
     };
     let stop = async {
         signals.next().await;
@@ -76,7 +81,7 @@ pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
         biased;
         () = hooks.run(&run.served) => unreachable!("the hooks run until they are dropped"),
         ended = run.publish(publisher, args.offline_after / 4) => ended,
-        failure = run.read(&args) => Err(failure),
+        failure = run.read(&args, &cluster) => Err(failure),
         () = stop => Ok(()),
     };
     hooks.finish().await;
@@ -92,11 +97,13 @@ struct Run {
     input_failure: Cell<Option<Failure>>,
     /// A signal has come.
     is_stopping: Cell<bool>,
+    /// Why the last step failed, if it did.
+    last_reason: Cell<Option<String>>,
 }
 
 impl Run {
     /// Reads the input to its end. Returns only if `--wait` is over after that.
-    async fn read(&self, args: &Spool) -> Failure {
+    async fn read(&self, args: &Spool, cluster: &Target) -> Failure {
         let (sender, ended) = oneshot::channel();
         let (shared, when_full) = (self.shared.clone(), args.when_full);
         // Not a task of the runtime, which would wait for the blocked read when it ends.
@@ -110,7 +117,15 @@ impl Run {
         self.shared.news.notify_one();
         let Some(wait) = args.wait else { return pending().await };
         sleep(wait).await;
-        Failure::unavailable("--wait is over")
+        let reason = match self.last_reason.take() {
+            Some(why) => Some(why),
+            // A step may take longer to fail than `--wait` allows.
+            None => cluster.connect(REASON_TIMEOUT).await.err().map(|why| why.to_string()),
+        };
+        match reason {
+            Some(why) => Failure::unavailable(format!("--wait is over: {why}")),
+            None => Failure::unavailable("--wait is over"),
+        }
     }
 
     /// Returns once the input has ended, and all is published or the cluster refuses.
@@ -126,6 +141,7 @@ impl Run {
             }
             let Err(setback) = publisher.step().await else {
                 reported = None;
+                self.last_reason.set(None);
                 self.served.notify_one();
                 if self.waiting().await? == 0 && !self.has_input_ended.get() {
                     let _ = timeout(idle, self.shared.news.notified()).await;
@@ -140,6 +156,9 @@ impl Run {
                     print_message(&format!("cannot publish, and will keep trying: {why}"));
                 }
                 (Setback::Fatal(failure), _) => return Err(Failure::unavailable(failure)),
+            }
+            if let Setback::Silence(why) | Setback::Refusal(why) = &setback {
+                self.last_reason.set(Some(why.clone()));
             }
             reported = Some(setback);
             // New lines do not cut the pause short, but the end of the input does.

@@ -33,6 +33,8 @@ pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The prefix of the names of temporary directories.
 pub(crate) const SCRATCH_PREFIX: &str = "quorate-";
 
+const ADDRESSES_FILE: &str = "addresses.json";
+
 /// A cluster that runs, or is being started or stopped.
 #[derive(Debug)]
 pub(crate) struct Cluster {
@@ -75,8 +77,9 @@ impl Cluster {
             remove_scratch(scratch);
         }
         let before = before.filter(|_| self.runtime.scratch.is_none()).map(|before| before.nodes);
-        let before = before.into_iter().flatten().map(|node| (node.slot, node.server)).collect();
-        let addresses = ports::choose(nodes, &before)?;
+        let mut known = self.saved_addresses();
+        known.extend(before.into_iter().flatten().map(|node| (node.slot, node.server)));
+        let addresses = ports::choose(nodes, &known)?;
         // An even number of seats survives no more losses than one fewer.
         let seats = match nodes {
             ..3 => 1,
@@ -106,6 +109,26 @@ impl Cluster {
         }
         self.report_failed(failed)?;
         Ok(client)
+    }
+
+    /// The address of each machine, by slot.
+    pub(crate) fn addresses(&self) -> BTreeMap<u32, String> {
+        self.runtime.nodes.iter().map(|node| (node.slot, node.server.clone())).collect()
+    }
+
+    /// Keeps the addresses for the next start, because the map of the shards has them.
+    pub(crate) fn save_addresses(&self) -> Result<(), Failure> {
+        let mut addresses = self.saved_addresses();
+        addresses.extend(self.addresses());
+        let path = self.files().join(ADDRESSES_FILE);
+        let text = serde_json::to_string_pretty(&addresses).expect("plain data");
+        std::fs::write(&path, text).map_err(Failure::cannot(format!("write {}", path.display())))
+    }
+
+    /// Empty unless it has been a shard.
+    pub(crate) fn saved_addresses(&self) -> BTreeMap<u32, String> {
+        let text = std::fs::read_to_string(self.files().join(ADDRESSES_FILE));
+        text.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
     /// Reports the nodes that failed to start. Returns an error if none is left.
@@ -187,12 +210,13 @@ impl Cluster {
     /// Reaps and reports child processes that have ended.
     pub(crate) fn reap(&mut self) {
         let nodes = &self.runtime.nodes;
+        let of_shard = self.runtime.shard.map(|it| format!(" of shard {it}")).unwrap_or_default();
         self.started.retain_mut(|started| match started.child.try_wait() {
             Ok(Some(status)) => {
                 let pid = started.child.id();
                 let id = nodes.iter().find(|node| node.process.pid == pid).and_then(|node| node.id);
                 let name = id.map_or_else(|| format!("node {}", started.slot), |id| id.to_string());
-                print_message(&format!("{name} (process {pid}) ended: {status}"));
+                print_message(&format!("{name}{of_shard} (process {pid}) ended: {status}"));
                 false
             }
             _ => true,
@@ -219,10 +243,18 @@ impl Cluster {
         command.args(["serve", "--listen", server, "--cluster", &self.runtime.servers.join(",")]);
         command.arg("--data").arg(files.join(&name)).args(["--log", &self.runtime.log]);
         if let Some(dir) = &self.runtime.trace {
-            command.arg("--trace").arg(dir).args(["--trace-name", &name]);
+            let shard = self.runtime.shard.map(|it| format!("shard-{it}-")).unwrap_or_default();
+            command.arg("--trace").arg(dir).args(["--trace-name", &format!("{shard}{name}")]);
         }
-        for (flag, first) in [("--etcd", ETCD_PORT), ("--mqtt", quorate_mqtt::PORT)] {
-            if let Some(port) = gateway_port(first, slot) {
+        // A further shard has etcd ports of its own: 2381 for the second, 2383 for the third. Devices use the first.
+        let (etcd, mqtt) = match self.runtime.shard {
+            None => (Some(ETCD_PORT), Some(quorate_mqtt::PORT)),
+            Some(shard) => {
+                (u16::try_from(u64::from(ETCD_PORT) + 2 * u64::from(shard) - 2).ok(), None)
+            }
+        };
+        for (flag, first) in [("--etcd", etcd), ("--mqtt", mqtt)] {
+            if let Some(port) = first.and_then(|first| gateway_port(first, slot)) {
                 command.args([flag, &format!("127.0.0.1:{port}")]);
             }
         }

@@ -6,14 +6,15 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use quorate_client::{Client, Credentials, Health};
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
-use super::ports;
 use super::process::{Process, lock_file, processes_using, wait_gone};
 use super::runtime::{ObserverEntry, RuntimeFile};
+use super::{further_shards, ports, shard_dir};
 use crate::args::{DATA_DEFAULT, NODES_MAX, Victim};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -111,6 +112,27 @@ pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Resu
     Ok(())
 }
 
+/// Starts the machines and observers that are down, in all shards.
+pub(crate) async fn restart_all(dir: &Path) -> Result<(), Failure> {
+    let mut shards = Vec::new();
+    for shard in [1].into_iter().chain(further_shards(dir)) {
+        let runtime = RuntimeFile::read(&shard_dir(dir, shard))?;
+        if runtime.is_some_and(|it| !it.processes().all(Process::is_alive)) {
+            shards.push(shard);
+        }
+    }
+    if shards.is_empty() {
+        return restart(dir, None).await;
+    }
+    for shard in &shards {
+        if shards != [1] {
+            print_message(&format!("shard {shard}:"));
+        }
+        restart(&shard_dir(dir, *shard), None).await?;
+    }
+    Ok(())
+}
+
 async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
     let (runtime, lock) = read_locked(dir).await?.ok_or_else(|| {
         Failure::usage(format!(
@@ -161,8 +183,12 @@ pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
     stop(dir).await?;
     // Processes that are not in the runtime file, because the command that started them was killed.
     let locks_of = |slot| [format!("node-{slot}/node/lock"), format!("observer-{slot}/lock")];
-    let locks = (1..=NODES_MAX).flat_map(locks_of).map(|lock| dir.join(lock));
-    let orphans = processes_using(&locks.collect::<Vec<_>>());
+    let mut locks = Vec::new();
+    for shard in [1].into_iter().chain(further_shards(dir)) {
+        let dir = shard_dir(dir, shard);
+        locks.extend((1..=NODES_MAX).flat_map(locks_of).map(|lock| dir.join(lock)));
+    }
+    let orphans = processes_using(&locks);
     stop_processes(&orphans).await;
     print_message(&match runtime.is_none() && orphans.is_empty() {
         true => format!(
@@ -175,8 +201,16 @@ pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-/// Stops the processes in the runtime file, and removes the files of this run.
+/// Stops the processes in the runtime files of all shards, and removes the files of this run.
 pub(crate) async fn stop(dir: &Path) -> Result<(), Failure> {
+    let dirs: Vec<_> = further_shards(dir).into_iter().map(|it| shard_dir(dir, it)).collect();
+    let further = join_all(dirs.iter().map(|dir| stop_shard(dir))).await;
+    // The first comes last: its directory has those of the others.
+    stop_shard(dir).await?;
+    further.into_iter().collect()
+}
+
+async fn stop_shard(dir: &Path) -> Result<(), Failure> {
     let Some((runtime, _lock)) = read_locked(dir).await? else { return Ok(()) };
     stop_processes(&runtime.processes().copied().collect::<Vec<_>>()).await;
     RuntimeFile::remove(dir)?;

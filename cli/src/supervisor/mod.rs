@@ -5,6 +5,8 @@
 //! DIR/node-1, DIR/node-2, ...       data
 //! DIR/node-1.log, ...               logs
 //! DIR/observer-1, observer-1.log    the same for observers
+//! DIR/shard-2, shard-3, ...         the further shards, each laid out like DIR
+//! DIR/addresses.json                the addresses of a shard, which the map has: it gets them again if they are free
 //! ```
 //!
 //! With `--temporary`, data and logs are in a temporary directory, which is removed when the cluster stops.
@@ -22,7 +24,7 @@ pub(crate) mod process;
 pub(crate) mod ports;
 pub(crate) mod control;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use crate::args::{DATA_DEFAULT, NODES_MAX};
 
@@ -34,6 +36,22 @@ pub(crate) fn existing_nodes(dir: &Path) -> u32 {
 /// The highest number of an observer's directory.
 pub(crate) fn existing_observers(dir: &Path) -> u32 {
     highest_slot(dir, "observer")
+}
+
+/// The directory of a shard of the cluster in `dir`.
+pub(crate) fn shard_dir(dir: &Path, shard: u32) -> PathBuf {
+    if shard == 1 { dir.to_owned() } else { dir.join(format!("shard-{shard}")) }
+}
+
+/// The shards after the first that have a directory, in order.
+pub(crate) fn further_shards(dir: &Path) -> Vec<u32> {
+    let number = |entry: std::fs::DirEntry| -> Option<u32> {
+        entry.file_name().to_str()?.strip_prefix("shard-")?.parse().ok()
+    };
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut shards: Vec<_> = entries.filter_map(number).filter(|shard| *shard > 1).collect();
+    shards.sort_unstable();
+    shards
 }
 
 fn highest_slot(dir: &Path, role: &str) -> u32 {

@@ -39,6 +39,9 @@ pub(crate) struct RuntimeFile {
     pub(crate) nodes: Vec<MachineEntry>,
     #[serde(default)]
     pub(crate) observers: Vec<ObserverEntry>,
+    /// The number of its directory, if it is a shard other than the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shard: Option<u32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -10,13 +10,13 @@ use quorate_protocol::command::WatchScope;
 use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::range_index::RangeIndex;
-use quorate_protocol::rpc::kv::Watch;
+use quorate_protocol::rpc::kv::{Watch, WatchReply};
+use quorate_protocol::shard::Tenure;
 use quorate_transport::budget::{Budget, Held};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use crate::client::Client;
-use crate::error::Error;
 use crate::watch::{POLL_TIMEOUT, Polled};
 
 /// A mailbox with more than this overflows. A change counts its length once, and [`LETTER_BYTES`] for each watch.
@@ -66,6 +66,8 @@ pub(super) struct State<Encoded> {
     pub(super) position: WatchPosition,
     /// No user or role has changed between this revision and `position`.
     pub(super) access_changed: Revision,
+    /// The last revision at which a range has come to this shard or left it, as far as the feed knows.
+    pub(super) tenures_seen: Revision,
     index: RangeIndex<(MailboxId, WatchId)>,
     mailboxes: HashMap<MailboxId, Mailbox<Encoded>>,
     next_mailbox: MailboxId,
@@ -114,21 +116,26 @@ impl<Encoded: Default> Feed<Encoded> {
                 self.wanted.notified().await;
             }
             let after = self.lock().position;
+            let tenures_seen = Some(self.lock().tenures_seen);
             let watch = Watch {
                 range: Range::all(),
                 after,
                 previous: true,
                 eager: true,
                 scope: WatchScope::Changes,
+                tenures_seen,
             };
-            let polled = self.client.poll(watch, POLL_TIMEOUT).await;
+            let polled = self.client.poll_reply(watch, POLL_TIMEOUT).await;
             let woken = match (self.lock(), polled) {
                 // All watches had ended, and a new one began further on.
                 (state, _) if state.position != after => continue,
-                (mut state, Ok(polled)) => state.dispatch(polled),
-                (mut state, Err(Error::Compacted { oldest })) => state.skip_to(oldest),
+                (mut state, Ok(WatchReply::Changes { changes, up_to, access_changed })) => {
+                    state.dispatch(Polled { changes, up_to, access_changed })
+                }
+                (mut state, Ok(WatchReply::Compacted { oldest })) => state.skip_to(oldest),
+                (mut state, Ok(WatchReply::Tenures { tenures, .. })) => state.note_moves(&tenures),
                 // The node is starting, or copies a state.
-                (_, Err(_)) => 0,
+                (_, Ok(WatchReply::Refused(_)) | Err(_)) => 0,
             };
             if woken == 0 {
                 sleep(IDLE_PAUSE).await;
@@ -147,11 +154,13 @@ impl<Encoded: Default> Feed<Encoded> {
     }
 
     /// Makes a watch live that has all changes up to `after`, unless the feed is further. The node has the revision `now`.
+    /// The watch knows of all moves up to `tenures_seen`.
     pub(super) fn join(
         &self,
         (mailbox, watch): (MailboxId, WatchId),
         range: &Range,
         (after, now): (Revision, Revision),
+        tenures_seen: Revision,
     ) -> Result<(), Lags> {
         let mut state = self.lock();
         if state.index.is_empty() {
@@ -160,7 +169,8 @@ impl<Encoded: Default> Feed<Encoded> {
             self.wanted.notify_one();
         }
         let is_behind = WatchPosition { revision: after, changes: 0 } < state.position;
-        if is_behind || state.mailbox(mailbox).lost_after.is_some() {
+        let may_have_moved = tenures_seen < state.tenures_seen;
+        if is_behind || may_have_moved || state.mailbox(mailbox).lost_after.is_some() {
             return Err(Lags);
         }
         state.index.insert(range.clone(), (mailbox, watch));
@@ -196,6 +206,7 @@ impl<Encoded: Default> State<Encoded> {
         Self {
             position: WatchPosition::default(),
             access_changed: Revision(0),
+            tenures_seen: Revision(0),
             index: RangeIndex::default(),
             mailboxes: HashMap::new(),
             next_mailbox: 0,
@@ -324,6 +335,19 @@ impl<Encoded: Default> State<Encoded> {
             self.overflow(id, self.position.revision);
         }
         self.position = WatchPosition { revision: oldest, changes: 0 };
+        self.wake_waiting()
+    }
+
+    /// Ranges have come to this shard or left it. The mailboxes that watch them find out what that means.
+    fn note_moves(&mut self, tenures: &[(Range, Tenure)]) -> usize {
+        let seen = self.tenures_seen;
+        let moved: Vec<_> = tenures.iter().filter(|(_, tenure)| tenure.changed > seen).collect();
+        let has_moved = |range: &Range| moved.iter().any(|(piece, _)| piece.overlaps(range));
+        let concerned = self.mailboxes.iter().filter(|(_, it)| it.live.values().any(has_moved));
+        for id in concerned.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.overflow(id, self.position.revision);
+        }
+        self.tenures_seen = moved.iter().map(|(_, tenure)| tenure.changed).fold(seen, Ord::max);
         self.wake_waiting()
     }
 

@@ -13,6 +13,9 @@
 //! The feed reads with a machine's rights. Before a subscriber hands out a change that was made after a change of users or
 //! roles, it has the store check its watches again.
 //!
+//! A gateway serves one shard. When a range comes or leaves, the watches that touch it lag again. Their own polls tell
+//! them, and they end with `Compacted`.
+//!
 //! * `dispatch`: the index and the mailboxes.
 //! * `subscriber`: the watches of one consumer.
 

@@ -9,7 +9,8 @@ use quorate_protocol::command::{
     CommandError, Get, OPERATIONS_MAX, Operation, Range, Txn, WatchPosition,
 };
 use quorate_protocol::ids::Revision;
-use quorate_protocol::rpc::kv::{Level, Refused, Watch};
+use quorate_protocol::rpc::kv::{Level, Refused, Watch, WatchReply};
+use quorate_protocol::shard::{Tenure, is_in_no_map};
 use quorate_transport::budget::{Budget, Held};
 use tokio::sync::Notify;
 
@@ -17,7 +18,6 @@ use super::dispatch::{Fed, Feed, Lags, Letters, MAILBOX_BYTES_MAX, MailboxId, Wa
 use crate::client::Client;
 use crate::error::Error;
 use crate::options::ReadOptions;
-use crate::watch::Polled;
 
 /// How long one call to the node may take. Then the consumer gets a turn, and the call is made again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,6 +64,8 @@ struct Watched {
     range: Range,
     /// It needs no change up to here. A live watch is also at `fed_through`.
     after: Revision,
+    /// No part of its range has left this shard up to here.
+    tenures_seen: Revision,
     is_live: bool,
 }
 
@@ -131,7 +133,9 @@ impl<Encoded: Default> Subscriber<Encoded> {
         if after > now {
             self.ahead.insert((after, id));
         }
-        self.watches.insert(id, Watched { range, after, is_live: false });
+        // Each shard has such a key for itself, so no move concerns it.
+        let tenures_seen = if is_in_no_map(&range) { Revision(u64::MAX) } else { after.min(now) };
+        self.watches.insert(id, Watched { range, after, tenures_seen, is_live: false });
         if self.join(id, now).is_err() {
             self.lagging.push_back(id);
         }
@@ -230,7 +234,12 @@ impl<Encoded: Default> Subscriber<Encoded> {
     /// Makes a watch live, unless the feed is further. The node has the revision `now`.
     fn join(&mut self, id: WatchId, now: Revision) -> Result<(), Lags> {
         let watched = self.watches.get_mut(&id).expect("only a watch that exists joins");
-        self.feed.join((self.mailbox, id), &watched.range, (watched.after, now))?;
+        self.feed.join(
+            (self.mailbox, id),
+            &watched.range,
+            (watched.after, now),
+            watched.tenures_seen,
+        )?;
         watched.is_live = true;
         Ok(())
     }
@@ -258,16 +267,24 @@ impl<Encoded: Default> Subscriber<Encoded> {
             self.lagging.pop_front();
             return None;
         }
-        let Watched { range, after, .. } = &self.watches[&id];
-        let (range, after) = (range.clone(), *after);
+        let &Watched { ref range, after, tenures_seen, .. } = &self.watches[&id];
+        let known_to_feed = self.feed.lock().tenures_seen;
         let whole = WatchPosition { revision: after, changes: 0 };
         let from = self.partial.as_ref().map_or(whole, |partial| partial.position);
-        let watch =
-            Watch { range, after: from, previous: true, eager: true, scope: WatchScope::Changes };
-        let Polled { changes, up_to, .. } = match self.client.poll(watch, CALL_TIMEOUT).await {
-            Ok(polled) => polled,
+        let watch = Watch {
+            range: range.clone(),
+            after: from,
+            previous: true,
+            eager: true,
+            scope: WatchScope::Changes,
+            tenures_seen: Some(tenures_seen),
+        };
+        let (changes, up_to) = match self.client.poll_reply(watch, CALL_TIMEOUT).await {
+            Ok(WatchReply::Changes { changes, up_to, .. }) => (changes, up_to),
+            Ok(WatchReply::Tenures { tenures, .. }) => return self.note_moves(id, &tenures),
+            Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),
             Err(Error::Unavailable { .. }) => return None,
-            Err(Error::Compacted { oldest }) => {
+            Ok(WatchReply::Compacted { oldest }) => {
                 // The changes of `oldest` itself may be what it needs.
                 let oldest = oldest.max(after.next().next());
                 return Some(self.end(id, Error::Compacted { oldest }));
@@ -286,7 +303,8 @@ impl<Encoded: Default> Subscriber<Encoded> {
                 (all, rest)
             }
         };
-        self.watches.get_mut(&id)?.after = up_to.revision;
+        let watched = self.watches.get_mut(&id)?;
+        (watched.after, watched.tenures_seen) = (up_to.revision, tenures_seen.max(known_to_feed));
         self.newest = self.newest.max(up_to.revision);
         if up_to.changes == 0 {
             self.lagging.pop_front();
@@ -304,6 +322,22 @@ impl<Encoded: Default> Subscriber<Encoded> {
         let bytes: usize = changes.iter().map(|fed| fed.bytes()).sum();
         self.handed_out.push(Arc::new(self.budget.hold(bytes.min(MAILBOX_BYTES_MAX))));
         (!changes.is_empty()).then_some(Delivery::Changes(id, changes))
+    }
+
+    /// Ends a watch if another shard has some of the changes that it needs.
+    fn note_moves(
+        &mut self,
+        id: WatchId,
+        tenures: &[(Range, Tenure)],
+    ) -> Option<Delivery<Encoded>> {
+        let watched = self.watches.get_mut(&id)?;
+        let start = watched.after.next();
+        let changed = tenures.iter().map(|(_, tenure)| tenure.changed).max()?;
+        if tenures.iter().all(|(_, tenure)| tenure.is_open() && tenure.from <= start) {
+            watched.tenures_seen = changed;
+            return None;
+        }
+        Some(self.end(id, Error::Compacted { oldest: changed.max(start) }))
     }
 
     /// Ends the watches that the client may no longer read.

@@ -6,11 +6,13 @@
 //! * `margin`: how many machines may be lost, and what an operator should fix.
 //! * `backlog`: cursors and devices that are behind.
 //! * `observers`: how far each observer is.
+//! * `shards`: the other shards, if the cluster is one.
 //! * `json`: all of it as JSON.
 
 mod margin;
 mod backlog;
 mod observers;
+mod shards;
 mod json;
 
 use std::time::{Duration, Instant};
@@ -26,6 +28,7 @@ use crate::operator::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
 pub use observers::{Observer, ObserverState};
+pub use shards::{ShardHealth, ShardsHealth};
 
 /// How long to wait before asking a coordinator again that is changing its view.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -75,11 +75,12 @@ fn entries(batch: &Bytes) -> String {
 fn entry(entry: &Entry) -> String {
     let command = match &entry.command {
         Command::Barrier(_) => "barrier".to_owned(),
+        Command::Shard(command) => command.traced_as().to_owned(),
         Command::Txn(txn) if txn.then.is_empty() => format!("compare x{}", txn.compares.len()),
         Command::Txn(txn) | Command::Layer { txn, .. } => {
             txn.then.iter().map(operation).collect::<Vec<_>>().join(" ")
         }
-        Command::Grant { lease, ttl } => format!("grant {lease} {ttl}"),
+        Command::Grant { lease, ttl, .. } => format!("grant {lease} {ttl}"),
         Command::Revoke { lease, .. } => format!("revoke {lease}"),
         Command::Compact { revision } => format!("compact r{revision}"),
         Command::Shrink { revision } => format!("shrink r{revision}"),

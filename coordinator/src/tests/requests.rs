@@ -69,8 +69,8 @@ pub(super) fn command(name: &str, args: &mut Args<'_>) -> ScriptResult<Command> 
             let exists = Compare { range, relation: Relation::Greater, target: Target::Changes(0) };
             Command::Txn(Txn { compares: vec![exists; times], ..Txn::default() })
         }
-        "grant" => Command::Grant { lease: args.take()?, ttl: Millis(args.take()?) },
-        "revoke" => Command::Revoke { lease: args.take()?, granted_at: None },
+        "grant" => Command::Grant { lease: args.take()?, ttl: Millis(args.take()?), key: None },
+        "revoke" => Command::Revoke { lease: args.take()?, granted_at: None, key: None },
         "raise" => Command::RaiseRules { to: args.take()? },
         "users" => Command::Access(users(args)?),
         "remove" => {
@@ -110,7 +110,9 @@ pub(super) fn query(name: &str, who: Principal, args: &mut Args<'_>) -> ScriptRe
             let times = args.key("times")?.unwrap_or(1);
             Query::Read(who, Txn::of(vec![Operation::Get(get); times]))
         }
-        "keep" => Query::KeepAlive { who, renew: !args.flag("ask"), lease: args.take()? },
+        "keep" => {
+            Query::KeepAlive { who, key: None, renew: !args.flag("ask"), lease: args.take()? }
+        }
         _ => {
             let node = args.key("by")?;
             Query::Confirm(node.zip(args.key_as("follows", quorate_golden_scripts::promise)?))

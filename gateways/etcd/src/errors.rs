@@ -86,6 +86,10 @@ fn of_failure(failure: &CommandError) -> Status {
         CommandError::ChangedTwice { .. } => duplicate_key(),
         CommandError::Cursor(..) => Status::new(Code::Internal, failure.to_string()),
         CommandError::TooManyLeases => Status::new(Code::ResourceExhausted, failure.to_string()),
+        CommandError::Locked => Status::new(Code::Unavailable, failure.to_string()),
+        CommandError::Moved(_) | CommandError::Shard(_) => {
+            Status::new(Code::FailedPrecondition, failure.to_string())
+        }
         CommandError::Access(AccessError::NoUser(_)) => no_such_user(),
         CommandError::Access(AccessError::NoRole(_)) => no_such_role(),
         CommandError::Access(AccessError::UserExists(_)) => user_exists(),

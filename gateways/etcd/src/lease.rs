@@ -47,7 +47,7 @@ pub(crate) async fn grant(
         id => id,
     };
     let time = Millis(unsigned(ttl) * 1_000);
-    caller.command(Command::Grant { lease: lease(id), ttl: time }).await?;
+    caller.command(Command::Grant { lease: lease(id), ttl: time, key: None }).await?;
     let header = caller.plain_header();
     Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
 }
@@ -57,7 +57,7 @@ pub(crate) async fn revoke(
     request: pb::LeaseRevokeRequest,
 ) -> Result<pb::LeaseRevokeResponse, Status> {
     let lease = lease(request.id);
-    let (_, header) = caller.change(Command::Revoke { lease, granted_at: None }).await?;
+    let (_, header) = caller.change(Command::Revoke { lease, granted_at: None, key: None }).await?;
     Ok(pb::LeaseRevokeResponse { header: Some(header) })
 }
 

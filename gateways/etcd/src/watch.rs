@@ -164,7 +164,10 @@ impl WatchStream {
             Err(compacted @ Error::Compacted { .. }) => {
                 (self.caller.client.known_revision(), Some(compacted))
             }
-            Err(refusal @ Error::Refused(_)) => return Err(refused(&errors::of(refusal).message)),
+            // Another shard has the keys, for example. The other watches of the stream go on.
+            Err(refusal @ (Error::Refused(_) | Error::Failed(_))) => {
+                return Err(refused(&errors::of(refusal).message));
+            }
             Err(error) => return Err(NotCreated::Failed(errors::of(error))),
         };
         self.next_id += i64::from(id == self.next_id);

@@ -7,7 +7,9 @@ use std::time::Duration;
 use quorate_client::command::{
     CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
 };
-use quorate_client::{ChangeOptions, Client, Error as ClientError, Lease, Refused, Revision};
+use quorate_client::{
+    ChangeOptions, Client, Denial, Error as ClientError, Lease, Refused, Revision,
+};
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Fault};
@@ -23,6 +25,9 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// After a sink was killed, the next one can move the cursor after this time.
 const LEASE_TTL: Duration = Duration::from_secs(15);
+
+/// How the cluster begins to say that a cursor has another owner.
+const FOREIGN_CURSOR: &str = "use the cursor";
 
 pub(crate) struct Cursor {
     client: Client,
@@ -64,6 +69,17 @@ impl Cursor {
         }
         match self.set().await {
             Ok(()) => self.has_warned = false,
+            Err(ClientError::Refused(Refused::Denied(Denial::NoRight { user, what })))
+                if what.starts_with(FOREIGN_CURSOR) =>
+            {
+                return Err(Fault::Fatal(Error::Refused(format!(
+                    "user {user} may not {what}; start the sink as the user that it had before, or \
+                     let root run `quorate cursor remove {}`",
+                    self.name
+                ))));
+            }
+            // The cluster is behind the database. The next attempt finds out why.
+            Err(ClientError::Failed(CommandError::Future { .. })) => return Err(Fault::Overtaken),
             Err(error @ ClientError::Refused(Refused::Denied(_))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
                     "{error}; a sink holds its cursor with a lease, so its user must be allowed to write \

@@ -3,13 +3,14 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use quorate_client::Key;
 use quorate_client::command::CursorName;
+use quorate_client::{Key, Revision};
 use quorate_protocol::ids::ClusterId;
+use quorate_protocol::time::Timestamp;
 use tokio_postgres::{Client, GenericClient, Transaction};
 
 use crate::error::Fault;
-use crate::position::Position;
+use crate::position::{Position, Tail};
 use crate::row::{self, ROWS_MAX, Row, UNNEST};
 
 /// The version of `schema.sql`.
@@ -52,15 +53,8 @@ impl Stored {
         }))
     }
 
-    /// Rows of two clusters or prefixes must never mix.
-    pub(crate) fn check(&self, cluster: ClusterId, prefix: &Key) -> Result<(), Fault> {
-        if self.cluster != cluster {
-            return Err(Fault::Misfit(format!(
-                "it has the history of cluster {}, and this is cluster {cluster}; check --server, or \
-                 use another database or schema",
-                self.cluster
-            )));
-        }
+    /// Rows of two prefixes must never mix.
+    pub(crate) fn check_prefix(&self, prefix: &Key) -> Result<(), Fault> {
         if self.prefix != *prefix {
             return Err(Fault::Misfit(format!(
                 "it has the history of the prefix '{}', not of '{prefix}'; check --prefix, or use \
@@ -103,6 +97,24 @@ pub(crate) async fn create(
 pub(crate) async fn count_losses(client: &Client) -> Result<u64, Fault> {
     let sql = "SELECT count(*) FROM gaps WHERE reason IN ('lost', 'new history')";
     Ok(client.query_one(sql, &[]).await?.try_get::<_, i64>(0)?.cast_unsigned())
+}
+
+/// The end of what the database has at a position.
+pub(crate) async fn tail(client: &Client, position: Position) -> Result<Tail, Fault> {
+    // One statement, because another sink may turn rows into a gap meanwhile.
+    let sql = "SELECT (SELECT coalesce(max(revision), 0) FROM gaps WHERE history = $1), last.*
+        FROM sink LEFT JOIN (
+            SELECT revision, round(extract(epoch FROM time) * 1000)::bigint FROM changes
+            WHERE history = $1 AND revision <= $2 ORDER BY revision DESC LIMIT 1
+        ) AS last ON true";
+    let (history, revision) = position.to_sql();
+    let row = client.query_one(sql, &[&history, &revision]).await?;
+    let number = |at: usize| row.try_get(at).map(|it: Option<i64>| it.map(i64::cast_unsigned));
+    Ok(Tail {
+        whole_after: Revision(number(0)?.unwrap_or_default()),
+        last: number(1)?.map(Revision).zip(number(2)?.map(Timestamp)),
+        through: position.revision,
+    })
 }
 
 /// Deletes the first few revisions that are older than `keep`. Returns how many rows that were.
@@ -188,6 +200,13 @@ impl<'a> Advance<'a> {
                 headers = excluded.headers, device_time = excluded.device_time"
         );
         self.execute_for(&sql, rows).await
+    }
+
+    /// Names the cluster of the new position. Only an adoption changes it.
+    pub(crate) async fn set_cluster(&self, cluster: ClusterId) -> Result<(), Fault> {
+        let sql = "UPDATE sink SET cluster = $1::text::uuid";
+        self.transaction.execute(sql, &[&cluster.to_string()]).await?;
+        Ok(())
     }
 
     /// Not `TRUNCATE`: that would block readers, and show an empty table to a sibling's older snapshot.

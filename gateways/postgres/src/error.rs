@@ -30,7 +30,7 @@ pub(crate) enum Fault {
     ClusterAway(String),
     /// A sibling that might close a gap cannot be read.
     SiblingAway(String),
-    /// The cluster no longer has the next changes.
+    /// The cluster no longer has the next changes, or it has another history.
     Overtaken,
     /// Another sink has moved the position.
     Raced,
@@ -58,6 +58,13 @@ impl From<tokio_postgres::Error> for Fault {
             _ if *code == SqlState::DUPLICATE_TABLE => {
                 Self::DatabaseRefuses(with_hint("give the sink a database or a schema of its own"))
             }
+            _ if *code == SqlState::INVALID_SCHEMA_NAME => Self::DatabaseRefuses(with_hint(
+                "the schema in the search path is missing, or the sink's role may not use it; run \
+                 CREATE SCHEMA NAME AUTHORIZATION ROLE",
+            )),
+            _ if *code == SqlState::LOCK_NOT_AVAILABLE => Self::DatabaseAway(with_hint(
+                "another session holds a lock on the sink's tables; see pg_stat_activity",
+            )),
             _ if *code == SqlState::TOO_MANY_CONNECTIONS => Self::DatabaseAway(message.to_owned()),
             // A broken connection; a shutdown or a start.
             Some("08" | "57") => Self::DatabaseAway(message.to_owned()),

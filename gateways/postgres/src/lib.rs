@@ -7,12 +7,15 @@
 //! If the cluster no longer has the changes after the position, the sink copies them from a sibling database. What no
 //! sibling has is recorded as a gap, in one transaction with the keys as they were at the end of the gap.
 //!
+//! A cluster whose disks were rolled back uses revisions again. So after each pause the sink compares its last changes with
+//! the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or another one, as a new history.
+//!
 //! * `sink`: the loop; `report`: what it logs; `metrics`: what it counts.
 //! * `source`: reading the cluster; `cursor`: keeping the cluster from dropping unread changes.
 //! * `sibling`: filling a gap from another database.
 //! * `database`: all writes; `schema.sql`: the tables.
 //! * `row`: a change as a row; `payload`: which bytes PostgreSQL takes as text or JSON.
-//! * `target`: URLs and connections; `password`, `tls`: their credentials.
+//! * `target`: URLs and connections; `password`, `tls`: their credentials; `patience`: their timeout.
 //! * `position`, `error`: plain data.
 //!
 //! What is deliberately absent: state outside the database, and any write to the cluster besides the cursor and its
@@ -30,6 +33,7 @@ mod payload;
 mod target;
 mod password;
 mod tls;
+mod patience;
 mod position;
 mod error;
 

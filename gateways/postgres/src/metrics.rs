@@ -16,7 +16,7 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 
 /// The default port.
-pub const METRICS_PORT: u16 = 4_781;
+pub const METRICS_PORT: u16 = 4_745;
 
 /// A further connection takes the place of an old one.
 const CONNECTIONS_MAX: usize = 32;

@@ -6,12 +6,15 @@
 use std::pin::pin;
 
 use bytes::Bytes;
-use futures::{SinkExt as _, StreamExt as _};
+use futures::{SinkExt as _, TryStreamExt as _};
+use quorate_protocol::ids::ClusterId;
 use tokio_postgres::Client;
 
 use crate::database::{Advance, Stored};
 use crate::error::{Error, Fault};
+use crate::patience::Patience;
 use crate::position::Position;
+use crate::source::Source;
 use crate::target::{Connection, Target};
 
 /// A user may add columns of their own, so the copy names ours.
@@ -28,23 +31,27 @@ const IS_ACTIVE: &str =
 pub(crate) struct Sibling<'a> {
     pub(crate) target: &'a Target,
     connection: Connection,
+    patience: Patience,
+    cluster: ClusterId,
     position: Position,
     /// Its gaps after our position.
     gaps: Vec<(Position, Position)>,
 }
 
-/// The sibling to copy from; `None` if none is ahead of us. `history` is the cluster's.
+/// The sibling to copy from; `None` if none is ahead of us.
 ///
 /// A recorded gap stays for ever. So while a sibling that might close it cannot be read, this fails.
 pub(crate) async fn choose<'a>(
     targets: &'a [Target],
     ours: &Stored,
-    history: u64,
+    source: &Source,
+    patience: Patience,
 ) -> Result<Option<Sibling<'a>>, Fault> {
     let mut ahead = Vec::new();
     let mut away = None;
     for target in targets {
-        match Sibling::open(target, ours, history).await.map_err(|fault| blame(target, fault)) {
+        let opened = patience.wait(Sibling::open(target, ours, source, patience)).await;
+        match opened.map_err(|fault| blame(target, fault)) {
             Ok(sibling) => ahead.extend(sibling),
             Err(fault @ Fault::Fatal(_)) => return Err(fault),
             Err(fault) => away = Some(fault),
@@ -58,8 +65,13 @@ pub(crate) async fn choose<'a>(
 }
 
 impl<'a> Sibling<'a> {
-    async fn open(target: &'a Target, ours: &Stored, history: u64) -> Result<Option<Self>, Fault> {
-        let connection = target.connect().await?;
+    async fn open(
+        target: &'a Target,
+        ours: &Stored,
+        source: &Source,
+        patience: Patience,
+    ) -> Result<Option<Self>, Fault> {
+        let connection = target.connect(patience).await?;
         let client = &connection.client;
         // The transaction ends with the connection.
         client.batch_execute("BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY").await?;
@@ -67,14 +79,18 @@ impl<'a> Sibling<'a> {
             tracing::warn!(sibling = %target, "it has no tables of a sink, or this role cannot see them");
             return Ok(None);
         };
-        stored.check(ours.cluster, &ours.prefix)?;
+        stored.check_prefix(&ours.prefix)?;
         // All sites may share one list of siblings.
         if stored.cursor == ours.cursor {
             return Ok(None);
         }
+        if !counts_alike(&stored, ours, source)? {
+            tracing::warn!(sibling = %target, "it cannot help: it has not had the same --adopt-cluster");
+            return Ok(None);
+        }
         if stored.position <= ours.position {
             let has_begun = stored.position != Position::START;
-            let may_follow = has_begun && stored.position.history == history;
+            let may_follow = has_begun && source.has_history_of(stored.position);
             if may_follow && client.query_one(IS_ACTIVE, &[]).await?.try_get(0)? {
                 return Err(Fault::DatabaseAway("its sink has not come that far yet".to_owned()));
             }
@@ -91,7 +107,8 @@ impl<'a> Sibling<'a> {
                 Position::from_sql(row.try_get(2)?, row.try_get(3)?),
             ));
         }
-        Ok(Some(Self { target, connection, position: stored.position, gaps }))
+        let Stored { cluster, position, .. } = stored;
+        Ok(Some(Self { target, connection, patience, cluster, position, gaps }))
     }
 
     /// About how many revisions its gaps have.
@@ -105,16 +122,17 @@ impl<'a> Sibling<'a> {
 
     /// Moves our database from `after` to the sibling's position. Returns how many changes were copied.
     pub(crate) async fn copy_to(&self, ours: &mut Client, after: Position) -> Result<u64, Fault> {
-        let advance = Advance::begin(ours, after, self.position).await?;
+        let advance = self.patience.wait(Advance::begin(ours, after, self.position)).await?;
         let (history, revision) = after.to_sql();
         let newer = format!("(history, revision) > ({history}, {revision}) ORDER BY 2, 3, 4");
         let copied = self.copy(&advance, ("changes", CHANGES), &newer).await?;
-        advance.clear_current().await?;
+        self.patience.wait(advance.clear_current()).await?;
         self.copy(&advance, ("current", CURRENT), "true").await?;
         for (after, last) in &self.gaps {
-            advance.add_gap(*after, *last).await?;
+            self.patience.wait(advance.add_gap(*after, *last)).await?;
         }
-        advance.commit().await?;
+        self.patience.wait(advance.set_cluster(self.cluster)).await?;
+        self.patience.wait(advance.commit()).await?;
         Ok(copied)
     }
 
@@ -125,17 +143,36 @@ impl<'a> Sibling<'a> {
         (table, columns): (&str, &str),
         condition: &str,
     ) -> Result<u64, Fault> {
-        let theirs = |error: tokio_postgres::Error| blame(self.target, error.into());
+        let theirs = |fault| blame(self.target, fault);
+        let patience = self.patience;
         let sql = format!(
             "COPY (SELECT {columns} FROM {table} WHERE {condition}) TO STDOUT (FORMAT binary)"
         );
-        let mut reading = pin!(self.connection.client.copy_out(&sql).await.map_err(theirs)?);
+        let mut reading =
+            pin!(patience.wait(self.connection.client.copy_out(&sql)).await.map_err(theirs)?);
         let sql = format!("COPY {table} ({columns}) FROM STDIN (FORMAT binary)");
-        let mut writing = pin!(advance.transaction.copy_in::<_, Bytes>(&sql).await?);
-        while let Some(bytes) = reading.next().await {
-            writing.feed(bytes.map_err(theirs)?).await?;
+        let mut writing = pin!(patience.wait(advance.transaction.copy_in::<_, Bytes>(&sql)).await?);
+        while let Some(bytes) = patience.wait(reading.try_next()).await.map_err(theirs)? {
+            patience.wait(writing.feed(bytes)).await?;
         }
-        Ok(writing.finish().await?)
+        patience.wait(writing.finish()).await
+    }
+}
+
+/// Whether a sibling's positions mean the same as ours. While we adopt a cluster, it may have the old one or the new one.
+fn counts_alike(theirs: &Stored, ours: &Stored, source: &Source) -> Result<bool, Fault> {
+    let adoptions = theirs.position.adoptions();
+    if theirs.cluster == source.cluster {
+        Ok(adoptions == source.adoptions || ours.position == Position::START)
+    } else if theirs.cluster == ours.cluster {
+        Ok(adoptions == ours.position.adoptions())
+    } else {
+        let (old, new) = (theirs.cluster, source.cluster);
+        Err(Fault::Misfit(format!(
+            "it has the history of cluster {old}, and this is cluster {new}; if this one has replaced \
+             it, first start that database's own sink with --adopt-cluster {new}. Otherwise leave \
+             out this --fill-from"
+        )))
     }
 }
 

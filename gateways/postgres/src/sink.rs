@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::command::{Get, Range};
 use quorate_client::{Client, Key, Revision};
+use quorate_protocol::ids::ClusterId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
@@ -14,7 +15,8 @@ use crate::cursor::Cursor;
 use crate::database::{self, Advance, Stored};
 use crate::error::{Error, Fault};
 use crate::metrics::Metrics;
-use crate::position::Position;
+use crate::patience::Patience;
+use crate::position::{Position, Tail};
 use crate::report::Report;
 use crate::row::Row;
 use crate::sibling;
@@ -47,10 +49,16 @@ pub struct Config {
     pub keep: Option<Duration>,
     /// Whether to stop once the database has caught up.
     pub once: bool,
+    /// If this cluster does not continue the database's history, it begins a new one there.
+    pub adopt: Option<ClusterId>,
+    /// How long a database may take to answer. Then the sink connects again.
+    pub database_timeout: Duration,
 }
 
 /// Copies the changes of a prefix into one database.
 pub struct Sink {
+    cluster: Client,
+    /// For the shard that has the prefix.
     client: Client,
     config: Config,
     report: Report,
@@ -67,6 +75,7 @@ impl Sink {
     #[must_use]
     pub fn new(client: Client, config: Config) -> Self {
         Self {
+            cluster: client.clone(),
             client,
             config,
             report: Report::new(),
@@ -119,42 +128,88 @@ impl Sink {
     }
 
     async fn attempt(&mut self) -> Result<(), Fault> {
-        let mut connection = self.config.database.connect().await?;
+        let patience = self.patience();
+        let mut connection = self.config.database.connect(patience).await?;
+        self.client = source::owner(&self.cluster, &self.config.prefix).await?;
         loop {
             // In this order, the position is never ahead of the cluster, even if another sink writes.
-            let stored = Stored::read(&connection.client).await?;
-            let source = Source::read(&self.client, &self.range()).await?;
+            let stored = patience.wait(Stored::read(&connection.client)).await?;
+            let mut source = Source::read(&self.client, &self.range()).await?;
             let Some(stored) = stored else {
-                database::create(&mut connection.client, source.cluster, &self.config.prefix)
-                    .await?;
+                let (client, prefix) = (&mut connection.client, &self.config.prefix);
+                patience.wait(database::create(client, source.cluster, prefix)).await?;
                 continue;
             };
+            stored.check_prefix(&self.config.prefix)?;
+            source.adoptions = stored.position.adoptions();
+            let tail = patience.wait(database::tail(&connection.client, stored.position)).await?;
+            let misfit = self.misfit(&stored, tail, &source).await?;
+            if let Some(why) = &misfit {
+                if self.config.adopt != Some(source.cluster) {
+                    return Err(Fault::Misfit(format!(
+                        "{why}, go on with --adopt-cluster {}, which keeps all rows and records a gap",
+                        source.cluster
+                    )));
+                }
+                info!(cluster = %source.cluster, "adopting the cluster");
+                source.adoptions += 1;
+            }
             self.begin(&connection, &stored, &source).await?;
-            if source.continues(stored.position) {
-                return self.follow(connection, stored.position, &source).await;
+            if misfit.is_none() && source.continues(stored.position) {
+                return self.follow(connection, tail, (stored.position, &source)).await;
             }
             self.close_gap(&mut connection, &stored, &source).await?;
         }
     }
 
-    /// Checks that database and cluster belong together, and holds the history that the database needs.
+    /// Why the cluster does not continue the database, if so. It ends with the condition under which to adopt it.
+    async fn misfit(
+        &self,
+        stored: &Stored,
+        tail: Tail,
+        source: &Source,
+    ) -> Result<Option<String>, Fault> {
+        const ROLLED_BACK: &str = "if the cluster was put back to an older state";
+        let (position, range) = (stored.position, self.range());
+        if stored.cluster != source.cluster {
+            return Ok(Some(format!(
+                "it has the history of cluster {}, and this is cluster {}; check --server. If this \
+                 cluster has replaced the other, as after `quorate restore`",
+                stored.cluster, source.cluster
+            )));
+        }
+        let newest = source.position(source.newest);
+        if position > newest {
+            return Ok(Some(format!(
+                "it is at revision {} of history {}, and the cluster only at revision {} of history {}; \
+                 {ROLLED_BACK}",
+                position.revision, position.history, newest.revision, newest.history
+            )));
+        }
+        if !source.has_history_of(position) || source.agrees(&self.client, &range, tail).await? {
+            return Ok(None);
+        }
+        // A new history may have begun since `source` was read.
+        if Source::read(&self.client, &range).await?.history != source.history {
+            return Err(Fault::Overtaken);
+        }
+        Ok(Some(format!(
+            "its last changes up to revision {} are not those of the cluster; {ROLLED_BACK}",
+            position.revision
+        )))
+    }
+
+    /// Holds the history that the database needs.
     async fn begin(
         &mut self,
         connection: &Connection,
         stored: &Stored,
         source: &Source,
     ) -> Result<(), Fault> {
-        stored.check(source.cluster, &self.config.prefix)?;
         let position = stored.position;
-        if position > source.position(source.newest) {
-            return Err(Fault::Misfit(format!(
-                "it is at revision {} of history {}, and the cluster only at revision {} of history {}; \
-                 if the cluster was put back to an older state, use another database or schema",
-                position.revision, position.history, source.newest, source.history
-            )));
-        }
+        let losses = self.patience().wait(database::count_losses(&connection.client)).await?;
         let metrics = &self.report.metrics;
-        metrics.gaps.store(database::count_losses(&connection.client).await?, Relaxed);
+        metrics.gaps.store(losses, Relaxed);
         metrics.revision.store(position.revision.0, Relaxed);
         metrics.newest.store(source.newest.0, Relaxed);
         self.has_started = true;
@@ -176,8 +231,9 @@ impl Sink {
         source: &Source,
     ) -> Result<(), Fault> {
         let after = stored.position;
+        let patience = self.patience();
         if let Some(sibling) =
-            sibling::choose(&self.config.siblings, stored, source.history).await?
+            sibling::choose(&self.config.siblings, stored, source, patience).await?
         {
             info!(from = %sibling.target, "filling a gap");
             let changes = sibling.copy_to(&mut connection.client, after).await?;
@@ -192,17 +248,18 @@ impl Sink {
             _ => source.newest,
         };
         let last = source.position(revision);
-        let advance = Advance::begin(&mut connection.client, after, last).await?;
-        advance.add_gap(after, last).await?;
-        advance.clear_current().await?;
+        let advance = patience.wait(Advance::begin(&mut connection.client, after, last)).await?;
+        patience.wait(advance.add_gap(after, last)).await?;
+        patience.wait(advance.set_cluster(source.cluster)).await?;
+        patience.wait(advance.clear_current()).await?;
         let all = Get { at: Some(revision), ..Get::of(self.range()) };
         let mut listing = self.client.list(all, source::read_options());
         let time_field = self.config.time_field.as_deref();
         while let Some(items) = listing.next().await? {
             let rows: Vec<_> = items.iter().map(|item| Row::of_item(item, time_field)).collect();
-            advance.put_current(&rows).await?;
+            patience.wait(advance.put_current(&rows)).await?;
         }
-        advance.commit().await?;
+        patience.wait(advance.commit()).await?;
         if after == Position::START {
             info!(
                 revision = revision.0,
@@ -224,16 +281,18 @@ impl Sink {
     async fn follow(
         &mut self,
         connection: Connection,
-        position: Position,
-        source: &Source,
+        tail: Tail,
+        (position, source): (Position, &Source),
     ) -> Result<(), Fault> {
         let (sender, batches) = mpsc::channel(BATCHES_MAX);
         let client = self.client.clone();
         let range = self.range();
         let metrics = self.metrics();
         let reading = async {
-            source.follow(&client, (range.clone(), position.revision), sender).await;
             // The reader's error comes through the channel, after the changes that it has fetched.
+            if let Err(fault) = source.follow(&client, (&range, tail), &sender).await {
+                drop(sender.send(Err(fault)).await);
+            }
             std::future::pending().await
         };
         tokio::select! {
@@ -249,6 +308,7 @@ impl Sink {
         mut batches: mpsc::Receiver<Result<Batch, Fault>>,
         (mut position, source): (Position, &Source),
     ) -> Result<(), Fault> {
+        let patience = self.patience();
         let mut received = Vec::new();
         loop {
             // Before any write, because it may make room.
@@ -271,11 +331,11 @@ impl Sink {
             let has_rows = batch.as_ref().is_some_and(|batch| !batch.changes.is_empty());
             if let Some(Batch { changes, through }) = batch {
                 let to = source.position(through);
-                let advance = Advance::begin(&mut connection.client, position, to).await?;
-                advance
-                    .add_changes(Row::of_changes(&changes, self.config.time_field.as_deref()))
-                    .await?;
-                advance.commit().await?;
+                let rows = Row::of_changes(&changes, self.config.time_field.as_deref());
+                let advance =
+                    patience.wait(Advance::begin(&mut connection.client, position, to)).await?;
+                patience.wait(advance.add_changes(rows)).await?;
+                patience.wait(advance.commit()).await?;
                 position = to;
                 self.pause = PAUSE_MIN;
                 self.report.metrics.written.fetch_add(changes.len() as u64, Relaxed);
@@ -291,7 +351,7 @@ impl Sink {
     /// Deletes one round of old rows. If there were any, the next round is due at once.
     async fn prune(&mut self, connection: &mut Connection) -> Result<(), Fault> {
         let Some(keep) = self.config.keep.filter(|_| self.is_pruning_due()) else { return Ok(()) };
-        let deleted = database::prune(&mut connection.client, keep).await?;
+        let deleted = self.patience().wait(database::prune(&mut connection.client, keep)).await?;
         self.report.metrics.pruned.fetch_add(deleted, Relaxed);
         if deleted == 0 {
             self.prune_at = Instant::now() + PRUNE_INTERVAL;
@@ -305,6 +365,10 @@ impl Sink {
 
     async fn move_cursor(&mut self, to: Revision, has_new_rows: bool) -> Result<(), Fault> {
         self.cursor.as_mut().expect("`begin` has made the cursor").follow(to, has_new_rows).await
+    }
+
+    fn patience(&self) -> Patience {
+        Patience(self.config.database_timeout)
     }
 
     fn range(&self) -> Range {
@@ -328,8 +392,8 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
     (merged, None)
 }
 
-/// Keeps the cluster's revision in the metrics, and returns when a new history has begun. A watch notices that too, unless
-/// the new history began from data so old that its revisions are below ours.
+/// Keeps the cluster's revision in the metrics, and returns when a new history has begun or the cluster is behind us. A
+/// watch notices neither while the cluster's revisions are below ours.
 async fn check_history(
     client: &Client,
     range: &Range,
@@ -338,9 +402,13 @@ async fn check_history(
 ) -> Fault {
     loop {
         sleep(CHECK_INTERVAL).await;
+        let ours = Revision(metrics.revision.load(Relaxed));
         // An outage shows in the watch.
         let Ok((epoch, newest)) = source::newest(client).await else { continue };
         metrics.newest.store(newest.0, Relaxed);
+        if newest < ours {
+            return Fault::Overtaken;
+        }
         if epoch != known.epoch {
             match Source::read(client, range).await {
                 Ok(source) if source.history != known.history => return Fault::Overtaken,

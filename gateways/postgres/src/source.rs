@@ -5,19 +5,26 @@ use std::time::Duration;
 use quorate_client::command::{
     CommandError, Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
 };
-use quorate_client::{Client, Error, Level, QueryResult, ReadOptions, Revision};
+use quorate_client::{Client, Error, Key, Level, QueryResult, ReadOptions, Revision};
 use quorate_protocol::ids::{ClusterId, Epoch};
 use quorate_protocol::rpc::kv::Watch;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
-use crate::error::Fault;
-use crate::position::Position;
+use crate::error::{Error as SinkError, Fault};
+use crate::position::{HISTORIES_PER_ADOPTION, Position, Tail};
 
 /// How long a node may take to answer a poll. Without changes in the prefix, the position moves about this often.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait for the status of a process that does not answer.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After a longer time without an answer, the cluster may have restarted from older disks.
+const UNCHECKED_PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// How many revisions a comparison looks back. The node searches them all.
+const COMPARED_MAX: u64 = 10_000;
 
 /// The revision of a new store. No change has it.
 const EMPTY: Revision = Revision(1);
@@ -28,6 +35,8 @@ pub(crate) struct Source {
     pub(crate) cluster: ClusterId,
     pub(crate) epoch: Epoch,
     pub(crate) history: u64,
+    /// How often the database has adopted a cluster, including this one.
+    pub(crate) adoptions: u64,
     /// It has the changes after this revision.
     pub(crate) oldest: Revision,
     pub(crate) newest: Revision,
@@ -45,6 +54,36 @@ pub(crate) fn read_options() -> ReadOptions {
     ReadOptions::default().level(Level::Nearby)
 }
 
+/// A client for the shard that has a prefix. A database follows one order of revisions, so there must be only one.
+pub(crate) async fn owner(cluster: &Client, prefix: &Key) -> Result<Client, Fault> {
+    match &cluster.parts(Range::prefix(prefix), read_options()).await?[..] {
+        [only] => Ok(only.client.clone()),
+        _ => Err(Fault::Fatal(SinkError::Config(format!(
+            "the keys of --prefix '{prefix}' are in several shards, and a sink follows one; see `quorate \
+             shard list`, and move the prefix to one shard, or run a sink for each part"
+        )))),
+    }
+}
+
+/// The revision after which a shard has all changes of a range.
+async fn oldest(client: &Client, range: &Range) -> Result<Revision, Error> {
+    let mut oldest = EMPTY;
+    // One read finds when the range has come from another shard, and one where the history begins.
+    for _ in 0..2 {
+        let look = |range| Operation::Get(Get { at: Some(oldest), ..Get::of(range) });
+        // This branch does not run, but a shard checks first that it had those keys.
+        let owned = Txn { otherwise: vec![look(range.clone())], ..Txn::default() };
+        let first = look(Range::Key(range.first().successor()));
+        let txn = Txn::of([Operation::Txn(Box::new(owned)), first]);
+        match client.query(txn, read_options()).await {
+            Ok(_) => break,
+            Err(Error::Failed(CommandError::Compacted { oldest: found })) => oldest = found,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(oldest)
+}
+
 /// The newest revision, and its epoch.
 pub(crate) async fn newest(client: &Client) -> Result<(Epoch, Revision), Error> {
     let QueryResult { applied, result, .. } = client.query(Txn::default(), read_options()).await?;
@@ -54,12 +93,7 @@ pub(crate) async fn newest(client: &Client) -> Result<(Epoch, Revision), Error> 
 impl Source {
     pub(crate) async fn read(client: &Client, range: &Range) -> Result<Self, Fault> {
         // If a new history begins after this read, `oldest` is too low, and the next read says so.
-        let first = Get { at: Some(EMPTY), ..Get::of(Range::Key(range.first().successor())) };
-        let oldest = match client.query(Txn::of([Operation::Get(first)]), read_options()).await {
-            Ok(_) => EMPTY,
-            Err(Error::Failed(CommandError::Compacted { oldest })) => oldest,
-            Err(error) => return Err(error.into()),
-        };
+        let oldest = oldest(client, range).await?;
         let (epoch, newest) = newest(client).await?;
         let status = client.status(STATUS_TIMEOUT).await;
         // Another node may still have the data of an older history.
@@ -70,50 +104,101 @@ impl Source {
         };
         // `abandon-data` raises the incarnation. `rebuild` keeps it, and skips epochs.
         let history = node.incarnation.0 + epoch.0 / Epoch::SKIPPED_BY_REBUILD;
-        Ok(Self { cluster, epoch, history, oldest, newest })
+        Ok(Self { cluster, epoch, history, adoptions: 0, oldest, newest })
     }
 
     pub(crate) fn position(&self, revision: Revision) -> Position {
-        Position { history: self.history, revision }
+        Position { history: self.adoptions * HISTORIES_PER_ADOPTION + self.history, revision }
     }
 
     /// Whether it has all changes after a position.
     pub(crate) fn continues(&self, position: Position) -> bool {
         match position {
             Position::START => self.oldest <= EMPTY,
-            _ => position.history == self.history && position.revision >= self.oldest,
+            _ => self.has_history_of(position) && position.revision >= self.oldest,
         }
     }
 
-    /// Sends the changes after a revision, and at last why there are no more. Waits while the channel is full.
+    pub(crate) fn has_history_of(&self, position: Position) -> bool {
+        self.position(position.revision) == position
+    }
+
+    fn watch(&self, range: &Range, after: Revision) -> Watch {
+        Watch {
+            range: range.clone(),
+            after: WatchPosition { revision: after.max(EMPTY), changes: 0 },
+            previous: false,
+            eager: true,
+            scope: WatchScope::Events,
+            tenures_seen: Some(self.oldest),
+        }
+    }
+
+    /// Whether the cluster's changes end as `tail` does, as far as it still has them. It must have reached `tail.through`.
+    pub(crate) async fn agrees(
+        &self,
+        client: &Client,
+        range: &Range,
+        tail: Tail,
+    ) -> Result<bool, Error> {
+        let before_last = tail.last.map_or(0, |(revision, _)| revision.0.saturating_sub(1));
+        let from = Revision(before_last.max(tail.through.0.saturating_sub(COMPARED_MAX)));
+        let mut watch = self.watch(range, from.max(tail.whole_after).max(self.oldest));
+        let mut unseen = tail.last.filter(|(revision, _)| *revision > watch.after.revision);
+        while watch.after.revision < tail.through {
+            let polled = match client.poll(watch.clone(), POLL_TIMEOUT).await {
+                Ok(polled) => polled,
+                Err(Error::Compacted { oldest }) if oldest > watch.after.revision => {
+                    watch = self.watch(range, oldest);
+                    unseen = unseen.filter(|(revision, _)| *revision > oldest);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            for change in polled.changes.iter().take_while(|it| it.revision <= tail.through) {
+                if Some((change.revision, change.time)) != tail.last {
+                    return Ok(false);
+                }
+                unseen = None;
+            }
+            watch.after = polled.up_to;
+        }
+        Ok(unseen.is_none())
+    }
+
+    /// Sends the changes after `tail`. Waits while the channel is full. Returns `Ok` once that is closed.
     pub(crate) async fn follow(
         &self,
         client: &Client,
-        (range, after): (Range, Revision),
-        batches: mpsc::Sender<Result<Batch, Fault>>,
-    ) {
-        let mut through = after;
-        let after = WatchPosition { revision: after.max(EMPTY), changes: 0 };
-        let mut watch =
-            Watch { range, after, previous: false, eager: true, scope: WatchScope::Events };
+        (range, mut tail): (&Range, Tail),
+        batches: &mpsc::Sender<Result<Batch, Fault>>,
+    ) -> Result<(), Fault> {
+        let mut watch = self.watch(range, tail.through);
         // The first part of a revision. It is bounded by the cluster's history, which holds all of it.
         let mut pending = Vec::new();
+        let mut moved_at = Instant::now();
         loop {
             // While it catches up, the sink wants to hear of revisions without a change in its range too.
-            watch.eager = through < self.newest;
-            let polled = match client.poll(watch.clone(), POLL_TIMEOUT).await {
-                Ok(polled) => polled,
-                Err(error) => return drop(batches.send(Err(error.into())).await),
-            };
+            watch.eager = tail.through < self.newest;
+            let polled = client.poll(watch.clone(), POLL_TIMEOUT).await?;
             watch.after = polled.up_to;
             pending.extend(polled.changes);
-            if polled.up_to.revision > through {
-                through = polled.up_to.revision;
-                let whole = pending.partition_point(|change| change.revision <= through);
-                let changes = pending.drain(..whole).collect();
-                if batches.send(Ok(Batch { changes, through })).await.is_err() {
-                    return;
-                }
+            let through = polled.up_to.revision;
+            if through <= tail.through {
+                continue;
+            }
+            // A poll goes on through a restart of the cluster, and does not say so.
+            if moved_at.elapsed() > UNCHECKED_PAUSE_MAX && !self.agrees(client, range, tail).await?
+            {
+                return Err(Fault::Overtaken);
+            }
+            moved_at = Instant::now();
+            let whole = pending.partition_point(|change| change.revision <= through);
+            let changes: Vec<_> = pending.drain(..whole).collect();
+            tail.last = changes.last().map(|it| (it.revision, it.time)).or(tail.last);
+            tail.through = through;
+            if batches.send(Ok(Batch { changes, through })).await.is_err() {
+                return Ok(());
             }
         }
     }
@@ -130,6 +215,7 @@ mod tests {
             cluster: ClusterId(7),
             epoch: Epoch(3),
             history: 2,
+            adoptions: 0,
             oldest: Revision(oldest),
             newest: Revision(20),
         };
@@ -138,5 +224,7 @@ mod tests {
         assert!(!source(10).continues(at(1, 15)));
         assert!(!source(10).continues(Position::START));
         assert!(source(1).continues(Position::START));
+        let adopted = Source { adoptions: 1, ..source(10) };
+        assert!(!adopted.continues(at(2, 15)) && adopted.continues(at(1_000_002, 15)));
     }
 }

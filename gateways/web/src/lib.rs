@@ -31,8 +31,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_client::ConnectError;
-use quorate_client::Health;
-use quorate_client::{Client, Denial, Error, Level, ReadOptions, Refused};
+use quorate_client::{Client, Denial, Error, Health, Level, ReadOptions, Refused, ShardsHealth};
 use quorate_mqtt::Monitor;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
@@ -165,6 +164,12 @@ pub async fn metrics(
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = client.cursors(CLUSTER_TIMEOUT).await.unwrap_or_default();
         metrics::cursors::render(&mut text, own, cursors);
+    }
+    if own.is_some_and(|own| own.shard.is_some())
+        && let Ok(at_node) = client.via(node)
+        && let Ok(Some(shard)) = at_node.shard_status(CLUSTER_TIMEOUT).await
+    {
+        metrics::shard::render(&mut text, &shard);
     }
     if let Some(monitor) = mqtt {
         metrics::mqtt::render(&mut text, monitor);
@@ -320,6 +325,9 @@ impl HttpState {
         let mut all = health.json();
         all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
         all["outage"] = json!(health.outage());
+        if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
+            shards.put(&mut all);
+        }
         all["events"] = lock(&self.events).json();
         // The charts are made of metrics, which not every user may see.
         all["points"] = json!((!sample.is_empty()).then(|| lock(&self.charts).json()));

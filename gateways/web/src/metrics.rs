@@ -1,13 +1,14 @@
 //! The metrics of one machine, in the text format of Prometheus. No label has a key.
 //!
 //! * `process`: what every program reports about its process.
-//! * `cursors`, `mqtt`: only where those are used.
+//! * `cursors`, `mqtt`, `shard`: only where those are used.
 //! * `observers`: how far each one is.
 //! * `etcd`: some of the same figures under etcd's names.
 
 pub(super) mod cursors;
 pub(super) mod etcd;
 pub(super) mod mqtt;
+pub(super) mod shard;
 mod observers;
 mod process;
 

@@ -14,6 +14,7 @@
 //! * `apply`: applies entries to the state.
 //! * `reads`: passes reads and watches to the module `reader`.
 //! * `observers`: calls of observers.
+//! * `shard`: the calls of the steward, and pauses for readers of several shards.
 //! * `copies`: state copies, both ends.
 //! * `checkpoints`: when the state is saved, and when the log is shortened.
 //! * `rest`: when few ticks are enough.
@@ -24,6 +25,7 @@ mod effects;
 mod apply;
 mod reads;
 mod observers;
+mod shard;
 mod copies;
 mod checkpoints;
 mod rest;
@@ -129,6 +131,7 @@ pub struct Driver {
     applying: apply::Applying,
     waiting: Waiting,
     observers: Observers,
+    shard: shard::Waiting,
     copies: Copies,
     checkpoints: Checkpoints,
     log_bytes: u64,
@@ -162,6 +165,7 @@ impl Driver {
             applying: apply::Applying::default(),
             waiting: Waiting::default(),
             observers: Observers::default(),
+            shard: shard::Waiting::default(),
             copies: Copies::default(),
             checkpoints: Checkpoints::default(),
             log_bytes,
@@ -302,6 +306,8 @@ impl Driver {
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
         self.reader().tick();
         self.answer_observers();
+        self.wake_steward();
+        self.end_pause();
         self.expire_copies();
         self.maintain_log();
         if let Some(store) = &mut self.store {

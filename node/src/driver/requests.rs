@@ -90,14 +90,18 @@ impl Driver {
             KvRequest::Change { change, .. } => match self.redirect() {
                 Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                 None => {
-                    let event = CoordinatorEvent::Change { call, author, change, deadline };
-                    return self.work.push_back(Work::Coordinator(event));
+                    return self.order_or_hold(CoordinatorEvent::Change {
+                        call,
+                        author,
+                        change,
+                        deadline,
+                    });
                 }
             },
-            KvRequest::KeepAlive { lease, renew, .. } => match self.redirect() {
+            KvRequest::KeepAlive { lease, key, renew, .. } => match self.redirect() {
                 Some(refused) => KvResponse::KeepAlive(KeepAliveReply::Refused(refused)),
                 None => {
-                    let query = Query::KeepAlive { who: author.who, lease, renew };
+                    let query = Query::KeepAlive { who: author.who, lease, key, renew };
                     return self.query(call, query, deadline);
                 }
             },
@@ -110,6 +114,11 @@ impl Driver {
             }
             KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
             KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
+            KvRequest::Pause { time, .. } => {
+                KvResponse::Pause(self.pause_writes(&author.who, time))
+            }
+            KvRequest::Steward { query } => return self.steward(call, &author.who, query),
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.node.settings().clone())),
             KvRequest::Committed {} => KvResponse::Committed(self.committed(&author.who)),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
@@ -121,7 +130,7 @@ impl Driver {
     }
 
     /// The coordinator and its state, if this node serves and knows `who`.
-    fn serving(&self, who: &Principal) -> Result<(&Coordinator, &Store), Refused> {
+    pub(super) fn serving(&self, who: &Principal) -> Result<(&Coordinator, &Store), Refused> {
         let coordinator = self.coordinator.as_ref().filter(|it| it.is_serving());
         let serving = coordinator.zip(self.store.as_ref());
         let (coordinator, store) =

@@ -120,6 +120,7 @@ fn one_turn_answers_only_so_many_watches() {
                     previous: false,
                     eager: false,
                     scope: WatchScope::Changes,
+                    tenures_seen: None,
                 },
                 Moment(9),
             );
@@ -153,6 +154,7 @@ fn a_node_that_has_not_caught_up_answers_no_weak_read_and_lets_no_watch_wait() {
             previous: false,
             eager: false,
             scope: WatchScope::Changes,
+            tenures_seen: None,
         };
         driver.take(now, Input::ApplyMore, &mut times);
         driver.read(CallId(1), Principal::Machine, Read::weak(Txn::get("a")), now + Millis(20_000));

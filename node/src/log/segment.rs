@@ -26,7 +26,7 @@ use super::error::OpenError;
 pub(super) const HEADER_BYTES: usize = 4096;
 
 /// The one format this program knows.
-const FORMAT: u32 = 3;
+const FORMAT: u32 = 4;
 
 const MAGIC: [u8; 8] = *b"QUORLOG\0";
 const BODY_AT: usize = 20;

@@ -4,6 +4,7 @@
 //! may have acknowledged writes that the cluster has given up. So that is saved first, and its checkpoint is kept.
 
 use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::bulk::Page;
 use quorate_protocol::rpc::source::{Position, SourceRequest, SourceResponse};
 use quorate_protocol::time::{Millis, Moment};
@@ -20,6 +21,9 @@ const SAVE_INTERVAL_MIN: Millis = Millis(10_000);
 /// A large state is saved less often, so that the disk gets about this many bytes for each millisecond.
 const BYTES_PER_MS: u64 = 1 << 10;
 
+/// A change of users or roles is saved this many times sooner: a restart must not bring back a right that has ended.
+const ACCESS_HASTE: u64 = 10;
+
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     /// Rises when a checkpoint begins or is given up. Replies for older numbers are ignored.
@@ -27,6 +31,7 @@ pub(super) struct Checkpoints {
     writing: Option<Writing>,
     /// The last entry in the checkpoint on disk.
     saved: EntryId,
+    saved_revision: Revision,
     /// When the last one ended, or failed.
     ended_at: Moment,
     /// The next one is due at once, and the state stays as it is until then.
@@ -37,7 +42,7 @@ pub(super) struct Checkpoints {
 
 #[derive(Debug)]
 enum Writing {
-    Own(SnapshotId, EntryId),
+    Own(SnapshotId, EntryId, Revision),
     Copy(IncomingCopy),
 }
 
@@ -61,8 +66,16 @@ enum Progress {
 }
 
 impl Checkpoints {
-    pub(super) fn new(now: Moment, saved: EntryId) -> Self {
-        Self { number: 0, writing: None, saved, ended_at: now, is_wanted: false, failure: None }
+    pub(super) fn new(now: Moment, loaded: &Store) -> Self {
+        Self {
+            number: 0,
+            writing: None,
+            saved: loaded.applied(),
+            saved_revision: loaded.revision(),
+            ended_at: now,
+            is_wanted: false,
+            failure: None,
+        }
     }
 
     pub(super) fn saved(&self) -> EntryId {
@@ -106,11 +119,15 @@ impl Driver {
             return;
         }
         let Checkpoints { saved, ended_at, is_wanted, failure, .. } = &self.checkpoints;
-        let interval = Millis(self.store.bytes() as u64 / BYTES_PER_MS).max(SAVE_INTERVAL_MIN);
+        let mut interval = Millis(self.store.bytes() as u64 / BYTES_PER_MS).max(SAVE_INTERVAL_MIN);
+        if self.store.access_changed() > self.checkpoints.saved_revision && failure.is_none() {
+            interval = Millis(interval.0 / ACCESS_HASTE);
+        }
         let is_first = *saved == EntryId::ZERO && failure.is_none();
         let is_due = *is_wanted || self.is_stopping || is_first || self.now >= *ended_at + interval;
         if is_due && let Some(snapshot) = self.store.snapshot() {
-            self.checkpoints.writing = Some(Writing::Own(snapshot, self.store.applied()));
+            self.checkpoints.writing =
+                Some(Writing::Own(snapshot, self.store.applied(), self.store.revision()));
             self.step(CheckpointStep::Begin);
         }
     }
@@ -121,8 +138,8 @@ impl Driver {
         }
         match (reply, self.checkpoints.writing.take()) {
             (_, None) => {}
-            (CheckpointReply::More, Some(Writing::Own(snapshot, at))) => {
-                self.checkpoints.writing = Some(Writing::Own(snapshot, at));
+            (CheckpointReply::More, Some(own @ Writing::Own(snapshot, at, _))) => {
+                self.checkpoints.writing = Some(own);
                 match self.store.part(snapshot, self.part_bytes) {
                     _ if self.store.is_damaged() => self.step(CheckpointStep::GiveUp),
                     // No log needs the disk.
@@ -134,7 +151,11 @@ impl Driver {
             (CheckpointReply::Done { at, copied }, Some(writing)) => {
                 self.ended(&writing, None);
                 self.checkpoints.saved = at;
+                if let Writing::Own(.., revision) = writing {
+                    self.checkpoints.saved_revision = revision;
+                }
                 if let Some(store) = copied {
+                    self.checkpoints.saved_revision = store.revision();
                     self.replace_state(*store);
                 }
             }
@@ -152,7 +173,7 @@ impl Driver {
     }
 
     fn ended(&mut self, writing: &Writing, failure: Option<String>) {
-        if let Writing::Own(snapshot, _) = writing {
+        if let Writing::Own(snapshot, ..) = writing {
             self.store.close_snapshot(*snapshot);
         }
         let checkpoints = &mut self.checkpoints;
@@ -209,7 +230,7 @@ impl Driver {
             self.close_session();
             return self.fail(problem);
         }
-        if let Some(Writing::Own(snapshot, _)) = self.checkpoints.writing.take() {
+        if let Some(Writing::Own(snapshot, ..)) = self.checkpoints.writing.take() {
             self.store.close_snapshot(snapshot);
         }
         tracing::info!(snapshot = %theirs.applied, "copying a state");

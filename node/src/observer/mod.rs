@@ -116,7 +116,7 @@ impl Driver {
             was_loaded: store.applied().index.0 > 0,
             sources: Sources::new(me),
             following: Following::new(now),
-            checkpoints: Checkpoints::new(now, store.applied()),
+            checkpoints: Checkpoints::new(now, &store),
             store,
             waiting: Waiting::default(),
             forwarded: BTreeMap::new(),

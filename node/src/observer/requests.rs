@@ -59,12 +59,15 @@ impl Driver {
             KvRequest::Change { .. }
             | KvRequest::KeepAlive { .. }
             | KvRequest::Leases { .. }
+            | KvRequest::Pause { .. }
             | KvRequest::Committed {} => return self.forward(call, author, request, deadline),
             KvRequest::RevisionAt { time } => {
                 KvResponse::RevisionAt(self.reader().revision_at(&author.who, time))
             }
             KvRequest::Cursors { .. } => KvResponse::Cursors(self.reader().cursors(&author.who)),
             KvRequest::Rights { of } => KvResponse::Rights(self.reader().rights(&author.who, &of)),
+            KvRequest::Shard { .. } => KvResponse::Shard(self.reader().shard(&author.who)),
+            KvRequest::Steward { .. } => KvResponse::Steward(Err(Refused::NotServing)),
             KvRequest::Settings {} => KvResponse::Settings(Box::new(self.settings().clone())),
             KvRequest::Coordinator {} => KvResponse::Coordinator(self.coordinator_info()),
             KvRequest::Status {} => KvResponse::Status(Box::new(self.status())),

@@ -7,7 +7,8 @@
 //! ```text
 //! source ENTRIES... [committed=] [base=] [incarnation=] [cluster=] [coordinator=n1] [raise=1.4] [prefix=] [small-pages=]
 //!                               a new node with this log; `raise`: that entry raises the rules;
-//!                               `prefix`: of the values, so that equal ids give other fingerprints
+//!                               `prefix`: of the values, so that equal ids give other fingerprints;
+//!                               `access=1.4`: the entries from there on add roles
 //! gone                          no node answers any more
 //! answer [age=MS|none] [waited=MS]     the node answers the oldest call; its state has this age
 //! follow                        the same, until the observer has nothing more to fetch

@@ -83,7 +83,11 @@ impl Reader<'_> {
             Some(_) if self.age.is_none() => {
                 self.refuse_read(waiting.call, Refused::Behind);
             }
-            Some(store) if store.revision() < waiting.read.at_least => {
+            // The revision may be that of another shard, which has the keys.
+            Some(store)
+                if store.revision() < waiting.read.at_least
+                    && store.admits_weakly(&waiting.read.txn).is_ok() =>
+            {
                 // It may wait for long, which only a user may.
                 match store.authorize(&waiting.who, Action::Inquire) {
                     Ok(()) => self.waiting.reads.weak.push(waiting),
@@ -98,7 +102,7 @@ impl Reader<'_> {
     fn answer_read(&mut self, waiting: &WaitingRead, agreement: Agreement) {
         let WaitingRead { call, who, read, .. } = waiting;
         let Some(store) = self.store else { return self.refuse_read(*call, Refused::Damaged) };
-        let reply = match self.waiting.shares.read(store, who, &read.txn, self.now) {
+        let reply = match self.waiting.shares.read(store, who, (&read.txn, read.level), self.now) {
             Ok(answer) => {
                 let age = if read.level == Level::Weak { self.age } else { None };
                 let heard_ms_ago = age.map(|age| age.0);

@@ -102,7 +102,7 @@ impl Watches {
 
     /// The watches for which a new state may have something. `None` for all of them.
     fn concerned(&self, store: &Store) -> Option<BTreeSet<CallId>> {
-        if store.access_changed() > self.revision {
+        if store.access_changed().max(store.owners_changed()) > self.revision {
             return None;
         }
         let mut calls = BTreeSet::new();
@@ -179,6 +179,15 @@ impl Reader<'_> {
         if checked_at.is_none_or(may_have_ended) {
             store.authorize(who, Action::Read(&watch.range))?;
             *checked_at = Some(store.revision());
+        }
+        if let Some(seen) = watch.tenures_seen
+            && store.owners_changed() > seen
+            && store.tenures_changed(&watch.range) > seen
+        {
+            return Ok(Some(WatchReply::Tenures {
+                tenures: store.tenures(&watch.range),
+                up_to: watch.after,
+            }));
         }
         // Nothing is new, or the client has seen a newer revision on another node.
         if store.revision() <= watch.after.revision {

@@ -82,7 +82,8 @@ async fn run_once(
     if let Some(tls) = &cluster.credentials().tls {
         tls.revoke(&directory.revoked);
     }
-    let store = open::load_checkpoint(&directory)?;
+    let outlook = "the observer has no data until its cluster answers";
+    let store = open::load_checkpoint(&directory, outlook)?;
     let news = directory.identity.map(|(cluster, _)| News { cluster, ..directory.news() });
     if let Some(news) = &news {
         cluster.set_id(news.cluster);

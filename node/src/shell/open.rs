@@ -33,15 +33,16 @@ pub(super) struct Opened {
     pub(super) found: Recovered,
 }
 
-/// The state of the newest checkpoint; an empty one if there is none, or it is damaged.
-pub(super) fn load_checkpoint(directory: &Directory) -> Result<Store, OpenFailed> {
+/// The state of the newest checkpoint; an empty one if there is none, or it is damaged. `outlook` tells the operator
+/// what follows from damage.
+pub(super) fn load_checkpoint(directory: &Directory, outlook: &str) -> Result<Store, OpenFailed> {
     let dir = directory.path();
     match checkpoint::load(dir, directory.disk_id) {
         Ok(state) => Ok(state.unwrap_or_default()),
         Err(error @ OpenError::Damaged { .. }) => {
             let failed = |source| OpenFailed::Write { dir: dir.to_owned(), source };
             let kept = checkpoint::set_aside(dir).map_err(failed)?;
-            tracing::error!(%error, ?kept, "the checkpoint was set aside; the log or a peer has it all");
+            tracing::error!(%error, ?kept, "the checkpoint was set aside; {outlook}");
             Ok(Store::new())
         }
         Err(error) => Err(error.into()),
@@ -52,7 +53,7 @@ pub(super) fn load_checkpoint(directory: &Directory) -> Result<Store, OpenFailed
 pub(super) fn open(directory: Directory, log_segment_bytes: u64) -> Result<Opened, OpenFailed> {
     let (disk_id, identity) = (directory.disk_id, directory.identity);
     let failed = |source| OpenFailed::Write { dir: directory.path().to_owned(), source };
-    let state = load_checkpoint(&directory)?;
+    let state = load_checkpoint(&directory, "the log or a peer has it all")?;
     let files = RealFiles::create(&directory.log()).map_err(failed)?;
     let options = DiskOptions {
         disk_id,

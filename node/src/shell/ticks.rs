@@ -24,7 +24,9 @@ impl Shell {
 
     pub(super) fn next_tick(&self) -> Instant {
         let soon = self.ticked_at + TICK;
-        let long_polls = self.driver.watchers() + self.driver.waiting_observers();
+        let long_polls = self.driver.watchers()
+            + self.driver.waiting_observers()
+            + self.driver.waiting_stewards();
         if !self.is_calm() || self.pending_calls.len() > long_polls {
             return soon;
         }

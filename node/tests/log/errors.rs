@@ -46,11 +46,11 @@ fn foreign_files_are_refused() {
     disk.put(&name(9), &second);
     refused(&disk, DISK_ID, "log-000000000009.seg was written as log-000000000002.seg");
 
-    second[8] = 4;
+    second[8] = 99;
     seal_header(&mut second);
     let disk = closed.disk();
     disk.put(&name(2), &second);
-    refused(&disk, DISK_ID, "log-000000000002.seg is of log format 4");
+    refused(&disk, DISK_ID, "log-000000000002.seg is of log format 99");
 }
 
 #[test]

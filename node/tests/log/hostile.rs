@@ -14,7 +14,7 @@ const FIRST: &str = "log-000000000001.seg";
 
 /// The first segment of a log: a header of these values, and one group.
 fn segment(sequence: u64, meta: Meta, last: EntryId, group: &[u8]) -> Vec<u8> {
-    let mut file = [&b"QUORLOG\0"[..], &3u32.to_le_bytes(), &[0; 8]].concat();
+    let mut file = [&b"QUORLOG\0"[..], &4u32.to_le_bytes(), &[0; 8]].concat();
     let numbers = (1u64, 0u64, 8192u64, sequence);
     file.extend(postcard::to_stdvec(&(DISK_ID, numbers, meta, last)).unwrap());
     file[12] = u8::try_from(file.len() - 20).unwrap();

@@ -5,9 +5,12 @@ use serde::{Deserialize, Serialize};
 use super::cursor::{CursorError, CursorName};
 use super::nesting::bounded;
 use crate::access::{AccessError, Name};
-use crate::ids::{LeaseId, Revision};
+use crate::entry_id::EntryId;
+use crate::ids::{LeaseId, Revision, ShardId};
 use crate::list;
+use crate::range::Range;
 use crate::record::{Headers, Key, Value};
+use crate::shard::Moved;
 use crate::time::Timestamp;
 
 /// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
@@ -62,6 +65,22 @@ pub enum Answer {
     Txn(TxnResult),
     /// An error. Nothing has changed.
     Failed(CommandError),
+    Shard(ShardAnswer),
+}
+
+/// What some commands of shards return.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ShardAnswer {
+    /// Whether an attempt has committed.
+    Resolved {
+        commit: bool,
+    },
+    Added(ShardId),
+    /// The versions of the map and of the users that the shard has now.
+    Synced {
+        map: EntryId,
+        users_at: Revision,
+    },
 }
 
 /// The result of a transaction.
@@ -195,7 +214,9 @@ pub enum CommandError {
     Compacted { oldest: Revision },
     #[error("the newest revision is {newest}")]
     Future { newest: Revision },
-    #[error("there is no lease {lease}; it has expired or was never granted")]
+    #[error(
+        "there is no lease {lease}; it has expired, was never granted, or lives in another shard"
+    )]
     NoLease { lease: LeaseId },
     #[error("lease {lease} already exists; choose another number")]
     LeaseExists { lease: LeaseId },
@@ -212,6 +233,69 @@ pub enum CommandError {
     Access(AccessError),
     #[error("the cursor {0} {1}")]
     Cursor(CursorName, CursorError),
+    /// Ask the owner, with a new token.
+    #[error("{0}")]
+    Moved(Box<Moved>),
+    /// Try again, with a new token.
+    #[error("a transaction across shards has locked a key; try again")]
+    Locked,
+    #[error(transparent)]
+    Shard(Box<ShardError>),
+}
+
+/// Why a shard has not done something.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum ShardError {
+    #[error("this cluster is not sharded; add a second shard with `quorate shard add`")]
+    NotSharded,
+    #[error("only the first shard changes users and the map; send this to one of its machines")]
+    NotFirst,
+    #[error("there is no {0}, or it is being added or removed; see `quorate shard list`")]
+    NoShard(ShardId),
+    #[error("{0} has lost data, and serves no key until an operator runs `quorate shard resume`")]
+    Suspended(ShardId),
+    /// Begin a new attempt.
+    #[error("the transaction took too long, and was given up")]
+    TooLate,
+    /// Make a new plan.
+    #[error("the state has changed since this slice was planned")]
+    Outdated,
+    #[error(
+        "{range} is being moved to {to}, and a shard has one move at a time; wait for it, or run `quorate shard cancel`"
+    )]
+    OtherMove { range: Range, to: ShardId },
+    #[error(
+        "the cursor {0} follows some of these keys; remove it with `quorate cursor remove`, or move other keys"
+    )]
+    Cursor(CursorName),
+    #[error(
+        "lease {0} has keys in the range and names none, as those of etcd's clients do, so it cannot move; wait until it ends"
+    )]
+    LeaseStays(LeaseId),
+    #[error(
+        "lease {0} has keys in the range, and '{1}' outside; move them together, or wait until it ends"
+    )]
+    LeaseParted(LeaseId, Key),
+    #[error("the target has another lease {0}; wait until one of the two ends")]
+    LeaseKnown(LeaseId),
+    #[error("leases tie more keys in {0} together than one slice holds; wait until they end")]
+    SliceTooLarge(Range),
+    #[error(
+        "this cluster has keys, leases or users, or is another shard; a new shard must be empty"
+    )]
+    NotEmpty,
+    #[error("{0} still has keys, transactions or a move; try again")]
+    InUse(ShardId),
+    #[error("the first shard keeps the map and the users, and cannot be removed")]
+    FirstStays,
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl From<ShardError> for CommandError {
+    fn from(error: ShardError) -> Self {
+        Self::Shard(Box::new(error))
+    }
 }
 
 impl CommandError {
@@ -220,6 +304,7 @@ impl CommandError {
     pub fn key(&self) -> Option<&Key> {
         match self {
             Self::NoKey { key } | Self::ChangedTwice { key } => Some(key),
+            Self::Moved(moved) => Some(&moved.key),
             _ => None,
         }
     }

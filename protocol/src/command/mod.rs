@@ -8,12 +8,14 @@
 //! * `operations`: the parameters of each operation.
 //! * `cursor`: named watch positions.
 //! * `answer`: what comes back.
+//! * `shard`: what only shards take.
 //! * `nesting`: the bounds on what a decoder accepts.
 
 mod txn;
 mod operations;
 mod cursor;
 mod answer;
+mod shard;
 mod nesting;
 
 use postcard::ser_flavors::Size;
@@ -22,13 +24,18 @@ use serde::{Deserialize, Serialize};
 pub use crate::range::Range;
 pub use answer::{
     ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange,
-    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, TxnResult, WatchPosition, WatchScope,
+    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, ShardAnswer, ShardError, TxnResult,
+    WatchPosition, WatchScope,
 };
 pub use cursor::{
     CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorError, CursorInfo, CursorName, SetCursor,
 };
 pub use nesting::{OPERATIONS_MAX, TXN_DEPTH_MAX};
 pub use operations::{Delete, Get, Publish, Put};
+pub use shard::{
+    ATTEMPTS_MAX, Attempt, MovedLease, Plan, RANGES_MAX, SLICE_KEYS_MAX, ShardCommand, Slice,
+    USERS_MAX, UserCopy,
+};
 pub use txn::{
     Compare, Description, Footprint, Operation, Relation, SYSTEM_KEYS_ARE_RESERVED, Target, Txn,
 };
@@ -55,28 +62,43 @@ pub enum Command {
     /// Reads and changes keys, all or nothing.
     Txn(Txn),
     /// Creates a lease that lives for `ttl` without a keepalive. Fails if the id is in use.
-    Grant { lease: LeaseId, ttl: Millis },
+    Grant {
+        lease: LeaseId,
+        ttl: Millis,
+        /// The lease lives in the shard of this key, and moves with it. Without one, it stays where it was granted.
+        key: Option<Key>,
+    },
     /// Ends a lease and deletes its keys, in one revision.
     Revoke {
         lease: LeaseId,
         /// The entry that granted it; `None` for whichever lease has this id now. A coordinator sets
         /// it, so that it never revokes a lease that was granted again in the meantime.
         granted_at: Option<Index>,
+        /// A key of the lease. A shard that does not own it answers `Moved`.
+        key: Option<Key>,
     },
     /// Drops the history before a revision, but nothing that a cursor needs.
-    Compact { revision: Revision },
+    Compact {
+        revision: Revision,
+    },
     /// Changes users and roles, all or nothing.
     Access(
         #[serde(deserialize_with = "list::at_most::<_, _, ACCESS_CHANGES_MAX>")] Vec<AccessChange>,
     ),
     /// All later entries follow this version of the rules, unless the state has a newer one. A node that does not know
     /// it stops here.
-    RaiseRules { to: u32 },
+    RaiseRules {
+        to: u32,
+    },
     /// Begins a new history at this revision, unless the store is there already. So clients that remember the revisions of
     /// another store are told that those are compacted.
-    SkipTo { revision: Revision },
+    SkipTo {
+        revision: Revision,
+    },
     /// Drops the history before a revision because it takes too much memory. Cursors may lose changes.
-    Shrink { revision: Revision },
+    Shrink {
+        revision: Revision,
+    },
     /// A transaction of a layer, such as the MQTT gateway. It may also name the keys that begin with
     /// [`Key::LAYER_PREFIX`]. If a gateway sends it on behalf of a user, those are the gateway's, and all other keys
     /// are checked against the user. Otherwise it needs an administrator.
@@ -85,6 +107,7 @@ pub enum Command {
         /// A full store refuses it. Without this, its changes of layer keys pass.
         needs_room: bool,
     },
+    Shard(Box<ShardCommand>),
 }
 
 impl Command {
@@ -93,6 +116,7 @@ impl Command {
     pub fn txn(&self) -> Option<&Txn> {
         match self {
             Self::Txn(txn) | Self::Layer { txn, .. } => Some(txn),
+            Self::Shard(command) => command.txn(),
             _ => None,
         }
     }
@@ -108,6 +132,8 @@ impl Command {
     pub fn bytes(&self) -> usize {
         match self {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.bytes(),
+            Self::Shard(command) => command.bytes(),
+            Self::Grant { key, .. } | Self::Revoke { key, .. } => key.as_ref().map_or(0, Key::len),
             Self::Access(changes) => {
                 postcard::serialize_with_flavor(changes, Size::default()).unwrap_or(usize::MAX)
             }
@@ -120,6 +146,7 @@ impl Command {
     pub fn overhead(&self) -> usize {
         match self {
             Self::Txn(txn) | Self::Layer { txn, .. } => txn.overhead(),
+            Self::Shard(command) => command.overhead(),
             Self::Access(changes) => changes.len() * size_of::<AccessChange>(),
             _ => 0,
         }
@@ -132,6 +159,10 @@ impl Command {
             Self::Txn(txn) => txn.grows(),
             Self::Layer { txn, needs_room } => *needs_room || txn.grows(),
             Self::Grant { .. } => true,
+            Self::Shard(command) => {
+                matches!(**command, ShardCommand::Reserve(_))
+                    || command.txn().is_some_and(Txn::grows)
+            }
             Self::Access(changes) => changes.iter().any(|change| match change {
                 // Access control can always be turned on.
                 AccessChange::AddUser { user, .. } => !user.is_root(),
@@ -139,6 +170,12 @@ impl Command {
             }),
             _ => false,
         }
+    }
+}
+
+impl From<ShardCommand> for Command {
+    fn from(command: ShardCommand) -> Self {
+        Self::Shard(Box::new(command))
     }
 }
 

@@ -159,6 +159,22 @@ impl Txn {
         self.flaw_unless(Range::is_layer)
     }
 
+    /// Why it cannot be a transaction across shards, or a part of one.
+    #[must_use]
+    pub fn flaw_across_shards(&self) -> Option<&'static str> {
+        if !self.otherwise.is_empty() {
+            Some(
+                "a transaction across shards cannot have an else branch; run that as a second transaction",
+            )
+        } else if self.nested().next().is_some() {
+            Some("a transaction across shards cannot have a nested one; keep the keys in one shard")
+        } else if self.footprints().any(|it| it.cursor.is_some()) {
+            Some("a cursor, and the keys that are written with it, must be in one shard")
+        } else {
+            None
+        }
+    }
+
     fn flaw_unless(&self, is_allowed: fn(&Range) -> bool) -> Option<String> {
         let count = self.count();
         if count > OPERATIONS_MAX {
@@ -202,6 +218,14 @@ pub struct Compare {
     pub target: Target,
 }
 
+impl Compare {
+    /// The condition that nothing has changed in a range after a revision.
+    #[must_use]
+    pub fn unchanged(range: Range, after: Revision) -> Self {
+        Self { range, relation: Relation::Equal, target: Target::Unchanged(after) }
+    }
+}
+
 /// How the stored property relates to the value in the [`Target`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Relation {
@@ -223,6 +247,9 @@ pub enum Target {
     Lease(LeaseId),
     /// Its value. A missing key fails this, whatever the relation.
     Value(Value),
+    /// No key of the range was written or deleted after this revision, whatever the relation. It fails if the history does
+    /// not reach that far, or the range has come from another shard since.
+    Unchanged(Revision),
 }
 
 /// One operation of a transaction.
@@ -264,8 +291,8 @@ pub struct Footprint<'a> {
     pub lease: LeaseId,
     /// It reads system keys, as only an administrator may.
     pub is_system: bool,
-    /// It reads as of an earlier revision.
-    pub is_past: bool,
+    /// It reads as of this earlier revision.
+    pub at: Option<Revision>,
     /// The size of the headers that it stores.
     pub header_bytes: usize,
     /// The cursor that it changes.
@@ -284,7 +311,7 @@ impl<'a> Footprint<'a> {
             value: None,
             lease: LeaseId::NONE,
             is_system: false,
-            is_past: false,
+            at: None,
             header_bytes: 0,
             cursor: None,
         }
@@ -299,7 +326,7 @@ impl Operation {
             Self::Get(get) => Footprint {
                 reads: true,
                 is_system: get.system,
-                is_past: get.at.is_some(),
+                at: get.at,
                 ..Footprint::of("store.txn", Cow::Borrowed(&get.range))
             },
             Self::Put(put) => Footprint {
@@ -329,13 +356,10 @@ impl Operation {
                 cursor: Some(&set.name),
                 ..Footprint::of("store.cursor", Cow::Borrowed(&set.range))
             },
-            Self::RemoveCursor(name) => {
-                let no_key = Range::Span(Key::default(), Some(Key::default()));
-                Footprint {
-                    cursor: Some(name),
-                    ..Footprint::of("store.cursor", Cow::Owned(no_key))
-                }
-            }
+            Self::RemoveCursor(name) => Footprint {
+                cursor: Some(name),
+                ..Footprint::of("store.cursor", Cow::Owned(Range::none()))
+            },
             Self::Txn(nested) => return Description::Nested(nested),
         })
     }

@@ -4,17 +4,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::{Denial, Principal, Rights, Serial};
 use crate::command::{
-    Answer, CURSORS_MAX, Command, CommandError, CursorInfo, KeyChange, Range, Txn, WatchPosition,
-    WatchScope,
+    Answer, CURSORS_MAX, Command, CommandError, CursorInfo, KeyChange, RANGES_MAX, Range, Txn,
+    WatchPosition, WatchScope,
 };
 use crate::entry::Token;
 use crate::entry_id::{EntryId, Promise};
-use crate::ids::{ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision};
+use crate::ids::{
+    ClusterId, DiskId, Fingerprint, Incarnation, Index, LeaseId, NodeId, Revision, ShardId,
+};
 use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
 use crate::rpc::registry::CoordinatorInfo;
+use crate::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
 use crate::settings::{REVOKED_MAX, Settings};
+use crate::shard::Tenure;
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, Members, NODES_MAX, View};
 
@@ -29,8 +33,14 @@ pub trait Kv {
     async fn change(change: Change, user: Option<Principal>) -> ChangeReply;
     /// Waits for changes in a range, on any node.
     async fn watch(watch: Watch, user: Option<Principal>) -> WatchReply;
-    /// Returns the remaining time of a lease, and restarts it if `renew`. Coordinator only.
-    async fn keep_alive(lease: LeaseId, renew: bool, user: Option<Principal>) -> KeepAliveReply;
+    /// Returns the remaining time of a lease, and restarts it if `renew`. Coordinator only. A shard that does not own
+    /// `key`, a key of the lease, refuses.
+    async fn keep_alive(
+        lease: LeaseId,
+        key: Option<Key>,
+        renew: bool,
+        user: Option<Principal>,
+    ) -> KeepAliveReply;
     /// Lists one lease, or all of the user's. Coordinator only.
     async fn leases(lease: Option<LeaseId>, user: Option<Principal>) -> LeasesReply;
     /// Returns the revision that the state had at a time, on any node. It fails if the history does not reach that far.
@@ -49,6 +59,13 @@ pub trait Kv {
     async fn rights(of: Principals) -> Result<RightsReply, Refused>;
     /// Returns the settings as far as this node knows them, for clients that cannot reach the server.
     async fn settings() -> Box<Settings>;
+    /// Describes this shard, on any node. `None` if the cluster was never sharded.
+    async fn shard(user: Option<Principal>) -> Result<Option<Box<ShardStatus>>, Refused>;
+    /// Holds back new writes for this long, unless there was a pause lately; zero ends one. So a reader of several shards
+    /// finds a quiet moment. Nothing relies on it. Returns whether writes are held back. Coordinator only.
+    async fn pause(time: Millis, user: Option<Principal>) -> Result<bool, Refused>;
+    /// From the steward of this process. Coordinator only.
+    async fn steward(query: StewardQuery) -> Result<StewardReply, Refused>;
 }
 
 /// The answer to a request for cursors.
@@ -187,6 +204,8 @@ pub struct Watch {
     /// without a change in its range. And it gets compacted changes, as long as the node has not freed them.
     pub eager: bool,
     pub scope: WatchScope,
+    /// The watcher knows which parts of the range this shard has owned up to this revision. `None`: it does not care.
+    pub tenures_seen: Option<Revision>,
 }
 
 /// The answer to a watch.
@@ -205,6 +224,12 @@ pub enum WatchReply {
     Compacted { oldest: Revision },
     /// The node refused.
     Refused(Refused),
+    /// A part of the range has come to this shard or left it. Nothing has changed in it up to `up_to`.
+    Tenures {
+        #[serde(deserialize_with = "list::at_most::<_, _, RANGES_MAX>")]
+        tenures: Vec<(Range, Tenure)>,
+        up_to: WatchPosition,
+    },
 }
 
 /// The answer to a keepalive.
@@ -216,6 +241,8 @@ pub enum KeepAliveReply {
     Gone,
     /// The node refused.
     Refused(Refused),
+    /// This shard does not serve the key that the call names.
+    Failed(CommandError),
 }
 
 /// The answer to a request for leases.
@@ -252,6 +279,8 @@ impl KvRequest {
             | Self::KeepAlive { user, .. }
             | Self::Leases { user, .. }
             | Self::Cursors { user }
+            | Self::Shard { user }
+            | Self::Pause { user, .. }
             | Self::Metrics { user } => user.take(),
             _ => None,
         }
@@ -262,7 +291,11 @@ impl KvRequest {
     pub fn needs_coordinator(&self) -> bool {
         matches!(
             self,
-            Self::Change { .. } | Self::KeepAlive { .. } | Self::Leases { .. } | Self::Committed {}
+            Self::Change { .. }
+                | Self::KeepAlive { .. }
+                | Self::Leases { .. }
+                | Self::Committed {}
+                | Self::Pause { .. }
         )
     }
 
@@ -288,6 +321,9 @@ impl KvRequest {
             Self::RevisionAt { .. } => KvResponse::RevisionAt(Err(why)),
             Self::Cursors { .. } => KvResponse::Cursors(Err(why)),
             Self::Rights { .. } => KvResponse::Rights(Err(why)),
+            Self::Shard { .. } => KvResponse::Shard(Err(why)),
+            Self::Pause { .. } => KvResponse::Pause(Err(why)),
+            Self::Steward { .. } => KvResponse::Steward(Err(why)),
             Self::Committed {} => KvResponse::Committed(Err(why)),
             Self::Coordinator {} | Self::Status {} | Self::Settings {} | Self::Metrics { .. } => {
                 return None;
@@ -309,6 +345,9 @@ impl KvResponse {
             | Self::RevisionAt(Err(why))
             | Self::Cursors(Err(why))
             | Self::Rights(Err(why))
+            | Self::Shard(Err(why))
+            | Self::Pause(Err(why))
+            | Self::Steward(Err(why))
             | Self::Committed(Err(why)) => Some(why),
             _ => None,
         }
@@ -323,6 +362,7 @@ impl KvResponse {
             | Self::Watch(WatchReply::Refused(why))
             | Self::KeepAlive(KeepAliveReply::Refused(why))
             | Self::Leases(LeasesReply::Refused(why))
+            | Self::Pause(Err(why))
             | Self::Committed(Err(why)) => {
                 if let Refused::NotCoordinator { hint: Some((node, address)) } = why {
                     nodes.use_public_addresses(*node, address);
@@ -468,6 +508,8 @@ pub struct NodeStatus {
     /// The observers that follow this node, or did lately. An observer names itself.
     #[serde(deserialize_with = "list::at_most::<_, _, OBSERVERS_MAX>")]
     pub observers: Vec<ObserverReport>,
+    /// Which shard this is, if the cluster is one.
+    pub shard: Option<ShardId>,
 }
 
 /// The most observers that one node keeps reports of.

@@ -55,6 +55,7 @@ impl Model {
         let is_so = |item: Option<&Item>| {
             let number = |of: fn(&Item) -> u64| item.map_or(0, of);
             let order = match target {
+                Target::Unchanged(_) => unreachable!("the model has no such condition"),
                 Target::Created(it) => number(|item| item.created.0).cmp(&it.0),
                 Target::Modified(it) => number(|item| item.modified.0).cmp(&it.0),
                 Target::Changes(it) => number(|item| item.changes).cmp(it),
@@ -187,6 +188,7 @@ impl Model {
     fn apply(&mut self, command: &Command) -> Answer {
         let before = self.clone();
         let answer = match command {
+            Command::Shard(_) => unreachable!("the model is of one cluster"),
             Command::Txn(txn) => match self.run(txn, &before) {
                 Ok(result) => Answer::Txn(result),
                 Err(failure) => {
@@ -327,8 +329,8 @@ fn txn() -> impl Strategy<Value = Txn> {
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         12 => txn().prop_map(Command::Txn),
-        2 => (1..3u64).prop_map(|id| Command::Grant { lease: LeaseId(id), ttl: Millis(9) }),
-        1 => (1..3u64).prop_map(|id| Command::Revoke { lease: LeaseId(id), granted_at: None }),
+        2 => (1..3u64).prop_map(|id| Command::Grant { lease: LeaseId(id), ttl: Millis(9), key: None }),
+        1 => (1..3u64).prop_map(|id| Command::Revoke { lease: LeaseId(id), granted_at: None, key: None }),
         1 => revision().prop_map(|revision| Command::Compact { revision }),
     ]
 }

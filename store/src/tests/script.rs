@@ -35,7 +35,7 @@ pub(super) struct Runner {
     /// The changes that the next `access` begins with.
     access: Vec<AccessChange>,
     /// The transaction that `commit` will apply.
-    txn: Txn,
+    pub(super) txn: Txn,
     /// The transactions that `txn` is nested in. `true`: in their `then` branch.
     outer: Vec<(Txn, bool)>,
     snapshots: BTreeMap<String, (SnapshotId, Vec<u8>)>,
@@ -58,7 +58,7 @@ fn key(text: &str) -> Key {
         .map_or_else(|| text.into(), |path| [Key::SYSTEM_PREFIX, path.as_bytes()].concat().into())
 }
 
-fn range(text: &str) -> Range {
+pub(super) fn range(text: &str) -> Range {
     match text.split_once("..") {
         None => Range::Key(key(text)),
         Some((from, "")) => Range::Span(key(from), None),
@@ -149,6 +149,7 @@ fn compare(args: &mut Args<'_>) -> ScriptResult<Compare> {
         "modified" => Target::Modified(parse(with)?),
         "changes" => Target::Changes(parse(with)?),
         "lease" => Target::Lease(parse(with)?),
+        "unchanged" => Target::Unchanged(parse(with)?),
         "value" => Target::Value(with.into()),
         other => return Err(format!("nothing called {other}").into()),
     };
@@ -157,7 +158,7 @@ fn compare(args: &mut Args<'_>) -> ScriptResult<Compare> {
 
 impl Runner {
     /// Applies one entry, in as many slices as it takes.
-    fn apply(&mut self, command: Command) -> String {
+    pub(super) fn apply(&mut self, command: Command) -> String {
         let entry = Entry {
             id: EntryId {
                 epoch: self.epoch.unwrap_or(Epoch(1)),
@@ -288,11 +289,15 @@ impl Runner {
             }
             "grant" => {
                 let (lease, ttl) = (args.take()?, Millis(args.take()?));
-                output = self.apply(Command::Grant { lease, ttl });
+                output = self.apply(Command::Grant { lease, ttl, key: args.text("key").map(key) });
             }
             "revoke" => {
                 let (lease, granted_at) = (args.take()?, args.key("at")?);
-                output = self.apply(Command::Revoke { lease, granted_at });
+                output = self.apply(Command::Revoke {
+                    lease,
+                    granted_at,
+                    key: args.text("key").map(key),
+                });
             }
             "compact" => output = self.apply(Command::Compact { revision: args.take()? }),
             "shrink" => output = self.apply(Command::Shrink { revision: args.take()? }),
@@ -384,7 +389,7 @@ impl Runner {
             }
             "grants" => {
                 for lease in (1_000..).map(LeaseId).take(args.take()?) {
-                    output = self.apply(Command::Grant { lease, ttl: Millis(1_000) });
+                    output = self.apply(Command::Grant { lease, ttl: Millis(1_000), key: None });
                 }
             }
             "many-cursors" => {

@@ -8,6 +8,7 @@ pub fn answer(answer: &Answer) -> String {
     match answer {
         Answer::Done => "done".to_owned(),
         Answer::Txn(it) => txn_result(it),
+        Answer::Shard(it) => format!("{it:?}"),
         Answer::Failed(why) => format!("failed: {why}"),
     }
 }

@@ -9,7 +9,7 @@ use quorate_protocol::mutant::{self, Mutant};
 
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::{mqtt, world};
+use crate::{mqtt, shards, world};
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,19 +18,29 @@ pub enum Subject {
     Cluster,
     /// MQTT brokers and devices, over one store.
     Mqtt,
+    /// Shards, their stewards and their clients.
+    Shards,
 }
 
 impl Subject {
     /// The simulation that must find a bug.
     #[must_use]
     pub fn of(bug: Mutant) -> Self {
-        if format!("{bug:?}").starts_with("Mqtt") { Self::Mqtt } else { Self::Cluster }
+        match format!("{bug:?}") {
+            name if name.starts_with("Mqtt") => Self::Mqtt,
+            name if name.starts_with("Shard") => Self::Shards,
+            _ => Self::Cluster,
+        }
     }
 
     /// The command that replays a seed.
     #[must_use]
     pub fn replay(self, seed: u64) -> String {
-        let flag = if self == Self::Mqtt { " --mqtt" } else { "" };
+        let flag = match self {
+            Self::Cluster => "",
+            Self::Mqtt => " --mqtt",
+            Self::Shards => " --shards",
+        };
         format!("cargo run --release -p quorate-sim --{flag} --seed {seed} --trace -")
     }
 }
@@ -63,6 +73,7 @@ pub fn run_one(
     let run = catch_unwind(AssertUnwindSafe(|| match subject {
         Subject::Cluster => world::run(seed, is_traced),
         Subject::Mqtt => mqtt::run(seed, is_traced),
+        Subject::Shards => shards::run(seed, is_traced),
     }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),

@@ -233,7 +233,9 @@ impl Client {
             Task::Change(change) => KvRequest::Change { change, user: None },
             Task::Read(read) => KvRequest::Read { read, user: None },
             Task::Watch(watch) => KvRequest::Watch { watch, user: None },
-            Task::KeepAlive(lease) => KvRequest::KeepAlive { lease, renew: true, user: None },
+            Task::KeepAlive(lease) => {
+                KvRequest::KeepAlive { lease, renew: true, user: None, key: None }
+            }
         };
         Some(Ask { to, author, request, attempt })
     }
@@ -263,7 +265,14 @@ impl Client {
             let (after, eager) = (self.watched, rng.percent(25));
             let wants_events = self.id.0.is_multiple_of(2);
             let scope = if wants_events { WatchScope::Events } else { WatchScope::Changes };
-            return Some(Task::Watch(Watch { range, after, previous: true, eager, scope }));
+            return Some(Task::Watch(Watch {
+                range,
+                after,
+                previous: true,
+                eager,
+                scope,
+                tenures_seen: None,
+            }));
         }
         let Some(born) = self.born else { return Some(Task::Born) };
         let request = RequestNumber(self.next);
@@ -302,7 +311,7 @@ impl Client {
         let put = Operation::Put(Put { previous: true, ..Put::of(key.clone(), value.clone()) });
         let lease = LeaseId((self.id.0 as u64) << 32 | token.request.0);
         match (rng.below(100), self.lease) {
-            _ if self.is_lease_keeper() => Command::Grant { lease, ttl: KEEPER_TTL },
+            _ if self.is_lease_keeper() => Command::Grant { lease, ttl: KEEPER_TTL, key: None },
             (0..15, _) => Command::Txn(Txn::of([Operation::Delete(Delete::of(Range::Key(key)))])),
             (15..20, _) => {
                 let range = random_range(env.keys, rng);
@@ -320,12 +329,12 @@ impl Client {
                 })
             }
             (45..55, None) => {
-                Command::Grant { lease, ttl: Millis(rng.one_of(&[400, 1_000, 3_000])) }
+                Command::Grant { lease, ttl: Millis(rng.one_of(&[400, 1_000, 3_000])), key: None }
             }
             (45..50, Some(lease)) => {
                 self.lease = None;
                 env.checks.leases.released(lease);
-                Command::Revoke { lease, granted_at: None }
+                Command::Revoke { lease, granted_at: None, key: None }
             }
             (50..65, Some(lease)) => Command::Txn(Txn {
                 compares: vec![unchanged(lock(), Revision(0))],
@@ -451,6 +460,7 @@ impl Client {
     fn receive_watch(&mut self, watch: Watch, reply: WatchReply, env: &mut Env<'_>) {
         let Some(pending) = &self.pending else { return };
         match reply {
+            WatchReply::Tenures { .. } => unreachable!("it does not ask for them"),
             WatchReply::Changes { changes, up_to, .. } => {
                 if let Some(last) = changes.last() {
                     let (who, newest) = (pending.author.who.clone(), env.checks.applied.newest());
@@ -472,6 +482,7 @@ impl Client {
     fn receive_keep_alive(&mut self, lease: LeaseId, reply: &KeepAliveReply, env: &mut Env<'_>) {
         let Some(pending) = &self.pending else { return };
         match reply {
+            KeepAliveReply::Failed(_) => unreachable!("it names no key"),
             KeepAliveReply::Alive { ttl } => {
                 env.figures.count("kept alive");
                 env.checks.leases.alive(lease, pending.sent_at + *ttl);
@@ -490,7 +501,7 @@ impl Client {
                 let (now, begun_at) = (env.now, pending.begun_at);
                 self.pending = None;
                 match (&change.command, &answer) {
-                    (Command::Grant { lease, ttl }, Answer::Done) => {
+                    (Command::Grant { lease, ttl, key: None }, Answer::Done) => {
                         self.lease = Some(*lease);
                         env.checks.leases.alive(*lease, begun_at + *ttl);
                     }

@@ -22,6 +22,7 @@
 //! * `fault`: the kinds of faults.
 //! * `check`: what must hold.
 //! * `mqtt`: a simulation of its own, of MQTT brokers and devices over one store.
+//! * `shards`: another one, of shards and their clients.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
 //! Not simulated: threads, sockets and real files, which the tests with real processes cover; malicious nodes.
@@ -39,6 +40,7 @@ mod mqtt;
 mod observer;
 mod plan;
 mod server;
+mod shards;
 mod trace;
 mod users;
 mod world;
@@ -46,3 +48,4 @@ mod world;
 pub use batch::{Batch, Failed, Subject, run_one, run_seeds};
 pub use check::Violation;
 pub use figures::Figures;
+pub use shards::{Costs, Traffic, count_costs};

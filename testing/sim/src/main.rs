@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use clap::Parser;
 use quorate_protocol::mutant::Mutant;
-use quorate_sim::{Subject, run_one, run_seeds};
+use quorate_sim::{Subject, count_costs, run_one, run_seeds};
 
 /// Simulates whole clusters under faults, one seed each, and checks their guarantees.
 #[derive(Debug, Parser)]
@@ -17,6 +17,12 @@ struct Args {
     /// Simulate MQTT brokers and devices instead of a cluster.
     #[arg(long)]
     mqtt: bool,
+    /// Simulate two to four shards and their clients instead of a cluster.
+    #[arg(long, conflicts_with = "mqtt")]
+    shards: bool,
+    /// With --shards: run so many shards once, and count the messages and bytes of common work.
+    #[arg(long, value_name = "SHARDS", num_args = 1.., requires = "shards", value_parser = clap::value_parser!(u32).range(3..=256))]
+    costs: Vec<u32>,
     /// How many seeds to run.
     #[arg(long, default_value_t = 1_000)]
     seeds: u64,
@@ -36,7 +42,7 @@ struct Args {
     #[arg(long)]
     keep_going: bool,
     /// Turn on deliberate bugs one at a time, all or those named, and look for a seed that finds each.
-    /// With --mqtt, only those of the broker. Needs a build with the feature `mutants`.
+    /// With --mqtt or --shards, only those of that simulation. Needs a build with the feature `mutants`.
     #[arg(long, value_name = "NAME", num_args = 0..)]
     mutants: Option<Vec<String>>,
 }
@@ -46,6 +52,9 @@ fn main() -> ExitCode {
     if let Some(names) = &args.mutants {
         return find_mutants(&args, names);
     }
+    if !args.costs.is_empty() {
+        return print_costs(&args.costs, args.seed.unwrap_or(args.start));
+    }
     match args.seed {
         Some(seed) => run_single(args.subject(), seed, args.trace),
         None => run_batch(&args),
@@ -54,7 +63,11 @@ fn main() -> ExitCode {
 
 impl Args {
     fn subject(&self) -> Subject {
-        if self.mqtt { Subject::Mqtt } else { Subject::Cluster }
+        match self {
+            Self { mqtt: true, .. } => Subject::Mqtt,
+            Self { shards: true, .. } => Subject::Shards,
+            _ => Subject::Cluster,
+        }
     }
 
     fn jobs(&self) -> usize {
@@ -80,7 +93,7 @@ fn find_mutants(args: &Args, names: &[String]) -> ExitCode {
     }
     let named = |mutant: &&Mutant| {
         let is_named = names.is_empty() || names.iter().any(|name| *name == format!("{mutant:?}"));
-        is_named && (!args.mqtt || Subject::of(**mutant) == Subject::Mqtt)
+        is_named && [Subject::Cluster, Subject::of(**mutant)].contains(&args.subject())
     };
     silence_panics();
     println!("| bug | found by | after seeds |\n| --- | --- | --- |");
@@ -101,6 +114,24 @@ fn find_mutants(args: &Args, names: &[String]) -> ExitCode {
     }
     println!("{bugs} bugs, {missed} not found");
     if missed == 0 && bugs > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn print_costs(counts: &[u32], seed: u64) -> ExitCode {
+    println!("| shards | work | messages | bytes |\n| ---: | --- | ---: | ---: |");
+    for shards in counts {
+        match count_costs(*shards, seed) {
+            Ok(costs) => {
+                for (work, traffic) in costs {
+                    println!("| {shards} | {work} | {} | {} |", traffic.messages, traffic.bytes);
+                }
+            }
+            Err(violation) => {
+                println!("{shards} shards, seed {seed}: {}: {}", violation.checker, violation.what);
+                return ExitCode::FAILURE;
+            }
+        }
+    }
+    ExitCode::SUCCESS
 }
 
 fn run_single(subject: Subject, seed: u64, trace_file: Option<PathBuf>) -> ExitCode {

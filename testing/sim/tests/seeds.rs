@@ -1,6 +1,6 @@
 //! The simulator is deterministic, and a few seeds run with the ordinary tests.
 
-use quorate_sim::{Subject, run_one, run_seeds};
+use quorate_sim::{Subject, count_costs, run_one, run_seeds};
 
 #[test]
 fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
@@ -60,4 +60,44 @@ fn a_few_mqtt_seeds_run_without_a_violation() {
     let seen = |event| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("session resumed") > 100 && seen("will delivered") > 100, "{figures}");
     assert!(seen("revision cut") > 500 && seen("orphan removed") > 0, "{figures}");
+}
+
+#[test]
+fn the_same_seed_of_shards_gives_the_same_trace() {
+    for seed in [2, 9] {
+        let (_, _, trace) = run_one(Subject::Shards, seed, true);
+        assert!(trace.as_ref().is_some_and(|it| it.len() > 10_000), "seed {seed} is almost empty");
+        assert_eq!(trace, run_one(Subject::Shards, seed, true).2, "two runs of seed {seed} differ");
+    }
+}
+
+#[test]
+fn a_few_seeds_of_shards_run_without_a_violation() {
+    let batch = run_seeds(Subject::Shards, 1..101, 2, None, false);
+    if let Some(failed) = batch.failed.first() {
+        panic!("{:?}; replay: {}", failed.violation, Subject::Shards.replay(failed.seed));
+    }
+    let figures = &batch.figures;
+    assert!(figures.acknowledged > 1_000 && figures.reads > 500, "{figures}");
+    assert_eq!(figures.faults.len(), 8, "{figures}");
+    let seen = |event| figures.events.get(event).copied().unwrap_or(0);
+    for event in ["shard.commit", "shard.take", "change watched", "locked", "moved"] {
+        assert!(seen(event) > 300, "{event}: {figures}");
+    }
+    for event in ["shard.resolve", "lease moved", "shard removed", "shard resumed", "denied"] {
+        assert!(seen(event) > 2, "{event}: {figures}");
+    }
+    // A move that waits for a lock must not fill the log.
+    assert!(seen("locked") < 5 * figures.operations, "{figures}");
+}
+
+#[test]
+fn a_change_in_one_shard_or_two_costs_the_same_with_more_shards() {
+    let messages = |shards| {
+        let costs = count_costs(shards, 1).unwrap();
+        let of = |name| costs.iter().find(|(work, _)| *work == name).unwrap().1.messages;
+        ["write a key", "write to two shards", "write to all shards"].map(of)
+    };
+    assert_eq!(messages(3), [2, 8, 12]);
+    assert_eq!(messages(12), [2, 8, 48]);
 }

@@ -171,7 +171,11 @@ async fn leases(target: Target) {
     let ask = async |number: u64| match number % 8 {
         0 => drop(alice.leases(None, TIMEOUT).await),
         _ => {
-            let grant = Command::Grant { lease: LeaseId(1_000 + number), ttl: Millis(3_600_000) };
+            let grant = Command::Grant {
+                lease: LeaseId(1_000 + number),
+                ttl: Millis(3_600_000),
+                key: None,
+            };
             drop(alice.command(grant, ChangeOptions::default()).await);
         }
     };

@@ -54,7 +54,7 @@ async fn run(is_chosen: impl Fn(&str) -> bool) {
     let machines = start().await;
     let (root, bob) = (machines[0].client("root").await, machines[0].client("bob").await);
     bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
-    let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000) };
+    let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000), key: None };
     bob.command(grant, ChangeOptions::default()).await.unwrap();
     fill(&bob, "app/many/", 100_000, LARGE_LEASE).await;
 

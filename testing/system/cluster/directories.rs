@@ -107,7 +107,7 @@ struct Case {
 
 const CASES: [Case; 5] = [
     Case { damage: next_identity_format, says: &["quorate-node-4", "empty directory"] },
-    Case { damage: next_log_format, says: &["log format 4", "run the version"] },
+    Case { damage: next_log_format, says: &["log format 5", "run the version"] },
     Case {
         damage: |dir, other| replace(&dir.join("log"), &other.join("log")),
         says: &["belongs to disk", "put the disk's own files back"],

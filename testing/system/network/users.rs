@@ -198,7 +198,7 @@ async fn expire(client: Client, progress: Rc<RefCell<Progress>>, expired: Rc<Cel
     let key = Key::from("users/expiring");
     for lease in (1..).map(LeaseId) {
         let asked = Instant::now();
-        let grant = Command::Grant { lease, ttl: Millis(KEY_TTL.as_millis() as u64) };
+        let grant = Command::Grant { lease, ttl: Millis(KEY_TTL.as_millis() as u64), key: None };
         client.command(grant, ChangeOptions::default()).await.unwrap();
         let granted = Instant::now();
         let put = Put { lease: Some(lease), ..Put::of(key.clone(), "here".into()) };

@@ -48,6 +48,13 @@ fn a_bench_reports_its_results_and_leaves_other_keys_alone() {
     let output = run(&cluster, &["--clean"]);
     assert_eq!(stderr(&output), "deleted 200 keys below bench/\n");
     assert_eq!(read(&cluster, "bench/00000007"), None);
+
+    let transfer = ["--workload", "transfer", "--keys", "2", "--clients", "1", "-o", "json"];
+    let output =
+        run(&cluster, &[&transfer[..], &["--duration", "200ms", "--warmup", "0"]].concat());
+    assert!(self::json(&output)["requests"]["transfers"]["answered"].as_u64().unwrap() > 0);
+    let balance = |key| read(&cluster, key).unwrap().parse::<i64>().unwrap();
+    assert_eq!(balance("bench/a/00000000"), -balance("bench/b/00000000"));
     assert_eq!(read(&cluster, "mine").as_deref(), Some("precious"));
 }
 

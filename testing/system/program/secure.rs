@@ -388,7 +388,7 @@ async fn a_user_gets_no_further_than_the_prefix() {
     let root = Client::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
     let held = root.query(Txn::get("held"), read).await.unwrap();
     let [OperationResult::Get(got)] = &held.result.results[..] else { panic!("{held:?}") };
-    let command = Command::Revoke { lease: got.items[0].lease, granted_at: None };
+    let command = Command::Revoke { lease: got.items[0].lease, granted_at: None, key: None };
     let change = Change { token: alice.token(TIMEOUT).await.unwrap(), command };
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let link = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known);

@@ -32,8 +32,14 @@ const IMPURE: &[&str] = &[
 ];
 
 /// The core folders.
-const CORES: &[&str] =
-    &["server/src/core", "coordinator/src", "node/src/core", "store/src", "gateways/mqtt/src/core"];
+const CORES: &[&str] = &[
+    "server/src/core",
+    "coordinator/src",
+    "node/src/core",
+    "store/src",
+    "gateways/mqtt/src/core",
+    "client/src/shards/core",
+];
 
 /// Room for one concept with its types, impls and unit tests. Most files are half as long.
 const FILE_LINES_MAX: usize = 640;

@@ -7,7 +7,8 @@ use std::process::Output;
 use serde_json::Value as Json;
 
 use crate::common::{
-    Detached, TIMEOUT, free_pair, is_alive, run_ok, run_script, runtime, stderr, stdout, wait_until,
+    Detached, TIMEOUT, free_pair, is_alive, quorate, run_ok, run_script, runtime, stderr, stdout,
+    wait_until,
 };
 use crate::fleet::Fleet;
 use crate::observers::{Observer, signal};
@@ -65,6 +66,8 @@ fn up_starts_observers_keeps_them_and_down_stops_them() {
 
     let dir = cluster.stop();
     assert!(!second.iter().any(|(_, pid)| is_alive(*pid)));
+    let via = ["read", "k", "--via", &second[0].0, "--timeout", "100ms"];
+    expect(&quorate(dir.path(), &via).output().unwrap(), 5, "check --via");
     let cluster = Detached::start_in(dir, &[]);
     let third = observers(&cluster);
     assert_eq!(third.len(), 2);
@@ -233,6 +236,13 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     let (dir, data) = (fleet.dir(), observer.data.to_str().unwrap());
     let made = fleet.run(&["backup", "all.jsonl", "--checkpoint", data]);
     expect(&made, 0, "1 that expire were left out");
+    expect(&made, 0, "the checkpoint was written ");
+    expect(&fleet.run(&["backup", "none", "--checkpoint", "all.jsonl"]), 2, "looks like a backup");
+    expect(
+        &fleet.run(&["backup", "none", "--checkpoint", data, "--max-age", "1s"]),
+        2,
+        "--max-age",
+    );
     assert!(std::fs::read_to_string(dir.join("all.jsonl")).unwrap() == wanted);
     assert!(fleet.run_ok(&["export", "-", "--prefix", "app/1", "--checkpoint", data]) == exported);
 

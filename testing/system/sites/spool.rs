@@ -90,7 +90,10 @@ fn lines_wait_through_an_outage_a_kill_and_a_signal() {
     device.wait_for(3, 3);
     assert!(fleet.run_ok(&["spool", "--status", "--dir", "a"]).contains("waiting  3, since 2"));
     device.kill();
-    assert_ends(spool(&fleet, "a", &["--wait", "50ms"], "4\n"), 5, "for the next start: 4");
+    let ended = spool(&fleet, "a", &["--wait", "50ms"], "4\n");
+    let reason = ended.1.split_once("--wait is over: ").map(|(_, reason)| reason);
+    assert!(reason.is_some_and(|it| it.contains(&fleet.addresses[0])), "{}", ended.1);
+    assert_ends(ended, 5, "for the next start: 4");
 
     let mut device = Device::start(&fleet, "a", &[]);
     device.write("5\n");

@@ -159,7 +159,7 @@ pub(crate) async fn import(
         )));
     }
     if !args.merge {
-        skip_past(client, args, snapshot.revision).await?;
+        skip_past(client, args, snapshot.revision, |_| true).await?;
     }
     let written = write(client, args, &snapshot, limits_hold).await;
     progress("");
@@ -236,14 +236,23 @@ async fn write(
     limits_hold: Instant,
 ) -> Result<(), Failure> {
     let (all, mut done) = (spool.keys.len(), 0);
+    let timeout = args.common.request.timeout;
+    let map = client.shard_status(timeout).await?.map(|status| status.map);
     while done < all {
         let resume = format!("{done} of {all} keys are imported; run it again with --merge");
         let batch = first_batch(&spool.keys[done..]);
-        let timeout = args.common.request.timeout;
-        let grants = leases_of(batch).into_iter().map(|it| grant(client, it, leases[&it], timeout));
+        let puts: Vec<_> = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
+        // A lease lives in the shard of its keys. If those are in several, each gets a lease with this id.
+        let needed = puts.iter().filter_map(|put| {
+            let lease = put.lease.filter(|lease| *lease != LeaseId::NONE)?;
+            Some((map.as_ref().map(|map| map.shard_of(&put.key)), lease))
+        });
+        let grants = BTreeSet::from_iter(needed).into_iter().map(async |(shard, lease)| {
+            let shard = shard.map_or_else(|| Ok(client.clone()), |id| client.shard(id))?;
+            grant(&shard, lease, leases[&lease], timeout).await
+        });
         let granted = stream::iter(grants).buffer_unordered(LEASE_CALLS_MAX).try_collect::<()>();
         granted.await.map_err(|error| Failure::from(error).hint(&resume))?;
-        let puts = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
         write_batch(client, args, puts, limits_hold, &resume).await?;
         done += batch.len();
         progress_bar(done as u64, all as u64, "keys written");
@@ -270,7 +279,7 @@ async fn grant(
 ) -> Result<(), Error> {
     let ttl = Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let options = ChangeOptions::default().timeout(timeout);
-    match client.command(Command::Grant { lease, ttl }, options).await {
+    match client.command(Command::Grant { lease, ttl, key: None }, options).await {
         Err(Error::Failed(CommandError::LeaseExists { .. })) => {
             client.keep_alive(lease, timeout).await.map(drop)
         }

@@ -319,7 +319,8 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
     operations.push(records::put(records::head_key(), head));
     operations.push(Operation::SetCursor(Box::new(SetCursor {
         name: CURSOR.parse().expect("the name is valid"),
-        range: Range::all(),
+        // These keys cannot move to another shard while the cursor exists.
+        range: Range::prefix(&shared.mirror.prefix().into()),
         holder: shared.lease,
         from: None,
         to: Some(head.routed.complete()),

@@ -70,6 +70,7 @@ fn failure_of(error: Error) -> Failure {
         Error::Refused(Refused::Invalid { why }) => Failure::Invalid(why),
         Error::Refused(Refused::Full { .. }) => Failure::Full,
         Error::Failed(CommandError::Compacted { .. }) => Failure::Compacted,
+        Error::Failed(moved @ CommandError::Moved(_)) => Failure::Invalid(moved.to_string()),
         Error::Unknown { .. } | Error::Expired { .. } => Failure::Unknown,
         _ => Failure::Unavailable,
     }

@@ -34,6 +34,9 @@ const ROUTER_WAIT: Duration = Duration::from_millis(2_500);
 /// An observer sends its devices away if there has been no router for so long.
 const ROUTER_ABSENT_MAX: Duration = Duration::from_secs(5);
 
+/// How often a gateway says that another shard has its keys.
+const ELSEWHERE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 /// How long a planned stop waits for the last transactions of the connections.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -59,6 +62,7 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
     }
     loop {
         wait_for(&mut standing, |it| it.is_current).await;
+        wait_for_prefix(gateway).await;
         if is_observer(gateway) {
             wait_for_router(gateway).await;
         }
@@ -125,6 +129,27 @@ async fn has_key(gateway: &Gateway, range: Range) -> bool {
     let get = Get { limit: Some(1), keys_only: true, ..Get::system(range) };
     let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
     found.is_ok_and(|found| found.result.item().is_some())
+}
+
+/// A broker counts on one order of revisions, so its shard must have all keys of `mqtt_prefix`. Until then, its devices
+/// are refused.
+async fn wait_for_prefix(gateway: &Gateway) {
+    let mut log_at = Instant::now();
+    while gateway.node.with_standing(|it| it.shard.is_some()) {
+        let prefix = gateway.node.with_standing(|it| it.settings.mqtt_prefix.clone());
+        let get = Get { limit: Some(0), ..Get::of(Range::prefix(&prefix.as_str().into())) };
+        let options = ReadOptions::default().level(Level::Weak).timeout(LOOK_INTERVAL);
+        let found = gateway.client.query(Txn::of([Operation::Get(get)]), options).await;
+        let Err(Error::Failed(why)) = found else { return };
+        if Instant::now() >= log_at {
+            log_at = Instant::now() + ELSEWHERE_LOG_INTERVAL;
+            tracing::error!(
+                "MQTT clients are refused: a gateway serves its own shard, and {why}. Connect them to \
+                 the shard that has {prefix}, or give this one another mqtt_prefix"
+            );
+        }
+        sleep(PAUSE).await;
+    }
 }
 
 fn is_observer(gateway: &Gateway) -> bool {
@@ -198,7 +223,7 @@ async fn feed(
     prefix: &str,
     mut after: WatchPosition,
 ) -> Result<&'static str, Error> {
-    let range = Range::prefix(&prefix.into());
+    let (range, tenures_seen) = (Range::prefix(&prefix.into()), Some(after.revision));
     loop {
         let watch = Watch {
             range: range.clone(),
@@ -206,6 +231,7 @@ async fn feed(
             previous: false,
             eager: true,
             scope: WatchScope::Layers,
+            tenures_seen,
         };
         match gateway.client.poll(watch, 2 * TIMEOUT).await {
             Ok(Polled { changes, up_to, access_changed }) => {
@@ -225,6 +251,7 @@ async fn feed(
                 }
                 after = WatchPosition { revision: oldest, changes: 0 };
             }
+            Err(moved @ Error::Failed(_)) => return Err(moved),
             // The node is behind or busy. `follow_standing` bounds how long that may last.
             Err(_) => sleep(PAUSE).await,
         }

@@ -61,6 +61,9 @@ export const duration = us => scaled(us, [[1e3, 'ms'], [1e6, 's'], [6e7, 'min'],
 // The newest revision that any node has applied.
 export const revisionOf = cluster => Math.max(0, ...cluster.nodes.map(node => node.revision ?? 0))
 
+// Changes when a key of any shard does.
+export const revisionsOf = cluster => [revisionOf(cluster), ...(cluster.shards ?? []).map(it => it.revision)].join()
+
 async function call(path, options) {
   const answer = await fetch('api/' + path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
   if (answer.ok) return answer.json()

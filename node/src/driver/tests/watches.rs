@@ -20,6 +20,7 @@ fn watch(driver: &mut Driver, call: u64, key: &str, after: u64, eager: bool) {
         previous: false,
         eager,
         scope: WatchScope::Changes,
+        tenures_seen: None,
     };
     let deadline = driver.now + Millis(60_000);
     driver.reader().watch(CallId(call), Principal::Machine, watch, deadline);
@@ -61,6 +62,7 @@ fn answers(driver: &mut Driver) -> Vec<String> {
                 format!("{call}: {revisions:?} up to {}", up_to.revision)
             }
             WatchReply::Compacted { oldest } => format!("{call}: compacted up to {oldest}"),
+            WatchReply::Tenures { tenures, .. } => format!("{call}: {tenures:?}"),
             WatchReply::Refused(refused) => format!("{call}: {refused:?}"),
         })
     };

@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use quorate_golden_scripts::{Args, ScriptResult, directory, parse};
+use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{Barrier, Command, Txn};
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::entry_id::EntryId;
@@ -129,9 +130,13 @@ fn entry_ids(args: &mut Args<'_>) -> ScriptResult<Vec<EntryId>> {
 /// Only the last barrier has the view, and so the incarnation.
 fn entries(ids: &[EntryId], view: &View, args: &mut Args<'_>) -> ScriptResult<Vec<Entry>> {
     let (raise, prefix) = (args.key("raise")?, args.text("prefix").unwrap_or_default());
+    let access: Option<EntryId> = args.key("access")?;
     let entry = |(prev, id): (&EntryId, &EntryId)| {
         let command = if Some(*id) == raise {
             Command::RaiseRules { to: 2 }
+        } else if access.is_some_and(|first| *id >= first) {
+            let role = format!("role{}", id.index.0).parse().unwrap();
+            Command::Access(vec![AccessChange::AddRole { role }])
         } else if prev.epoch == id.epoch {
             Command::Txn(Txn::put("k", format!("{prefix}{id}").as_str()))
         } else {

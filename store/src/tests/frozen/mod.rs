@@ -12,12 +12,13 @@ use std::fmt::Write as _;
 
 use quorate_protocol::access::{AccessChange, AccessError, GRANTS_MAX, ROLES_MAX, SERIALS_MAX};
 use quorate_protocol::command::{
-    ANSWER_BYTES_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command, CommandError,
-    LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX,
+    ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
+    CommandError, LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
+use quorate_protocol::ids::ShardId;
 
-use super::script::Runner;
+use super::shards::Runner;
 use crate::cost::scan;
 use crate::{ApplyResult, SessionLimits, Store};
 
@@ -52,7 +53,7 @@ fn limits() -> String {
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
     format!(
         "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
-         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX}"
+         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX}"
     )
 }
 
@@ -86,7 +87,7 @@ fn renew() {
     goldenscript::generate(&mut runner, &source).expect("the script can be run");
     let mut store = Store::with_limits(LIMITS);
     let mut text = limits() + "\n";
-    for entry in runner.log {
+    for entry in runner.shards.remove(&ShardId::FIRST).unwrap().log {
         let mut frame = bytes::BytesMut::new();
         entry.encode(&mut frame);
         writeln!(text, "{} {}", hex(&frame), outcome(&mut store, entry)).unwrap();
@@ -95,7 +96,7 @@ fn renew() {
 }
 
 /// How many kinds [`kinds`] tells apart.
-const KINDS: usize = 26;
+const KINDS: usize = 43;
 
 /// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -130,7 +131,9 @@ fn kinds(command: &Command) -> Vec<usize> {
         Command::RaiseRules { .. } => vec![5],
         Command::SkipTo { .. } => vec![18],
         Command::Shrink { .. } => vec![19],
-        Command::Layer { .. } => vec![KINDS - 1],
+        Command::Layer { .. } => vec![25],
+        // The first byte of its encoding is the number of its variant.
+        Command::Shard(command) => vec![26 + usize::from(postcard::to_stdvec(command).unwrap()[0])],
         Command::Access(changes) => changes.iter().map(of_change).collect(),
     }
 }

@@ -131,11 +131,11 @@ fn entries(first: u64) -> Vec<Entry> {
     let commands = [
         Command::Barrier(Box::new(barrier)),
         Command::Txn(Txn::put("k", "value")),
-        Command::Grant { lease, ttl: Millis(10_000) },
+        Command::Grant { lease, ttl: Millis(10_000), key: None },
         Command::Txn(Txn::of([Operation::Put(Put { lease: Some(lease), ..leased })])),
         Command::Compact { revision: Revision(u64::MAX) },
         Command::Txn(txn()),
-        Command::Revoke { lease, granted_at: None },
+        Command::Revoke { lease, granted_at: None, key: None },
         Command::Access(vec![
             AccessChange::AddUser { user: Name::root(), password: None },
             AccessChange::AddRole { role: role.clone() },

@@ -177,12 +177,11 @@ fn kv_requests(seeds: &Seeds) {
         after,
         previous: true,
         eager: false,
-        scope: WatchScope::Changes,
-    };
+        scope: WatchScope::Changes, tenures_seen: None };
     let mut requests = vec![
         KvRequest::Read { read, user: Some(user()) },
         KvRequest::Watch { watch, user: None },
-        KvRequest::KeepAlive { lease: LeaseId(5), renew: true, user: None },
+        KvRequest::KeepAlive { lease: LeaseId(5), renew: true, user: None, key: None },
         KvRequest::Committed {},
         KvRequest::Status {},
         KvRequest::Settings {},

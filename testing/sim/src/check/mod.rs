@@ -201,7 +201,7 @@ impl Probe for NodeProbe<'_> {
             // Answers, reads and watches all come from applied entries.
             self.checks.copies.shown(entry.id, &self.checks.durable);
         }
-        if let Command::Revoke { lease, granted_at: Some(_) } = entry.command
+        if let Command::Revoke { lease, granted_at: Some(_), key: None } = entry.command
             && is_first
         {
             self.checks.leases.ended(lease, self.checks.now);

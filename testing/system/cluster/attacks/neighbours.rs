@@ -103,7 +103,9 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
         let machine = Machine::with_certificates().await;
         let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
         let (lease, options) = (LeaseId(7), ChangeOptions::default());
-        bob.command(Command::Grant { lease, ttl: Millis(60_000) }, options).await.unwrap();
+        bob.command(Command::Grant { lease, ttl: Millis(60_000), key: None }, options)
+            .await
+            .unwrap();
         let attach = Put { lease: Some(lease), ..Put::of("app/k".into(), "v".into()) };
         let attach = Txn::of([Operation::Put(attach)]);
         bob.txn(attach.clone()).await.unwrap();
@@ -206,7 +208,7 @@ fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
         let machine = Machine::with_passwords().await;
         let client = machine.client("alice").await;
         let lease = async |id| {
-            let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(600_000) };
+            let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(600_000), key: None };
             client.command(grant, ChangeOptions::default()).await.unwrap();
             LeaseId(id)
         };

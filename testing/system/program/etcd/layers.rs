@@ -74,7 +74,14 @@ async fn no_gateway_reaches_the_keys_of_layers() {
 
     let after = WatchPosition { revision: Revision(1), changes: 0 };
     let scope = WatchScope::Layers;
-    let watch = Watch { range: Range::all(), after, previous: false, eager: false, scope };
+    let watch = Watch {
+        range: Range::all(),
+        after,
+        previous: false,
+        eager: false,
+        scope,
+        tenures_seen: None,
+    };
     assert!(matches!(client.poll(watch, TIMEOUT).await, Err(Error::Refused(_))));
     let Answer::Txn(found) = in_layer(Txn::get(key)).await else { panic!("it cannot be read") };
     assert_eq!(found.item().unwrap().value, "secret".into());

@@ -236,8 +236,11 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         ("cluster/member/remove", r#"{"ID":7}"#),
         ("maintenance/transfer-leadership", r#"{"targetID":1}"#),
     ] {
+        let audited = || secured.fleet.log(0).matches("may not do what only root may").count();
+        let before = audited();
         let answer = post(&secured, etcd, "observer", path, body).await;
         assert!(answer.contains("permission denied"), "{path}: {answer}");
+        crate::common::wait_until("the refusal is in the audit log", || audited() > before);
         let answer = post(&secured, etcd, "root", path, body).await;
         assert!(answer.starts_with("HTTP") && !answer.contains("denied"), "{path}: {answer}");
     }

@@ -132,3 +132,16 @@ fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
     let open = ["observe", server, "--listen", "0.0.0.0"];
     assert_fails(&quorate(dir, &open).output().unwrap(), "--insecure");
 }
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn an_observer_with_a_damaged_checkpoint_says_that_it_has_no_data() {
+    let (mut fleet, mut observer) = observed();
+    observer.stop();
+    fleet.kill(0);
+    std::fs::write(observer.data.join("checkpoint"), "damaged").unwrap();
+    observer.start();
+    observer.wait_for_log("the observer has no data");
+    let read = ["read", "k", "--via", &observer.address, "--level", "weak", "--timeout", "1s"];
+    super::secured::assert_fails(&fleet.run(&read), "still catching up");
+}

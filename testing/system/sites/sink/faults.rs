@@ -2,6 +2,7 @@
 
 use super::site::{Site, put, reading};
 use crate::common::wait_until;
+use crate::observers::signal;
 use crate::postgres::give_away;
 use crate::small_disk::SmallDisk;
 
@@ -33,6 +34,27 @@ fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
     ));
     site.apply([put("a", "4")]);
     site.wait_for("SELECT string_agg(value_text, ' ' ORDER BY revision) FROM changes", "1 2 3 4");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_sink_leaves_a_backend_that_hangs() {
+    let Some(site) = Site::start() else { return };
+    let url = format!("{}?options=-csearch_path%3Dmissing", site.postgres.url());
+    let mut refused = site.spawn(&url, &[]);
+    assert_eq!(refused.wait(), 3);
+    assert!(refused.log().contains("CREATE SCHEMA NAME AUTHORIZATION"));
+
+    let sink = site.spawn(&site.postgres.url(), &["--database-timeout", "1s"]);
+    sink.wait_for_log("caught up");
+    let sql = "SELECT pid FROM pg_stat_activity WHERE application_name = 'quorate sink'
+        ORDER BY backend_start DESC LIMIT 1";
+    let backend = site.postgres.query(sql).parse().unwrap();
+    signal(backend, "STOP");
+    site.apply([put("a", "1")]);
+    sink.wait_for_log("waiting for the database: no answer within 1s");
+    signal(backend, "CONT");
+    site.wait_for(COUNT, "1");
 }
 
 #[test]

@@ -81,12 +81,18 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
 }
 
 fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
+    // The sink compares its last change with the cluster's, so that one keeps its time.
+    site.apply([reading("r", 3, "last")]);
+    site.catch_up(whole, &[]);
     site.postgres.query(
-        "UPDATE whole.changes SET time = time - interval '91 days' WHERE value_text IS DISTINCT FROM 'kept';
+        "UPDATE whole.changes SET time = time - interval '91 days' WHERE coalesce(value_text, '') NOT IN ('kept', 'last');
         UPDATE whole.changes SET time = time - interval '89 days' WHERE value_text = 'kept'",
     );
     site.catch_up(whole, &["--keep", "90d"]);
-    assert_eq!(site.postgres.query("SELECT value_text FROM whole.changes"), "kept");
+    assert_eq!(
+        site.postgres.query("SELECT value_text FROM whole.changes ORDER BY revision"),
+        "kept\nlast"
+    );
     assert_eq!(site.postgres.query("SELECT count(*) FROM whole.current"), "2");
     assert_eq!(gaps(site, "whole"), "keep");
     site.catch_up(&site.schema("late"), &["--fill-from", whole]);

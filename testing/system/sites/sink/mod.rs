@@ -4,5 +4,6 @@ mod site;
 mod rows;
 mod faults;
 mod gaps;
+mod adopting;
 mod login;
 mod page;

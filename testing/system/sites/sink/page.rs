@@ -22,6 +22,8 @@ fn the_commands_and_the_sql_of_the_page_work() {
     let sql = blocks("sql");
     let [database, reader, queries @ ..] = &sql[..] else { panic!("the page has its SQL") };
     database.lines().for_each(|statement| drop(site.postgres.query(statement)));
+    let url = |user| site.postgres.url_of(user, "history");
+    site.postgres.try_query_at(&url("postgres"), reader).unwrap();
     let table = [(3_600, "30"), (1_200, "21"), (0, "20"), (1_200, "99"), (2_400, "\"broken\"")];
     for (seconds, celsius) in table {
         site.apply([reading("boiler", NOON + seconds, &format!("{{\"celsius\": {celsius}}}"))]);
@@ -45,9 +47,13 @@ fn the_commands_and_the_sql_of_the_page_work() {
         run_as("root", &line.split(' ').skip(1).collect::<Vec<_>>());
     }
     run_as("root", &["write", "sensors/boiler/limit", "90"]);
-    let url = |user| site.postgres.url_of(user, "history");
-    run_as("sink", &["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"]);
-    site.postgres.try_query_at(&url("postgres"), reader).unwrap();
+    let sink = ["sink", "postgres", &url("sink"), "--prefix", "sensors/", "--once"];
+    run_as("sink", &sink);
+    run_as("boiler", &["write", "sensors/boiler.spool", "position"]);
+    let mut other = site.fleet.command(&sink);
+    other.args(["--user", "boiler"]).env("QUORATE_PASSWORD", "a long secret");
+    let said = stderr(&other.output().unwrap());
+    assert!(said.contains("of another user; start the sink as the user that it had"), "{said}");
 
     let read = |sql: &str| site.postgres.try_query_at(&url("reader"), sql);
     let expected = [

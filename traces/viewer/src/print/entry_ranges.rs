@@ -7,7 +7,7 @@
 //!
 //! An index alone does not identify an entry: entries that only the old coordinator had are lost with it,
 //! and the next coordinator reuses their indexes. The first append of the new epoch shows where its entries
-//! begin: `prev` is the last entry that it took over.
+//! begin: `prev` is the last entry that it took over. Each shard has a log of its own, with the same versions.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -20,17 +20,25 @@ type EntryId = (u64, u64);
 
 /// The indexes of the events that concern the entries which the `chosen` events ordered.
 pub(super) fn events_of_entries(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
-    let ordered = chosen.iter().map(|&index| trace.event(index));
-    let ordered = ordered.filter(|event| event.kind() == ORDERED);
-    // Sorted by index: pairs of index and epoch.
-    let entries: BTreeSet<(u64, u64)> = ordered
-        .filter_map(|event| version(&event.field("version")?))
-        .map(|(epoch, index)| (index, epoch))
-        .collect();
-    if entries.is_empty() {
-        return Vec::new();
+    let mut of_clusters: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for event in chosen.iter().map(|&index| trace.event(index)).filter(|it| it.kind() == ORDERED) {
+        if let Some((epoch, index)) = event.field("version").as_deref().and_then(version) {
+            of_clusters
+                .entry(event.process().cluster.as_deref())
+                .or_default()
+                .insert((index, epoch));
+        }
     }
-    let ranges: Vec<_> = trace.events().filter_map(|event| Some((event, range(event)?))).collect();
+    of_clusters.iter().flat_map(|(cluster, entries)| events_in(trace, *cluster, entries)).collect()
+}
+
+/// The same for the entries of one cluster. They are sorted by index: pairs of index and epoch.
+fn events_in(trace: &Trace, cluster: Option<&str>, entries: &BTreeSet<(u64, u64)>) -> Vec<u32> {
+    let is_other = |event: &EventRef<'_>| {
+        event.process().cluster.as_deref().zip(cluster).is_some_and(|(its, ours)| its != ours)
+    };
+    let events = trace.events().filter(|event| !is_other(event));
+    let ranges: Vec<_> = events.filter_map(|event| Some((event, range(event)?))).collect();
     let begins = begins(ranges.iter().map(|(_, range)| range));
     let mut found = Vec::new();
     // Events that concern everything up to an entry repeat each other, so only the first is kept for each process,

@@ -26,7 +26,8 @@ const ELECTION_KINDS: &[&str] = &[
 /// What to explain.
 ///
 /// For a key or a request, this includes events about a range of log entries, if its own entry is in the range.
-/// Such events have the fields `prev`, `version`, `entries` or `held`.
+/// Such events have the fields `prev`, `version`, `entries` or `held`. It also includes the other steps of a transaction
+/// across shards.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Question {
     /// What happened to a key: every event that names it, and the events of their requests.
@@ -39,6 +40,39 @@ pub enum Question {
 
 /// The indexes of the events that answer a question.
 pub(super) fn select_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
+    let mut chosen = name_events(trace, question);
+    if *question != Question::Elections {
+        chosen.extend(events_of_attempts(trace, &chosen));
+        chosen.extend(events_of_entries(trace, &chosen));
+    }
+    with_both_ends(trace, chosen)
+}
+
+/// The same for one request, without the other steps of its transaction.
+pub(super) fn events_of_request(trace: &Trace, request: &str) -> BTreeSet<u32> {
+    let mut chosen = name_events(trace, &Question::Request(request.to_owned()));
+    chosen.extend(events_of_entries(trace, &chosen));
+    with_both_ends(trace, chosen)
+}
+
+/// Each step of a transaction across shards is a request of its own. All have the same field `attempt`.
+fn events_of_attempts(trace: &Trace, chosen: &BTreeSet<u32>) -> Vec<u32> {
+    let attempt = |index: u32| {
+        let event = trace.event(index);
+        event.text().contains("attempt=").then(|| event.field("attempt"))?
+    };
+    let attempts: BTreeSet<_> = chosen.iter().filter_map(|index| attempt(*index)).collect();
+    if attempts.is_empty() {
+        return Vec::new();
+    }
+    let all = || (0u32..).zip(&trace.events).filter_map(|(index, it)| Some((index, it.request?)));
+    let steps = all().filter(|(index, _)| attempt(*index).is_some_and(|it| attempts.contains(&it)));
+    let requests: BTreeSet<_> = steps.map(|(_, request)| request).collect();
+    all().filter(|(_, request)| requests.contains(request)).map(|(index, _)| index).collect()
+}
+
+/// The events that name what is asked for.
+fn name_events(trace: &Trace, question: &Question) -> BTreeSet<u32> {
     let mut chosen = BTreeSet::new();
     let all = || (0u32..).zip(&trace.events);
     match question {
@@ -61,7 +95,11 @@ pub(super) fn select_events(trace: &Trace, question: &Question) -> BTreeSet<u32>
                 let kind = trace.symbols.get(event.kind);
                 kinds.iter().any(|word| kind.contains(word))
             };
-            let of_election = || all().filter(|(_, event)| is_one_of(event, ELECTION_KINDS));
+            // A transaction across shards has a `prepare`, too.
+            let is_of_shard = |index: u32| trace.event(index).text().contains("rpc=shard.");
+            let of_election = || {
+                all().filter(|(index, it)| is_one_of(it, ELECTION_KINDS) && !is_of_shard(*index))
+            };
             // Clients start and stop, too.
             let voters: BTreeSet<_> = of_election().map(|(_, event)| event.process).collect();
             let ends = all().filter(|(_, event)| {
@@ -70,12 +108,13 @@ pub(super) fn select_events(trace: &Trace, question: &Question) -> BTreeSet<u32>
             chosen.extend(of_election().chain(ends).map(|(index, _)| index));
         }
     }
-    if *question != Question::Elections {
-        chosen.extend(events_of_entries(trace, &chosen));
-    }
-    // If one end of a message is chosen, so is the other.
+    chosen
+}
+
+/// If one end of a message is chosen, so is the other.
+fn with_both_ends(trace: &Trace, mut chosen: BTreeSet<u32>) -> BTreeSet<u32> {
     let mut ends = Vec::new();
-    for (index, event) in all().filter(|(_, event)| event.from != NO_EVENT) {
+    for (index, event) in (0u32..).zip(&trace.events).filter(|(_, event)| event.from != NO_EVENT) {
         if chosen.contains(&index) || chosen.contains(&event.from) {
             ends.extend([index, event.from]);
         }

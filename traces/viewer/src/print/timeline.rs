@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::{self, Write};
 
 use super::lanes::lane_name;
-use super::question::{Question, select_events};
+use super::question::events_of_request;
 use crate::read::{NO_EVENT, Process, Trace, duration};
 
 /// A timeline has at most this many requests, the slowest ones.
@@ -165,7 +165,7 @@ impl Request {
     fn events(&self, trace: &Trace) -> BTreeSet<u32> {
         let event = |index: u32| &trace.events[index as usize];
         if let Some(request) = event(self.first).request {
-            return select_events(trace, &Question::Request(trace.symbols.get(request).to_owned()));
+            return events_of_request(trace, trace.symbols.get(request));
         }
         // A read has no request name, so take its messages.
         let reply = event(self.last).from;
@@ -277,13 +277,15 @@ pub(super) fn killed(trace: &Trace) -> Vec<bool> {
 
 /// Who voted for whom, and whom the server appointed. Both are repeated until they succeed, and listed once.
 fn elections(trace: &Trace) -> Vec<TimelineEntry> {
-    let name_of = |node: String| {
-        let process = trace.processes.iter().find(|process| process.node.as_ref() == Some(&node));
-        process.map_or(node, |process| process.name.clone())
-    };
     let mut listed = BTreeSet::new();
     let mut all = Vec::new();
     for event in trace.events() {
+        // Each shard numbers its nodes from 1.
+        let name_of = |node: String| {
+            let named = trace.processes.iter().filter(|it| it.node.as_ref() == Some(&node));
+            let process = named.min_by_key(|it| it.cluster != event.process().cluster);
+            process.map_or_else(|| node.clone(), |process| process.name.clone())
+        };
         let (round, text) = match event.kind() {
             "report_coordinator" => {
                 let (Some(voter), Some(vote)) = (event.field("reporter"), event.field("vote"))
@@ -308,10 +310,11 @@ fn elections(trace: &Trace) -> Vec<TimelineEntry> {
 /// When another process became the coordinator, and how long the previous one had been silent.
 fn takeovers(trace: &Trace) -> Vec<TimelineEntry> {
     let mut all = Vec::new();
-    let mut serving: Option<u32> = None;
+    let mut serving = BTreeMap::new();
     for event in trace.events().filter(|event| event.kind() == "serving") {
         let process = trace.events[event.index() as usize].process;
-        let before = serving.replace(process).filter(|before| *before != process);
+        let before =
+            serving.insert(&event.process().cluster, process).filter(|before| *before != process);
         let Some(before) = before else { continue };
         let before = &trace.processes[before as usize];
         let silent = event.at_ns() - trace.events[before.events.end - 1].at;

@@ -70,7 +70,7 @@ impl Rig {
 
     pub(super) fn start(&mut self, name: &str) {
         let lease = LeaseId(self.store.applied().index.0 + 1);
-        self.command(Command::Grant { lease, ttl: Millis(5_000) });
+        self.command(Command::Grant { lease, ttl: Millis(5_000), key: None });
         let page = self.get(Get::system(records::all_keys())).unwrap();
         let mirror = Mirror::load(PREFIX.to_owned(), &page.items, self.store.revision());
         let position = WatchPosition { revision: mirror.revision(), changes: 0 };

@@ -160,7 +160,11 @@ impl Rig {
             // Its lease lives on until `end_lease`.
             ("kill", _) => drop(self.gateways.remove(&name)),
             ("end_lease", _) => {
-                self.command(Command::Revoke { lease: self.leases[&name], granted_at: None });
+                self.command(Command::Revoke {
+                    lease: self.leases[&name],
+                    granted_at: None,
+                    key: None,
+                });
             }
             (_, None) => return Err("no such gateway".into()),
             ("hold", Some(gateway)) => drop(gateway.held.insert(args.take_as(held)?)),

@@ -6,6 +6,7 @@ import { bytes, card, count, duration, empty, fill, h, number, pill, revisionOf,
 
 const SLOW_MAX = 4
 const OBSERVER_TONES = { following: 'good', 'catching up': 'warn', behind: 'warn', silent: 'bad' }
+const SHARD_TONES = { serving: 'good', suspended: 'bad', down: 'bad' }
 const PHASES = [['queue_us', 'waiting'], ['commit_us', "a majority's disks"], ['apply_us', 'applying']]
 
 function open(root) {
@@ -15,17 +16,19 @@ function open(root) {
   const times = chart('Latency of changes', [['p50_us', '50% within'], ['p99_us', '99% within']], duration, 2000)
   const legend = h('div.legend', h('span.heard', h('i'), 'heartbeats arrive'), h('span.unheard', h('i'), 'silent'))
   const phases = h('div.legend', PHASES.map(([, label], at) => h('span.series-' + at, h('i'), label)))
-  const observers = h('section.card.wide', { id: 'observers' })
+  const observers = h('section.card.wide', { id: 'observers' }), shards = h('section.card.wide', { id: 'shards', hidden: true })
   root.append(
     h('section.card.hero', summary, h('figure', drawing, legend)), card('What happened', events),
     rates.element, times.element, card('Machines', machines),
-    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow), observers)
+    h('section.card', h('div.head', h('h2', 'Slowest recent requests'), phases), slow), shards, observers)
   return cluster => {
     fill(drawing, picture(cluster))
     fill(summary, cluster.only_observers ? summarizeObserver(cluster) : summarize(cluster))
     fill(machines, cluster.only_observers ? describeView(cluster) : listMachines(cluster))
     fill(observers, h('h2', 'Observers'), listObservers(cluster))
     observers.hidden = !cluster.observers.length
+    if (cluster.shards) fill(shards, h('h2', 'Shards'), listShards(cluster))
+    shards.hidden = !cluster.shards
     fill(events, cluster.events.length
       ? cluster.events.map(event => h('li.event.' + event.tone, h('i'), h('span', event.what), time(event.at_ms)))
       : h('li', empty('This machine has seen no outage or failover.')))
@@ -79,6 +82,17 @@ function listObservers(cluster) {
     it.state === 'silent' ? `no report for ${duration(it.last_heard_ms * 1000)}` : it.problem ?? '–',
   ])
   return table(['Observer', 'State', 'Address', 'Source', 'Revisions behind', 'Age', 'Problem'], rows)
+}
+
+function listShards(cluster) {
+  const rows = cluster.shards.map(it => [
+    h('b', String(it.id)), pill(SHARD_TONES[it.state], it.state), h('code', it.addresses[0]), h('code', it.ranges),
+    number(it.keys), bytes(it.live_bytes), [it.outage, ...it.notes].filter(Boolean).join('; ') || '–',
+  ])
+  return [
+    table(['Shard', 'State', 'Address', 'Ranges', 'Keys', 'Size', 'Notes'], rows),
+    h('p.note', `The other cards, and the sections on locks, devices and settings, show shard ${cluster.shard}.`),
+  ]
 }
 
 function listMachines(cluster) {

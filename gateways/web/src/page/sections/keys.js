@@ -1,6 +1,6 @@
 // The keys as a tree, with `/` between its levels. Only open folders are read, and again whenever the revision changes.
 
-import { ask, empty, h, revisionOf, sentence } from '../ui.js'
+import { ask, empty, h, revisionsOf, sentence } from '../ui.js'
 import { keyPane } from './key.js'
 
 const TYPING_MS = 200
@@ -84,8 +84,8 @@ function open(root, parameters) {
   return async cluster => {
     // During an outage, keep what was last read.
     if (!cluster.serves && shownTree) return
-    if (shownRevision === revisionOf(cluster) && !pane.hasFailed()) return
-    shownRevision = revisionOf(cluster)
+    if (shownRevision === revisionsOf(cluster) && !pane.hasFailed()) return
+    shownRevision = revisionsOf(cluster)
     await Promise.all([load(), pane.refresh()])
   }
 }

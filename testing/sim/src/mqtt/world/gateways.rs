@@ -57,7 +57,7 @@ impl World {
 
     pub(super) fn start(&mut self, gateway: usize) {
         let lease = LeaseId(self.next_serial());
-        self.command(Command::Grant { lease, ttl: Millis(5_000) });
+        self.command(Command::Grant { lease, ttl: Millis(5_000), key: None });
         let revision = self.cluster.store.revision();
         let mirror = Mirror::load(PREFIX.to_owned(), &self.cluster.records(), revision);
         let position = WatchPosition { revision: mirror.revision(), changes: 0 };

@@ -169,7 +169,9 @@ impl World {
             Event::AtDevice(socket) => self.arrive_at_device(socket),
             Event::Tick(device) => self.tick(device),
             Event::Fault => self.fault(),
-            Event::Revoke(lease) => self.command(Command::Revoke { lease, granted_at: None }),
+            Event::Revoke(lease) => {
+                self.command(Command::Revoke { lease, granted_at: None, key: None });
+            }
             Event::Heal => self.heal(),
         }
     }

@@ -1,0 +1,165 @@
+//! `shard add`: puts an empty cluster into the map. The first shard then gives it the map and the users.
+
+use std::time::Duration;
+
+use quorate_client::command::{Answer, ShardAnswer, ShardCommand};
+use quorate_client::{Client, Credentials, ShardId};
+use quorate_protocol::rpc::kv::NodeStatus;
+use quorate_protocol::rpc::registry::AdminCommand;
+use quorate_protocol::shard::{ADDRESSES_MAX, Site};
+use serde_json::json;
+
+use super::shards::{Report, Shard, Shards};
+use crate::common::address::server_address;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::CommandOutput;
+use crate::connect::{STATUS_TIMEOUT, Target};
+
+const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cluster list of its \
+    own. With TLS, its certificates must come from the authority of this cluster";
+
+/// An empty state may have one record, the version of the rules. Two records take more than this.
+const RULES_BYTES_MAX: u64 = 400;
+
+/// What has become of a cluster.
+pub(crate) enum Entered {
+    Added(ShardId),
+    /// The map has its new addresses.
+    Updated(ShardId),
+    /// The map had it already.
+    Known(ShardId),
+}
+
+pub(super) async fn add(
+    target: &Target,
+    addresses: &[String],
+    timeout: Duration,
+) -> Result<CommandOutput, Failure> {
+    let (id, is_new, note) = match enter(target, addresses, timeout).await? {
+        Entered::Added(id) => {
+            let note = format!(
+                "added {id}, which owns no keys yet; give it some with `quorate shard move {} \
+                 --prefix PREFIX` or `quorate shard balance`",
+                id.0
+            );
+            (id, true, note)
+        }
+        Entered::Updated(id) => (id, false, format!("updated the addresses of {id}")),
+        Entered::Known(id) => {
+            return Err(Failure::refused(format!(
+                "this cluster is {id} already; see `quorate shard list`"
+            )));
+        }
+    };
+    Ok(CommandOutput::done(note, json!({ "shard": id.0, "added": is_new })))
+}
+
+/// Adds the cluster at these addresses to the shards of `target`, or updates its addresses.
+pub(crate) async fn enter(
+    target: &Target,
+    addresses: &[String],
+    timeout: Duration,
+) -> Result<Entered, Failure> {
+    let addresses = addresses.iter().map(|it| server_address(it)).collect::<Result<Vec<_>, _>>()?;
+    let shards = Shards::open(target, timeout).await?;
+    let first = shards.first().report().await?;
+    let own = site(&shards.first().client).await?;
+    // It has no users yet, so it would refuse a login.
+    let credentials = Credentials { login: None, ..target.credentials.clone() };
+    let other = Target { addresses, hint: UNREACHABLE, credentials };
+    let client =
+        other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
+    let new = site(&client).await?;
+    let known = shards.map.shards.iter().find(|(_, site)| site.cluster == new.cluster);
+    match known {
+        Some((id, site)) if sorted(site.addresses.clone()) == new.addresses => {
+            return Ok(Entered::Known(*id));
+        }
+        Some((id, _)) => {
+            shards.first().send(ShardCommand::Add { own, new }).await?;
+            return Ok(Entered::Updated(*id));
+        }
+        None if new.cluster == own.cluster => {
+            return Err(Failure::refused("these machines are the cluster itself").hint(UNREACHABLE));
+        }
+        None => {}
+    }
+    let id = shards.map.last.max(ShardId::FIRST).next();
+    let candidate = Shard::new(id, &other.addresses, client.pinned(), timeout);
+    let node = coordinator_status(&candidate).await?;
+    check_empty(&node)?;
+    // Each registry has its own list, and a shard trusts every machine that is not on it.
+    for serial in first.node.revoked {
+        client.admin(AdminCommand::Revoke { serial }, timeout).await?;
+    }
+    let Answer::Shard(ShardAnswer::Added(id)) =
+        shards.first().send(ShardCommand::Add { own, new }).await?
+    else {
+        return Err(Failure::new(Code::Unknown, "the answer does not fit the request"));
+    };
+    wait_joined(target, id, timeout).await?;
+    Ok(Entered::Added(id))
+}
+
+/// The status of its coordinator. That of a shard of another map may need a login, so it is not asked for.
+async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
+    let nodes = candidate.client.status(STATUS_TIMEOUT).await.nodes;
+    match nodes.into_iter().filter_map(|it| it.status.ok()).find(|it| it.shard.is_some()) {
+        Some(node) => Ok(node),
+        None => Ok(candidate.report().await?.node),
+    }
+}
+
+fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
+    let rules_bytes = if node.rules > 1 { RULES_BYTES_MAX } else { 0 };
+    let why = match node.shard {
+        Some(id) => format!("is {id} of another map, or was removed from this one"),
+        None if node.keys > 0 => format!("is not empty: it has {} keys", node.keys),
+        None if node.memory.leases > 0 => "is not empty: it has leases".to_owned(),
+        None if node.memory.keys > rules_bytes => {
+            "is not empty: it has users, roles, cursors or devices".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(Failure::refused(format!("that cluster {why}")).hint(
+        "a new shard starts with empty data directories; bring keys along with `quorate export` \
+         and `import`",
+    ))
+}
+
+/// Where a cluster runs, by its own registry: an operator's `localhost` would be of no use to other machines.
+async fn site(client: &Client) -> Result<Site, Failure> {
+    let (_, server) = client.status(STATUS_TIMEOUT).await.server?;
+    let seats = server.servers.iter().map(|seat| seat.address.clone());
+    let public = server.nodes.values().filter_map(|node| node.public_address.clone());
+    let mut addresses: Vec<_> = seats.chain([server.address.clone()]).chain(public).collect();
+    addresses.retain(|address| !address.is_empty());
+    let mut addresses = sorted(addresses);
+    addresses.truncate(ADDRESSES_MAX);
+    Ok(Site { cluster: server.cluster, addresses })
+}
+
+fn sorted(mut addresses: Vec<String>) -> Vec<String> {
+    addresses.sort();
+    addresses.dedup();
+    addresses
+}
+
+/// Waits until the new shard has the map, and the others know it. So a move to it can follow at once.
+async fn wait_joined(target: &Target, id: ShardId, timeout: Duration) -> Result<(), Failure> {
+    let shards = Shards::open(target, timeout).await?;
+    let report = shards.get(id)?.wait_for(Report::has_joined).await;
+    if !report.is_ok_and(|report| report.has_joined()) {
+        return Err(Failure::new(
+            Code::Unknown,
+            format!(
+                "{id} is in the map, but has not joined yet. Shard 1 keeps trying, and its log says \
+                 why it fails: its machines must reach those of {id}. To give up, run `quorate \
+                 shard remove {}`",
+                id.0
+            ),
+        ));
+    }
+    shards.wait_for_map(|map| map.shards.contains_key(&id)).await;
+    Ok(())
+}

@@ -1,0 +1,281 @@
+//! `shard balance`: plans moves that give each shard about the same size or load.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::IsTerminal as _;
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::command::{Item, Range};
+use quorate_client::{Key, LeaseId, ShardId};
+use serde_json::json;
+
+use super::measure::{self, Size};
+use super::shards::{Report, Shards, Survey};
+use super::{moves, ranges};
+use crate::admin::status::size;
+use crate::args::{Format, Measure};
+use crate::common::exit::Failure;
+use crate::common::output::{CommandOutput, ask, print_data, print_message, progress, table};
+
+/// For how long the load is measured.
+const LOAD_WINDOW: Duration = Duration::from_secs(2);
+
+/// A move may miss its amount by one part in so many, to end at a short key. A shard may be off the mean by twice that.
+const TOLERANCE: u64 = 10;
+
+/// With a lower mean, in requests per second, the load is noise.
+const LOAD_MIN: u64 = 10;
+
+struct Step {
+    from: ShardId,
+    to: ShardId,
+    range: Range,
+    size: Size,
+}
+
+pub(super) async fn balance(
+    shards: &Shards,
+    by: Measure,
+    yes: bool,
+    format: Format,
+) -> Result<CommandOutput, Failure> {
+    shards.expect_sharded()?;
+    let mut survey = shards.survey().await;
+    survey.expect_all()?;
+    survey.reports.retain(|_, report| !report.status.is_retired);
+    survey.reports.values().try_for_each(Report::expect_ready)?;
+    if let Some(busy) = survey.reports.values().find(|it| it.moving().is_some()) {
+        return Err(Failure::refused(format!(
+            "{} is moving keys; wait for that, or run `quorate shard cancel`",
+            busy.status.id
+        )));
+    }
+    progress("measuring");
+    let steps = plan(shards, &survey, by).await;
+    progress("");
+    let steps = steps?;
+    if format == Format::Text && !steps.is_empty() {
+        print_data(show(&steps))?;
+    }
+    let may_ask = format == Format::Text && std::io::stdin().is_terminal();
+    let is_agreed = match (steps.is_empty(), yes) {
+        (true, _) => false,
+        (false, true) => true,
+        (false, false) => may_ask && ask("Carry it out?")?,
+    };
+    if is_agreed {
+        for Step { range, to, .. } in &steps {
+            let keys = moves::carry_out(shards, range, *to).await?;
+            print_message(&moves::describe(range, *to, keys));
+        }
+    }
+    let note = match (steps.is_empty(), is_agreed) {
+        (true, _) => "nothing to move: the shards are about even",
+        (false, true) => "done",
+        (false, false) => "nothing was moved; add --yes to carry out the plan",
+    };
+    let step_json = |Step { from, to, range, size }: &Step| {
+        let range = ranges::json(range);
+        json!({ "from": from.0, "to": to.0, "range": range, "keys": size.keys, "bytes": size.bytes })
+    };
+    let moves: Vec<_> = steps.iter().map(step_json).collect();
+    Ok(CommandOutput::done(note, json!({ "moves": moves, "carried_out": is_agreed })))
+}
+
+fn show(steps: &[Step]) -> String {
+    let mut lines = vec![["from", "to", "keys", "size", "range"].map(String::from)];
+    lines.extend(steps.iter().map(|it| {
+        let (from, to) = (it.from.0.to_string(), it.to.0.to_string());
+        [from, to, it.size.keys.to_string(), size(it.size.bytes), ranges::show(&it.range)]
+    }));
+    table(&lines)
+}
+
+async fn weigh(shards: &Shards, survey: &Survey, by: Measure) -> BTreeMap<ShardId, u64> {
+    if by == Measure::Size {
+        // Each shard has the users too, and they do not move.
+        let bytes = |it: &Report| if it.node.keys == 0 { 0 } else { it.node.memory.keys };
+        return survey.reports.iter().map(|(id, report)| (*id, bytes(report))).collect();
+    }
+    let serving = || shards.iter().filter(|it| survey.reports.contains_key(&it.id));
+    let loads = join_all(serving().map(|shard| measure::load(shard, LOAD_WINDOW))).await;
+    let loads = loads.into_iter().map(|load| load.map_or(0, |it| it.reads + it.writes));
+    let loads: BTreeMap<_, _> = serving().map(|shard| shard.id).zip(loads).collect();
+    let is_idle = loads.values().sum::<u64>() < LOAD_MIN * loads.len() as u64;
+    if is_idle { BTreeMap::new() } else { loads }
+}
+
+async fn plan(shards: &Shards, survey: &Survey, by: Measure) -> Result<Vec<Step>, Failure> {
+    let weights = weigh(shards, survey, by).await;
+    let owned = survey.reports.iter().map(|(id, it)| (*id, it.status.owned.clone().into()));
+    let mut unplanned: BTreeMap<ShardId, VecDeque<Range>> = owned.collect();
+    let mut steps: Vec<Step> = Vec::new();
+    for (from, to, amount) in transfers(&weights) {
+        let source = &survey.reports[&from];
+        let wanted = match by {
+            Measure::Size => amount,
+            // Nobody counts the requests of each key.
+            Measure::Load => source.node.keys.saturating_mul(amount) / weights[&from],
+        };
+        let mut left = wanted;
+        let rest = unplanned.get_mut(&from).expect("it has a weight");
+        while left > wanted / TOLERANCE
+            && let Some(range) = rest.pop_front()
+        {
+            let mut search = Search::new(by, left);
+            measure::scan(&source.reader, &range, |item| search.next(item)).await?;
+            let Some((end, size)) = search.finish() else { continue };
+            left = left.saturating_sub(weight(size, by));
+            let range = match end {
+                Some(end) => {
+                    rest.push_front(Range::Span(end.clone(), range.end()));
+                    Range::Span(range.first().clone(), Some(end))
+                }
+                None => range,
+            };
+            steps.push(Step { from, to, range, size });
+        }
+    }
+    for (id, target) in &survey.reports {
+        let incoming = steps.iter().filter(|step| step.to == *id);
+        moves::expect_room(target, incoming.map(|step| step.size.bytes).sum())?;
+    }
+    Ok(steps)
+}
+
+/// How much each shard above the mean gives to each one below. Nothing if all are near the mean.
+fn transfers(weights: &BTreeMap<ShardId, u64>) -> Vec<(ShardId, ShardId, u64)> {
+    let mean = weights.values().sum::<u64>() / (weights.len() as u64).max(1);
+    let mut transfers = Vec::new();
+    if weights.values().all(|weight| weight.abs_diff(mean) <= 2 * mean / TOLERANCE) {
+        return transfers;
+    }
+    let mut weights: Vec<_> = weights.iter().map(|(id, weight)| (*weight, *id)).collect();
+    loop {
+        weights.sort_unstable();
+        let [(light, to), .., (heavy, from)] = &mut weights[..] else { return transfers };
+        let amount = heavy.saturating_sub(mean).min(mean.saturating_sub(*light));
+        if amount <= mean / TOLERANCE {
+            return transfers;
+        }
+        *heavy -= amount;
+        *light += amount;
+        transfers.push((*from, *to, amount));
+    }
+}
+
+fn weight(size: Size, by: Measure) -> u64 {
+    match by {
+        Measure::Size => size.bytes,
+        Measure::Load => size.keys,
+    }
+}
+
+/// Finds where to cut a range, so that the keys before the cut weigh about `wanted`.
+///
+/// It prefers a short key. That keeps keys with a common prefix together, and those are often used together.
+struct Search {
+    by: Measure,
+    wanted: u64,
+    seen: Size,
+    /// The last key, and whether it has a lease.
+    last: Option<(Key, bool)>,
+    best: Option<(Key, Size)>,
+}
+
+impl Search {
+    fn new(by: Measure, wanted: u64) -> Self {
+        Self { by, wanted, seen: Size::default(), last: None, best: None }
+    }
+
+    fn is_beyond(&self) -> bool {
+        weight(self.seen, self.by) > self.wanted + self.wanted / TOLERANCE
+    }
+
+    fn next(&mut self, item: &Item) -> ControlFlow<()> {
+        if self.is_beyond() && self.best.is_some() {
+            return ControlFlow::Break(());
+        }
+        let seen = weight(self.seen, self.by);
+        let is_leased = item.lease != LeaseId::NONE;
+        // Leased keys side by side may be the queue of a lock.
+        let last = self.last.as_ref().filter(|(_, was_leased)| !(*was_leased && is_leased));
+        if let Some((last, _)) = last.filter(|_| seen >= self.wanted - self.wanted / TOLERANCE) {
+            let key = item.key.as_bytes();
+            let common = last.as_bytes().iter().zip(key).take_while(|(a, b)| a == b).count();
+            let end = Key::from(&key[..=common]);
+            let rank = |end: &Key, size| (end.len(), weight(size, self.by).abs_diff(self.wanted));
+            if self.best.as_ref().is_none_or(|best| rank(&end, self.seen) < rank(&best.0, best.1)) {
+                self.best = Some((end, self.seen));
+            }
+        }
+        self.seen += Size::of(item);
+        self.last = Some((item.key.clone(), is_leased));
+        ControlFlow::Continue(())
+    }
+
+    /// The cut, or none for the whole range, and what it moves. `None` if no move would make the shards more even.
+    fn finish(self) -> Option<(Option<Key>, Size)> {
+        let is_beyond = self.is_beyond();
+        let (end, size) = match self.best {
+            Some((end, size)) if is_beyond => (Some(end), size),
+            _ => (None, self.seen),
+        };
+        (size.keys > 0 && weight(size, self.by) < 2 * self.wanted).then_some((end, size))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heavy_shards_give_to_light_ones_until_all_are_near_the_mean() {
+        let plan = |weights: &[u64]| {
+            let weights = (1..).map(ShardId).zip(weights.iter().copied()).collect();
+            let transfers = transfers(&weights).into_iter();
+            transfers.map(|(from, to, amount)| (from.0, to.0, amount)).collect::<Vec<_>>()
+        };
+        assert_eq!(plan(&[900, 0, 0]), [(1, 2, 300), (1, 3, 300)]);
+        assert_eq!(plan(&[400, 500, 0]), [(2, 3, 200), (1, 3, 100)]);
+        for even in [&[][..], &[7], &[0, 0], &[115, 85]] {
+            assert_eq!(plan(even), []);
+        }
+    }
+
+    /// Searches keys that count the same. Those that end with `!` have a lease.
+    fn cut(keys: &[String], wanted: u64) -> Option<(Option<String>, u64)> {
+        let mut search = Search::new(Measure::Load, wanted);
+        let _ = keys.iter().try_for_each(|key| {
+            let lease = LeaseId(key.ends_with('!').into());
+            search.next(&Item {
+                key: key.as_str().into(),
+                value: Default::default(),
+                headers: Default::default(),
+                created: Default::default(),
+                modified: Default::default(),
+                changes: 1,
+                lease,
+                time: Default::default(),
+            })
+        });
+        search.finish().map(|(end, size)| (end.map(|end| end.to_string()), size.keys))
+    }
+
+    fn keys(prefix: &str, count: u32, suffix: &str) -> Vec<String> {
+        (0..count).map(|number| format!("{prefix}{number:03}{suffix}")).collect()
+    }
+
+    #[test]
+    fn a_cut_prefers_the_end_of_a_prefix_and_spares_the_queue_of_a_lock() {
+        let two = [keys("a/", 95, ""), keys("b/", 105, "")].concat();
+        assert_eq!(cut(&two, 100), Some((Some("b".to_owned()), 95)));
+        assert_eq!(cut(&two, 50), Some((Some("a/05".to_owned()), 50)));
+        assert_eq!(cut(&two, 500), Some((None, 200)));
+        let locked = [keys("a/", 70, "!"), keys("b/", 70, "")].concat();
+        assert_eq!(cut(&locked, 50), Some((Some("b".to_owned()), 70)));
+        assert_eq!(cut(&locked, 20), None);
+        assert_eq!(cut(&[], 20), None);
+    }
+}

@@ -1,0 +1,131 @@
+//! Counts the keys and bytes of a range, and the requests of a shard.
+
+use std::ops::{AddAssign, ControlFlow};
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use quorate_client::command::{Get, GetResult, Item, Operation, OperationResult, Range, Txn};
+use quorate_client::{Client, Level, ReadOptions};
+use quorate_protocol::metrics::Histogram;
+
+use super::shards::Shard;
+use crate::common::exit::Failure;
+use crate::connect::STATUS_TIMEOUT;
+
+const PAGE_BYTES: u32 = 1 << 20;
+
+/// What the store counts for a key, besides its bytes.
+const RECORD_BYTES: u64 = 200;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Size {
+    pub(super) keys: u64,
+    /// As the state counts them.
+    pub(super) bytes: u64,
+}
+
+impl Size {
+    pub(super) fn of(item: &Item) -> Self {
+        let bytes = item.key.len() + item.value.len() + item.headers.len();
+        Self { keys: 1, bytes: bytes as u64 + RECORD_BYTES }
+    }
+}
+
+impl AddAssign for Size {
+    fn add_assign(&mut self, other: Self) {
+        self.keys += other.keys;
+        self.bytes += other.bytes;
+    }
+}
+
+/// Requests per second, at all nodes of a shard.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Load {
+    pub(super) reads: u64,
+    pub(super) writes: u64,
+}
+
+/// Reads pages until `each` has enough. Each page is of its own moment, so this needs no history and meets no lock.
+async fn read_pages(
+    reader: &Client,
+    mut get: Get,
+    mut each: impl FnMut(&GetResult) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    get.bytes_max = Some(PAGE_BYTES);
+    loop {
+        let txn = Txn::of([Operation::Get(get.clone())]);
+        let mut found = reader.query(txn, ReadOptions::default().level(Level::Weak)).await?;
+        let Some(OperationResult::Get(page)) = found.result.results.pop() else {
+            return Err(Failure::unavailable("the answer does not fit the request"));
+        };
+        match (each(&page), page.next) {
+            (ControlFlow::Continue(()), Some(next)) => {
+                get.range = Range::Span(next, get.range.end());
+            }
+            _ => return Ok(()),
+        }
+    }
+}
+
+/// Reads the keys of a range with their values, until `each` has enough.
+pub(super) async fn scan(
+    reader: &Client,
+    range: &Range,
+    mut each: impl FnMut(&Item) -> ControlFlow<()>,
+) -> Result<(), Failure> {
+    read_pages(reader, Get::of(range.clone()), |page| page.items.iter().try_for_each(&mut each))
+        .await
+}
+
+/// The size of some ranges. It reads all their values.
+pub(super) async fn size(reader: &Client, ranges: &[Range]) -> Result<Size, Failure> {
+    let mut size = Size::default();
+    for range in ranges {
+        let add = |item: &Item| {
+            size += Size::of(item);
+            ControlFlow::Continue(())
+        };
+        scan(reader, range, add).await?;
+    }
+    Ok(size)
+}
+
+/// How many keys some ranges have. It is only shown, so it skips a range that has just moved.
+pub(super) async fn count(reader: &Client, ranges: &[Range]) -> u64 {
+    let mut keys = 0;
+    for range in ranges {
+        let get = Get { limit: Some(0), count: true, ..Get::of(range.clone()) };
+        let add = |page: &GetResult| {
+            keys += page.count.unwrap_or(0);
+            ControlFlow::Continue(())
+        };
+        let _ = read_pages(reader, get, add).await;
+    }
+    keys
+}
+
+/// Watches a shard for a while. `None` if no node answers.
+pub(super) async fn load(shard: &Shard, window: Duration) -> Option<Load> {
+    let nodes = shard.client.status(STATUS_TIMEOUT).await.nodes;
+    let answering = nodes.iter().filter(|node| node.status.is_ok());
+    let loads = join_all(answering.map(|it| node_load(&shard.client, &it.address, window))).await;
+    let add =
+        |sum: Load, it: Load| Load { reads: sum.reads + it.reads, writes: sum.writes + it.writes };
+    loads.into_iter().flatten().reduce(add)
+}
+
+async fn node_load(client: &Client, address: &str, window: Duration) -> Option<Load> {
+    let before = client.metrics_of(address, STATUS_TIMEOUT).await.ok()?;
+    let began = Instant::now();
+    tokio::time::sleep(window).await;
+    let after = client.metrics_of(address, STATUS_TIMEOUT).await.ok()?;
+    let seconds = began.elapsed().as_secs_f64();
+    let total = |it: &Histogram| it.counts.iter().sum::<u64>();
+    let rate = |before: &Histogram, after: &Histogram| {
+        (total(after).saturating_sub(total(before)) as f64 / seconds).round() as u64
+    };
+    Some(Load {
+        reads: rate(&before.reads, &after.reads),
+        writes: rate(&before.changes, &after.changes),
+    })
+}

@@ -1,0 +1,65 @@
+//! `quorate shard`: see `docs/shards.md`.
+//!
+//! These commands keep no state. They look at the shards, refuse what would go wrong, and send orders, which the shards
+//! carry out by themselves. So each can be interrupted and repeated.
+//!
+//! * `list`, `add`, `moves`, `balance`, `remove`, `resume`: the commands.
+//! * `measure`: counts keys, bytes and requests.
+//! * `shards`: finds the shards, and asks their coordinators.
+//! * `ranges`: sets of ranges.
+
+mod list;
+mod add;
+mod balance;
+mod remove;
+mod resume;
+mod moves;
+mod measure;
+mod shards;
+mod ranges;
+
+use quorate_client::ShardId;
+
+use crate::args::{Format, OperatorArgs, ShardCommand};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{CommandOutput, print_data, print_message};
+use crate::connect::Target;
+use shards::Shards;
+
+pub(crate) use add::enter;
+
+pub(crate) async fn shard(
+    command: ShardCommand,
+    args: &OperatorArgs,
+    format: Format,
+) -> Result<Code, Failure> {
+    let target = Target::with_login(&args.connect)?;
+    let open = || Shards::open(&target, args.timeout);
+    let output: CommandOutput = match command {
+        ShardCommand::List => list::list(&open().await?).await?,
+        ShardCommand::Of { key } => list::of(&open().await?, &key.into()).await?,
+        ShardCommand::Add { addresses } => add::add(&target, &addresses, args.timeout).await?,
+        ShardCommand::Move { shard, keys } => {
+            let range = ranges::parse(keys)?;
+            moves::move_command(&open().await?, &range, shard).await?
+        }
+        ShardCommand::Cancel { shard } => moves::cancel(&open().await?, shard).await?,
+        ShardCommand::Balance { by, yes } => {
+            balance::balance(&open().await?, by, yes, format).await?
+        }
+        ShardCommand::Remove { shard, into } => remove::remove(&open().await?, shard, into).await?,
+        ShardCommand::Resume { shard, replaces, yes } => {
+            if shard == ShardId::FIRST {
+                resume::recall_shards(&open().await?).await?;
+            }
+            resume::resume(&open().await?, shard, replaces, yes).await?
+        }
+    };
+    if let Some(data) = output.for_command(format) {
+        print_data(data)?;
+    }
+    if format == Format::Text && !output.note.is_empty() {
+        print_message(&output.note);
+    }
+    Ok(output.code)
+}

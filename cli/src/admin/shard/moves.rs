@@ -1,0 +1,292 @@
+//! `shard move` and `shard cancel`. The sources carry out a move; this checks it, orders it and follows it.
+
+use futures::future::{join_all, try_join_all};
+use quorate_client::ShardId;
+use quorate_client::command::{Range, ShardCommand, ShardError};
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::shards::{POLL_INTERVAL, Report, Shard, Shards, Survey};
+use super::{measure, ranges};
+use crate::admin::status::size;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{CommandOutput, print_message, progress, progress_bar};
+use crate::common::signals::Signals;
+
+/// A move that has passed the checks.
+struct Move<'a> {
+    /// The range, and the shard that gets it.
+    order: (Range, ShardId),
+    target: &'a Shard,
+    sources: Vec<&'a Shard>,
+    /// The parts that the target lacks.
+    left: Vec<Range>,
+    keys: u64,
+}
+
+pub(super) async fn move_command(
+    shards: &Shards,
+    range: &Range,
+    to: ShardId,
+) -> Result<CommandOutput, Failure> {
+    let keys = carry_out(shards, range, to).await?;
+    let json = json!({ "shard": to.0, "range": ranges::json(range), "keys": keys });
+    Ok(CommandOutput::done(describe(range, to, keys), json))
+}
+
+pub(super) fn describe(range: &Range, to: ShardId, keys: u64) -> String {
+    let plural = if keys == 1 { "" } else { "s" };
+    format!("{to} owns {}; {keys} key{plural} moved", ranges::show(range))
+}
+
+/// Moves a range, and returns how many keys that were. Ctrl-C cancels it.
+pub(super) async fn carry_out(shards: &Shards, range: &Range, to: ShardId) -> Result<u64, Failure> {
+    let mut interrupts = Signals::listen(&[Signal::INT])?;
+    let mut planned = tokio::select! {
+        planned = Move::check(shards, range, to) => planned?,
+        _ = interrupts.next() => return Err(Failure::unavailable("interrupted before the move began")),
+    };
+    planned.begin().await?;
+    let followed = tokio::select! {
+        followed = planned.follow() => Some(followed),
+        _ = interrupts.next() => None,
+    };
+    progress("");
+    if let Some(followed) = followed {
+        let keys = followed?;
+        // The map is only a hint, so the move is complete without it.
+        shards.wait_for_map(|map| map.split(range).iter().all(|(_, owner)| *owner == to)).await;
+        return Ok(keys);
+    }
+    print_message("stopping after the slice under way");
+    tokio::select! {
+        stopped = planned.stop() => stopped?,
+        _ = interrupts.next() => {
+            return Err(Failure::new(Code::Unknown, "the move may go on; see `quorate shard list`"));
+        }
+    }
+    Err(Failure::unavailable(
+        "interrupted; what has moved stays, and the same command moves the rest",
+    ))
+}
+
+impl<'a> Move<'a> {
+    async fn check(shards: &'a Shards, range: &Range, to: ShardId) -> Result<Self, Failure> {
+        let target = shards.get(to)?;
+        // A shard that has no part in the move may be down.
+        let mut survey = shards.glance().await;
+        if survey.silent.contains_key(&to) || !ranges::without(range, survey.accounted()).is_empty()
+        {
+            // There may be a failover, or a slice has passed between the looks at two shards.
+            survey = shards.survey().await;
+        }
+        survey.expect(to)?;
+        check_owners(&mut survey, range)?;
+        let receiver = &survey.reports[&to];
+        receiver.expect_ready()?;
+        if receiver.status.is_retired {
+            return Err(Failure::refused(ShardError::NoShard(to)));
+        }
+        let order = (range.clone(), to);
+        let left = ranges::without(range, &receiver.status.owned);
+        let mut planned = Self { order, target, sources: Vec::new(), left, keys: 0 };
+        let mut parts = Vec::new();
+        for (id, report) in &survey.reports {
+            let owned = ranges::within(range, &report.status.owned);
+            let delivers = report.status.outgoing.as_ref().is_some_and(|it| it.0.overlaps(range));
+            let has_part = !owned.is_empty() && !report.status.is_suspended;
+            let is_source = *id != to && (has_part || delivers);
+            planned.check_no_other_move(report, is_source)?;
+            if is_source {
+                planned.sources.push(shards.get(*id)?);
+                check_cursors(shards, report, &owned).await?;
+                planned.keys += measure::count(&report.reader, &owned).await;
+                // A move that is under way was checked before, and changes while we look.
+                if report.status.order.is_none() {
+                    parts.push((report, owned));
+                }
+            }
+        }
+        check_cursors(shards, receiver, &planned.left).await?;
+        check_room(receiver, &parts).await?;
+        Ok(planned)
+    }
+
+    fn check_no_other_move(&self, report: &Report, is_source: bool) -> Result<(), Failure> {
+        let (range, to) = &self.order;
+        let status = &report.status;
+        let order = status.order.as_ref().filter(|other| **other != self.order);
+        let order = order.filter(|(other, _)| is_source || other.overlaps(range));
+        let slice = status.outgoing.as_ref().filter(|it| it.1 != *to && it.0.overlaps(range));
+        match order.or(slice) {
+            None => Ok(()),
+            Some((other, its_target)) => Err(Failure::refused(format!(
+                "{} is moving {} to {its_target}; wait for that, or run `quorate shard cancel {}`",
+                status.id,
+                ranges::show(other),
+                status.id.0
+            ))),
+        }
+    }
+
+    /// Gives the order to each source. If one refuses, the others stop.
+    async fn begin(&self) -> Result<(), Failure> {
+        let (range, to) = self.order.clone();
+        for source in &self.sources {
+            if let Err(failure) =
+                source.send(ShardCommand::Order { range: range.clone(), to }).await
+            {
+                if let Err(also) = self.stop().await {
+                    print_message(&also.to_string());
+                }
+                return Err(failure);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the sources are done. Returns how many keys have arrived.
+    async fn follow(&mut self) -> Result<u64, Failure> {
+        let goes_on = |failure: Failure| {
+            failure.hint("the move goes on when it is back; repeat this command to follow it")
+        };
+        let (range, to) = self.order.clone();
+        let mut arrived = 0;
+        loop {
+            let sources = try_join_all(self.sources.iter().map(|it| it.report())).await;
+            let sources = sources.map_err(goes_on)?;
+            // After the sources, so that it has every slice that they have dropped.
+            let target = self.target.report().await.map_err(goes_on)?;
+            let owned = &target.status.owned;
+            let new: Vec<_> = self.left.iter().flat_map(|it| ranges::within(it, owned)).collect();
+            arrived += measure::count(&target.reader, &new).await;
+            self.left = self.left.iter().flat_map(|it| ranges::without(it, owned)).collect();
+            progress_bar(arrived, self.keys.max(arrived), &format!("keys to {to}"));
+            let is_busy = |it: &Report| {
+                let delivers = it.status.outgoing.as_ref().is_some_and(|it| it.0.overlaps(&range));
+                delivers || it.status.order.as_ref() == Some(&self.order)
+            };
+            // A suspended shard keeps its order, and does nothing about it.
+            sources.iter().try_for_each(Report::expect_ready)?;
+            if sources.iter().any(is_busy) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            if self.left.is_empty() {
+                return Ok(arrived);
+            }
+            let failure = sources.iter().find_map(|it| it.status.failure.as_deref());
+            return Err(Failure::refused(format!(
+                "the move has stopped after {arrived} keys: {}\nnot moved: {}; the same command \
+                 continues",
+                failure.unwrap_or("it was cancelled"),
+                ranges::show_all(&self.left)
+            )));
+        }
+    }
+
+    async fn stop(&self) -> Result<(), Failure> {
+        let stops = self.sources.iter().map(|it| stop(it, |order| *order == self.order));
+        join_all(stops).await.into_iter().try_for_each(|stopped| stopped.map(drop))
+    }
+}
+
+/// Fails unless a shard that serves has each key of the range.
+fn check_owners(survey: &mut Survey, range: &Range) -> Result<(), Failure> {
+    let missing = ranges::without(range, survey.accounted());
+    if missing.is_empty() {
+        return Ok(());
+    }
+    survey.expect_all()?;
+    survey.reports.values().try_for_each(Report::expect_ready)?;
+    Err(Failure::unavailable(format!(
+        "no shard owns {} now; try again, and see `quorate shard list`",
+        ranges::show_all(&missing)
+    )))
+}
+
+pub(super) async fn check_cursors(
+    shards: &Shards,
+    at: &Report,
+    moved: &[Range],
+) -> Result<(), Failure> {
+    let cursors = at.reader.cursors(shards.timeout).await?.into_iter();
+    let mut cursors = cursors.map(|it| it.cursor);
+    match cursors.find(|cursor| moved.iter().any(|range| range.overlaps(&cursor.range))) {
+        Some(cursor) => Err(Failure::refused(ShardError::Cursor(cursor.name))),
+        None => Ok(()),
+    }
+}
+
+/// Fails unless these ranges of these shards fit into the target.
+async fn check_room(target: &Report, parts: &[(&Report, Vec<Range>)]) -> Result<(), Failure> {
+    // Measuring reads every value, so skip it if all that the sources have would fit.
+    if parts.iter().map(|(source, _)| source.node.live_bytes).sum::<u64>() <= target.room() {
+        return Ok(());
+    }
+    let mut bytes = 0;
+    for (source, ranges) in parts {
+        bytes += measure::size(&source.reader, ranges).await?.bytes;
+    }
+    expect_room(target, bytes)
+}
+
+pub(super) fn expect_room(target: &Report, bytes: u64) -> Result<(), Failure> {
+    if bytes <= target.room() {
+        return Ok(());
+    }
+    Err(Failure::refused(format!(
+        "{} has no room: the keys take {}, and it has {} free; move fewer keys, add a shard, or \
+         raise its setting state_bytes_max",
+        target.status.id,
+        size(bytes),
+        size(target.room())
+    )))
+}
+
+/// Cancels the order of a shard if it is `wanted`, and waits for the slice under way. Returns the order.
+async fn stop(
+    shard: &Shard,
+    wanted: impl Fn(&(Range, ShardId)) -> bool,
+) -> Result<Option<(Range, ShardId)>, Failure> {
+    let Some(order) = shard.report().await?.status.order.filter(wanted) else { return Ok(None) };
+    shard.send(ShardCommand::Cancel { number: None, why: None }).await?;
+    let report = shard.wait_for(|it| it.moving().is_none()).await?;
+    if let Some((range, to)) = report.moving() {
+        print_message(&format!(
+            "{} has left {}, and is not available until {to} takes it",
+            ranges::show(range),
+            shard.id
+        ));
+    }
+    Ok(Some(order))
+}
+
+pub(super) async fn cancel(
+    shards: &Shards,
+    only: Option<ShardId>,
+) -> Result<CommandOutput, Failure> {
+    shards.expect_sharded()?;
+    only.map(|id| shards.get(id)).transpose()?;
+    let stops = shards.iter().map(|shard| {
+        stop(shard, move |(_, to)| only.is_none_or(|only| only == shard.id || only == *to))
+    });
+    let (mut lines, mut cancelled) = (Vec::new(), Vec::new());
+    for (shard, stopped) in shards.iter().zip(join_all(stops).await) {
+        match stopped {
+            Ok(None) => {}
+            Ok(Some((range, to))) => {
+                lines.push(format!("{} stopped moving {} to {to}", shard.id, ranges::show(&range)));
+                let range = ranges::json(&range);
+                cancelled.push(json!({ "from": shard.id.0, "to": to.0, "range": range }));
+            }
+            // The usual reason to cancel is a target that is down.
+            Err(failure) if failure.is(Code::Unavailable) => lines.push(failure.to_string()),
+            Err(failure) => return Err(failure),
+        }
+    }
+    if cancelled.is_empty() {
+        lines.push("no move was cancelled".to_owned());
+    }
+    Ok(CommandOutput::done(lines.join("\n"), json!({ "cancelled": cancelled })))
+}

@@ -1,0 +1,110 @@
+//! Sets of ranges, and how ranges are typed and shown.
+
+use quorate_client::command::Range;
+use quorate_client::{Key, put_bytes};
+use quorate_protocol::range_map::RangeMap;
+use serde_json::{Value as Json, json};
+
+use crate::args::MovedKeys;
+use crate::common::exit::Failure;
+
+pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
+    let range = match keys.prefix {
+        // An unset variable in a script must not move everything.
+        Some(prefix) if prefix.is_empty() => {
+            return Err(Failure::usage("--prefix is empty; to move all keys, use --from ''"));
+        }
+        Some(prefix) => Range::prefix(&prefix.into()),
+        None => Range::Span(keys.from.unwrap_or_default().into(), keys.to.map(Key::from)),
+    };
+    match range.is_empty() {
+        true => Err(Failure::usage("the range is empty; --from must sort before --to")),
+        false => Ok(range),
+    }
+}
+
+/// The parts of `range` that are in one of `others`.
+pub(super) fn within<'a>(range: &Range, others: impl IntoIterator<Item = &'a Range>) -> Vec<Range> {
+    parts(range, others, true)
+}
+
+/// The parts of `range` that are in none of `others`.
+pub(super) fn without<'a>(
+    range: &Range,
+    others: impl IntoIterator<Item = &'a Range>,
+) -> Vec<Range> {
+    parts(range, others, false)
+}
+
+fn parts<'a>(
+    range: &Range,
+    others: impl IntoIterator<Item = &'a Range>,
+    wanted: bool,
+) -> Vec<Range> {
+    let mut covered = RangeMap::of(false);
+    others.into_iter().for_each(|other| covered.set(other, &true));
+    covered.cut(range).filter(|(_, is_covered)| **is_covered == wanted).map(|it| it.0).collect()
+}
+
+/// `orders/*` for a prefix, else `a..b`.
+pub(super) fn show(range: &Range) -> String {
+    let first = range.first();
+    match !first.is_empty() && *range == Range::prefix(first) {
+        true => format!("{first}*"),
+        false => range.to_string(),
+    }
+}
+
+pub(super) fn show_all(ranges: &[Range]) -> String {
+    match ranges {
+        [] => "nothing".to_owned(),
+        _ => ranges.iter().map(show).collect::<Vec<_>>().join(", "),
+    }
+}
+
+/// `to` is null at the end of the key space.
+pub(super) fn json(range: &Range) -> Json {
+    let mut fields = json!({});
+    put_bytes(&mut fields, "from", range.first().as_bytes());
+    match range.end() {
+        Some(end) => put_bytes(&mut fields, "to", end.as_bytes()),
+        None => fields["to"] = Json::Null,
+    }
+    fields
+}
+
+pub(super) fn json_all(ranges: &[Range]) -> Json {
+    ranges.iter().map(json).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn span(from: &str, to: &str) -> Range {
+        Range::Span(from.into(), (!to.is_empty()).then(|| to.into()))
+    }
+
+    #[test]
+    fn a_range_is_cut_by_others() {
+        let others = [span("a/", "a0"), span("c", "e"), span("d", "g"), Range::none()];
+        assert_eq!(show_all(&within(&Range::all(), &others)), "a/*, c..g");
+        assert_eq!(show_all(&without(&Range::all(), &others)), "..a/, a0..c, g..");
+        assert_eq!(show_all(&within(&span("f", "x"), &others)), "f*");
+        assert_eq!(show_all(&without(&span("c", "f"), &others)), "nothing");
+    }
+
+    #[test]
+    fn an_empty_prefix_or_range_is_refused() {
+        let parse = |[prefix, from, to]: [Option<&str>; 3]| {
+            let [prefix, from, to] = [prefix, from, to].map(|it| it.map(str::to_owned));
+            parse(MovedKeys { prefix, from, to }).ok()
+        };
+        assert_eq!(parse([Some("a/"), None, None]), Some(span("a/", "a0")));
+        assert_eq!(parse([None, Some(""), None]), Some(Range::all()));
+        assert_eq!(parse([None, None, Some("m")]), Some(span("", "m")));
+        assert_eq!(parse([Some(""), None, None]), None);
+        assert_eq!(parse([None, Some("b"), Some("a")]), None);
+        assert_eq!(parse([None, None, Some("")]), None);
+    }
+}

@@ -1,0 +1,106 @@
+//! `shard remove`: empties a shard, retires it, and takes it out of the map.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::command::{CommandError, ShardCommand, ShardError};
+use quorate_client::{Error, ShardId};
+use serde_json::json;
+
+use super::moves;
+use super::shards::{POLL_INTERVAL, Shard, Shards, Survey};
+use crate::common::exit::{Code, Failure};
+use crate::common::output::{CommandOutput, print_message};
+
+pub(super) async fn remove(
+    shards: &Shards,
+    id: ShardId,
+    into: Option<ShardId>,
+) -> Result<CommandOutput, Failure> {
+    let shard = shards.get(id)?;
+    if id == ShardId::FIRST {
+        return Err(Failure::refused(ShardError::FirstStays));
+    }
+    if into == Some(id) {
+        return Err(Failure::usage("--into must name another shard"));
+    }
+    let mut survey = shards.survey().await;
+    survey.expect(ShardId::FIRST)?;
+    survey.expect(id).map_err(|failure| {
+        let hint =
+            format!("if it is gone for good, see `quorate shard resume --replaces {}`", id.0);
+        failure.hint_if(Code::Unavailable, hint)
+    })?;
+    for (source, report) in &survey.reports {
+        if report.moving().is_some_and(|(_, to)| *to == id) {
+            return Err(Failure::refused(format!(
+                "{source} is moving keys to {id}; wait for that, or run `quorate shard cancel {}`",
+                id.0
+            )));
+        }
+    }
+    let mut keys = 0;
+    let is_mapped = shards.map.owners.iter().any(|(_, owner)| owner.shard == id);
+    // One that has never joined has nothing to give, and would not understand `Retire`.
+    if survey.reports[&id].has_joined() || is_mapped {
+        survey.reports[&id].expect_ready()?;
+        let owned = survey.reports[&id].status.owned.clone();
+        if !owned.is_empty() {
+            let heir = choose_heir(shards, &mut survey, id, into)?;
+            // For all ranges, before the first of them moves.
+            for end in [id, heir] {
+                moves::check_cursors(shards, &survey.reports[&end], &owned).await?;
+            }
+            for range in &owned {
+                let moved = moves::carry_out(shards, range, heir).await?;
+                print_message(&moves::describe(range, heir, moved));
+                keys += moved;
+            }
+        }
+        send_when_unused(shard, ShardCommand::Retire, shards.timeout).await?;
+    }
+    take_out(shards, id).await?;
+    let note = format!(
+        "removed {id}; point the clients that use {} to another shard, then stop its machines, \
+         empty their data directories, and revoke their certificates",
+        shard.addresses.join(",")
+    );
+    Ok(CommandOutput::done(note, json!({ "shard": id.0, "keys": keys })))
+}
+
+/// The shard that gets the keys. Fails unless all of them fit.
+fn choose_heir(
+    shards: &Shards,
+    survey: &mut Survey,
+    leaving: ShardId,
+    into: Option<ShardId>,
+) -> Result<ShardId, Failure> {
+    let others = survey.reports.values().filter(|it| it.status.id != leaving);
+    let others = others.filter(|it| it.expect_ready().is_ok() && !it.status.is_retired);
+    let roomiest = others.max_by_key(|it| it.room()).map_or(ShardId::FIRST, |it| it.status.id);
+    let heir = shards.get(into.unwrap_or(roomiest))?.id;
+    survey.expect(heir)?;
+    moves::expect_room(&survey.reports[&heir], survey.reports[&leaving].node.memory.keys)?;
+    Ok(heir)
+}
+
+/// Takes a shard out of the map, once that gives it no keys.
+pub(super) async fn take_out(shards: &Shards, id: ShardId) -> Result<(), Failure> {
+    send_when_unused(shards.first(), ShardCommand::Remove { shard: id }, shards.timeout).await
+}
+
+/// Transactions, the last slice and the new owners' claims need a moment to finish.
+async fn send_when_unused(
+    to: &Shard,
+    command: ShardCommand,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        match to.try_send(command.clone()).await {
+            Err(Error::Failed(CommandError::Shard(why)))
+                if matches!(*why, ShardError::InUse(_)) && Instant::now() < deadline => {}
+            sent => return sent.map(drop).map_err(|error| to.explain(error)),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,215 @@
+//! `shard resume`: a shard that has lost data gets the ranges that no other shard owns.
+//!
+//! Its own state cannot say what it owns: it may have forgotten that it gave a range away, or took one.
+
+use std::fmt::Write as _;
+use std::time::Instant;
+
+use quorate_client::ShardId;
+use quorate_client::command::{Range, ShardCommand};
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::shard::Site;
+use serde_json::json;
+
+use super::shards::{POLL_INTERVAL, Report, Shards, Survey};
+use super::{ranges, remove};
+use crate::common::exit::Failure;
+use crate::common::output::{CommandOutput, confirm, print_message};
+
+/// What a shard would get.
+#[derive(Debug, PartialEq, Eq)]
+struct Plan {
+    owned: Vec<Range>,
+    /// What its state says that it owns.
+    had: Vec<Range>,
+    is_suspended: bool,
+}
+
+pub(super) async fn resume(
+    shards: &Shards,
+    id: ShardId,
+    gone: Option<ShardId>,
+    yes: bool,
+) -> Result<CommandOutput, Failure> {
+    let shard = shards.get(id)?;
+    if let Some(gone) = gone {
+        shards.get(gone)?;
+        if gone == id || gone == ShardId::FIRST {
+            return Err(Failure::usage("--replaces must name another shard, and not the first"));
+        }
+    }
+    let plan = make_plan(shards, id, gone).await?;
+    let json = json!({ "shard": id.0, "ranges": ranges::json_all(&plan.owned) });
+    let is_needed = plan.is_suspended || plan.owned != plan.had;
+    if !is_needed && gone.is_none() {
+        return Ok(CommandOutput::done(format!("{id} serves; there is nothing to resume"), json));
+    }
+    if is_needed && !plan.is_suspended && !plan.had.is_empty() {
+        return Err(needs_new_shard(id));
+    }
+    print_message(&plan.describe(id, gone));
+    confirm(yes, "Go on?")?;
+    // Two equal looks also rule out a move between the answers of two shards.
+    if make_plan(shards, id, gone).await? != plan {
+        return Err(Failure::refused(
+            "keys have moved meanwhile, so nothing was changed; try again",
+        ));
+    }
+    if is_needed {
+        shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
+        if shard.report().await?.status.owned != plan.owned {
+            return Err(needs_new_shard(id));
+        }
+    }
+    if let Some(gone) = gone {
+        remove::take_out(shards, gone).await?;
+    }
+    let is_ours = |(_, owner): &(Range, ShardId)| *owner == id;
+    shards.wait_for_map(|map| plan.owned.iter().all(|it| map.split(it).iter().all(is_ours))).await;
+    Ok(CommandOutput::done(format!("{id} serves {}", ranges::show_all(&plan.owned)), json))
+}
+
+/// Puts back into the map the shards that the first one has forgotten, and another one knows. Otherwise it would take their
+/// ranges, and give out their numbers again.
+pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
+    shards.expect_sharded()?;
+    let first = shards.first();
+    let own = first.report().await?.status;
+    if !own.is_suspended {
+        return Ok(());
+    }
+    let mut survey = shards.survey().await;
+    survey.expect_all().map_err(|it| it.hint("every other shard must say what it owns"))?;
+    let maps = survey.reports.values().map(|it| &it.status.map);
+    let fullest = maps.max_by_key(|map| (map.last, map.version)).unwrap_or(&own.map);
+    for id in (own.map.last.0..fullest.last.0).map(|before| ShardId(before).next()) {
+        let known = fullest.shards.get(&id);
+        // The number of a shard that has been removed is only used up.
+        let nowhere = || Site { cluster: ClusterId(id.0.into()), addresses: Vec::new() };
+        let new = known.cloned().unwrap_or_else(nowhere);
+        first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
+        match known {
+            Some(_) => {
+                print_message(&format!("shard 1 had forgotten {id}; it is in the map again"))
+            }
+            None => drop(first.send(ShardCommand::Remove { shard: id }).await?),
+        }
+    }
+    Ok(())
+}
+
+fn needs_new_shard(id: ShardId) -> Failure {
+    Failure::refused(format!(
+        "{id} has had keys, and only a new shard can take ranges that nobody owns; add one with \
+         `quorate shard add`, and resume that"
+    ))
+}
+
+async fn make_plan(shards: &Shards, id: ShardId, gone: Option<ShardId>) -> Result<Plan, Failure> {
+    let survey = wait_quiet(shards, id, gone).await?;
+    let own = &survey.reports[&id];
+    if !own.has_joined() {
+        return Err(Failure::unavailable(format!(
+            "{id} is empty, and has not joined again; shard 1 tries that every 30 s, so repeat this \
+             command"
+        )));
+    }
+    let mut taken = Vec::new();
+    for (other, report) in survey.reports.iter().filter(|(other, _)| **other != id) {
+        // If it has lost data too, its word is not enough: the map must agree.
+        let is_sure = report.expect_ready().is_ok();
+        let mapped = shards.map.split(&Range::all()).into_iter();
+        let mapped = mapped.filter(|(_, owner)| owner == other).map(|(range, _)| range);
+        taken.extend(if is_sure { report.status.owned.clone() } else { mapped.collect() });
+    }
+    Ok(Plan {
+        owned: ranges::without(&Range::all(), &taken),
+        had: own.status.owned.clone(),
+        is_suspended: own.status.is_suspended,
+    })
+}
+
+/// Waits until no keys are on their way. A slice that arrives after our look would be dropped by `Resume`.
+async fn wait_quiet(
+    shards: &Shards,
+    id: ShardId,
+    gone: Option<ShardId>,
+) -> Result<Survey, Failure> {
+    let deadline = Instant::now() + shards.timeout;
+    loop {
+        let mut survey = shards.survey().await;
+        if let Some(gone) = gone.filter(|gone| survey.silent.remove(gone).is_none()) {
+            return Err(Failure::refused(format!(
+                "{gone} still runs; take it out with `quorate shard remove {}`",
+                gone.0
+            )));
+        }
+        survey.expect(id)?;
+        survey.expect_all().map_err(|it| it.hint("every other shard must say what it owns"))?;
+        let is_moving = |report: &&Report| {
+            // A suspended shard does nothing about its order, but delivers its slice.
+            let order = report.status.order.as_ref().filter(|_| !report.status.is_suspended);
+            let mut moves = order.into_iter().chain(&report.status.outgoing);
+            moves.any(|(range, to)| !range.is_empty() && Some(*to) != gone)
+        };
+        let Some(source) = survey.reports.values().find(is_moving).map(|it| it.status.id) else {
+            return Ok(survey);
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::refused(format!(
+                "{source} is moving keys; wait for that, or run `quorate shard cancel`"
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Plan {
+    /// Says what happens, and what is at risk.
+    fn describe(&self, id: ShardId, gone: Option<ShardId>) -> String {
+        let minus = |all: &[Range], others: &[Range]| -> Vec<Range> {
+            all.iter().flat_map(|range| ranges::without(range, others)).collect()
+        };
+        let (empty, dropped) = (minus(&self.owned, &self.had), minus(&self.had, &self.owned));
+        let mut text = format!("{id} will own {}.\n", ranges::show_all(&self.owned));
+        if !empty.is_empty() {
+            let empty = ranges::show_all(&empty);
+            let _ = writeln!(
+                text,
+                "It has no keys of {empty}: they are LOST, unless a backup has them."
+            );
+        }
+        if !dropped.is_empty() {
+            let dropped = ranges::show_all(&dropped);
+            let _ =
+                writeln!(text, "It drops its old copy of {dropped}, which other shards own now.");
+        }
+        if let Some(gone) = gone {
+            let _ = writeln!(
+                text,
+                "{gone} leaves the map, and keys on their way to it are LOST. Its machines must \
+                 never run again: they would serve the same keys."
+            );
+        }
+        text + "A transaction across shards may be only half there, if its part or its decision was \
+                lost. Watches of these ranges end, and their locks may have a second holder."
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_question_names_what_is_lost_and_what_is_dropped() {
+        let prefixes = |all: &[&str]| all.iter().map(|it| Range::prefix(&(*it).into())).collect();
+        let plan = Plan {
+            owned: prefixes(&["a/", "b/"]),
+            had: prefixes(&["b/", "c/"]),
+            is_suspended: true,
+        };
+        let text = plan.describe(ShardId(2), None);
+        assert!(text.contains("no keys of a/*: they are LOST"), "{text}");
+        assert!(text.contains("old copy of c/*, which"), "{text}");
+    }
+}

@@ -1,0 +1,307 @@
+//! Finds the shards, and asks their coordinators. Another node may not have applied the last command yet.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use quorate_client::command::{Answer, Range, ShardCommand, ShardError};
+use quorate_client::{ChangeOptions, Client, Error, Health, ShardId};
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::shard::ShardMap;
+
+use crate::common::exit::{Code, Failure};
+use crate::connect::{STATUS_TIMEOUT, Target};
+
+/// The pause between two looks at a shard.
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// All shards of the map. A cluster that is not sharded counts as the first.
+pub(super) struct Shards {
+    pub(super) map: ShardMap,
+    pub(super) timeout: Duration,
+    all: BTreeMap<ShardId, Shard>,
+}
+
+pub(super) struct Shard {
+    pub(super) id: ShardId,
+    pub(super) addresses: Vec<String>,
+    /// For this shard only.
+    pub(super) client: Client,
+    /// `None` for a cluster that is in no map.
+    cluster: Option<ClusterId>,
+    timeout: Duration,
+    /// The address of its coordinator at the last look.
+    coordinator: Cell<Option<String>>,
+}
+
+/// What the coordinator of a shard says.
+pub(super) struct Report {
+    pub(super) status: ShardStatus,
+    pub(super) node: NodeStatus,
+    /// It reads at that coordinator.
+    pub(super) reader: Client,
+}
+
+/// The report of each shard, or why there is none.
+pub(super) struct Survey {
+    pub(super) reports: BTreeMap<ShardId, Report>,
+    pub(super) silent: BTreeMap<ShardId, Failure>,
+}
+
+impl Shards {
+    pub(super) async fn open(target: &Target, timeout: Duration) -> Result<Self, Failure> {
+        let client = target.connect(timeout).await?.pinned();
+        let mut entry = Shard::new(ShardId::FIRST, &target.addresses, client, timeout);
+        let status = match entry.look().await {
+            Ok(report) => report.status,
+            // Any node or observer has a map.
+            Err(_) => match entry.client.shard_status(timeout).await? {
+                Some(status) => status,
+                None => entry.report().await?.status,
+            },
+        };
+        let mut shards = Self { map: status.map, timeout, all: BTreeMap::new() };
+        if status.id != ShardId::FIRST {
+            shards.connect(target)?;
+            if let Ok(first) = shards.first().look().await {
+                shards.map.merge(&first.status.map);
+            }
+        }
+        shards.connect(target)?;
+        // The given addresses work even if those in the map are outdated. An observer's are of no use.
+        let is_of_machines = entry.coordinator.get_mut().is_some();
+        match shards.all.get_mut(&status.id) {
+            Some(own) if is_of_machines => {
+                own.client = entry.client;
+                own.coordinator = entry.coordinator;
+            }
+            None if shards.map.shards.is_empty() => drop(shards.all.insert(entry.id, entry)),
+            _ => {}
+        }
+        Ok(shards)
+    }
+
+    fn connect(&mut self, target: &Target) -> Result<(), Failure> {
+        self.all.clear();
+        for (id, site) in &self.map.shards {
+            let client = target.client_of(&site.addresses)?.pinned();
+            let shard = Shard::new(*id, &site.addresses, client, self.timeout);
+            self.all.insert(*id, Shard { cluster: Some(site.cluster), ..shard });
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_sharded(&self) -> bool {
+        !self.map.shards.is_empty()
+    }
+
+    pub(super) fn expect_sharded(&self) -> Result<(), Failure> {
+        if self.is_sharded() { Ok(()) } else { Err(Failure::refused(ShardError::NotSharded)) }
+    }
+
+    pub(super) fn first(&self) -> &Shard {
+        self.all.get(&ShardId::FIRST).expect("the first shard is never removed")
+    }
+
+    pub(super) fn get(&self, id: ShardId) -> Result<&Shard, Failure> {
+        self.expect_sharded()?;
+        self.all.get(&id).ok_or_else(|| {
+            let known: Vec<_> = self.all.keys().map(|id| id.0.to_string()).collect();
+            Failure::refused(format!("there is no {id}; the shards are {}", known.join(", ")))
+        })
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Shard> {
+        self.all.values()
+    }
+
+    /// Asks each shard once.
+    pub(super) async fn glance(&self) -> Survey {
+        self.collect(join_all(self.iter().map(Shard::look)).await)
+    }
+
+    /// Asks each shard until it answers, or the time is up.
+    pub(super) async fn survey(&self) -> Survey {
+        self.collect(join_all(self.iter().map(Shard::report)).await)
+    }
+
+    fn collect(&self, answers: Vec<Result<Report, Failure>>) -> Survey {
+        let mut survey = Survey { reports: BTreeMap::new(), silent: BTreeMap::new() };
+        for (id, answer) in self.all.keys().zip(answers) {
+            match answer {
+                Ok(report) => drop(survey.reports.insert(*id, report)),
+                Err(failure) => drop(survey.silent.insert(*id, failure)),
+            }
+        }
+        survey
+    }
+
+    /// Waits until the first shard, and each other one that answers, has a map like this. Returns whether they do.
+    pub(super) async fn wait_for_map(&self, holds: impl Fn(&ShardMap) -> bool) -> bool {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let reports = self.glance().await.reports;
+            let mut synced = reports.values().filter(|it| it.has_joined());
+            if reports.contains_key(&ShardId::FIRST) && synced.all(|it| holds(&it.status.map)) {
+                return true;
+            }
+            if Instant::now() >= deadline {
+                return false;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+impl Shard {
+    pub(super) fn new(
+        id: ShardId,
+        addresses: &[String],
+        client: Client,
+        timeout: Duration,
+    ) -> Self {
+        let addresses = addresses.to_vec();
+        Self { id, addresses, client, cluster: None, timeout, coordinator: Cell::new(None) }
+    }
+
+    /// One try.
+    pub(super) async fn look(&self) -> Result<Report, Failure> {
+        if let Some(address) = self.coordinator.take()
+            && let Ok(report) = self.ask(address).await
+        {
+            return Ok(report);
+        }
+        let health = Health::take(&self.client, STATUS_TIMEOUT).await;
+        if let (false, Err(why)) = (health.reached(), &health.found.server) {
+            return Err(self.down(why));
+        }
+        let coordinator = health.view.as_ref().map(|view| view.coordinator);
+        let node = health.found.nodes.iter().find(|it| it.node.is_some() && it.node == coordinator);
+        match (health.outage(), node) {
+            (None, Some(node)) => self.ask(node.address.clone()).await,
+            (why, _) => Err(self.down(why.as_deref().unwrap_or("no coordinator answers"))),
+        }
+    }
+
+    async fn ask(&self, address: String) -> Result<Report, Failure> {
+        let node = self.client.status_of(&address, STATUS_TIMEOUT).await;
+        let node = node.map_err(|why| self.down(why))?;
+        if self.cluster.is_some_and(|cluster| node.cluster != Some(cluster)) {
+            return Err(self.down("another cluster runs at its addresses"));
+        }
+        if node.role != Role::Coordinator {
+            return Err(self.down("its coordinator is changing"));
+        }
+        let reader = self.client.via(&address).map_err(|why| self.down(why))?;
+        let status = match node.shard {
+            // It has no users either, so it would refuse a login.
+            None => None,
+            Some(_) => reader.shard_status(STATUS_TIMEOUT).await.map_err(|error| match error {
+                Error::Unavailable { why } => self.down(why),
+                error => error.into(),
+            })?,
+        };
+        let owned = if self.cluster.is_none() { vec![Range::all()] } else { Vec::new() };
+        let status = status.unwrap_or(ShardStatus { id: self.id, owned, ..ShardStatus::default() });
+        self.coordinator.set(Some(address));
+        Ok(Report { status, node, reader })
+    }
+
+    fn down(&self, why: impl std::fmt::Display) -> Failure {
+        Failure::unavailable(format!("{} does not serve: {why}", self.id))
+    }
+
+    /// Tries until the time is up, so it outlasts a failover.
+    pub(super) async fn report(&self) -> Result<Report, Failure> {
+        self.wait_for(|_| true).await
+    }
+
+    /// Returns the first report for which `holds` is true, or the last one if the time is up.
+    pub(super) async fn wait_for(
+        &self,
+        holds: impl Fn(&Report) -> bool,
+    ) -> Result<Report, Failure> {
+        let deadline = Instant::now() + self.timeout;
+        loop {
+            let seen = self.look().await;
+            let is_final = seen.as_ref().map_or_else(|it| !it.is(Code::Unavailable), &holds);
+            if is_final || Instant::now() >= deadline {
+                return seen;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    pub(super) async fn try_send(&self, command: ShardCommand) -> Result<Answer, Error> {
+        let options = ChangeOptions::default().timeout(self.timeout);
+        Ok(self.client.command(command.into(), options).await?.1)
+    }
+
+    pub(super) async fn send(&self, command: ShardCommand) -> Result<Answer, Failure> {
+        self.try_send(command).await.map_err(|error| self.explain(error))
+    }
+
+    pub(super) fn explain(&self, error: Error) -> Failure {
+        match error {
+            Error::Unknown { .. } | Error::Expired { .. } => {
+                let failure = Failure::new(Code::Unknown, format!("{}: {error}", self.id));
+                failure.hint("it is safe to repeat the command")
+            }
+            Error::Unavailable { why } => self.down(why),
+            error => error.into(),
+        }
+    }
+}
+
+impl Report {
+    /// False until the first shard has reached it, and again after it has lost everything.
+    pub(super) fn has_joined(&self) -> bool {
+        self.node.shard.is_some()
+    }
+
+    /// How many more bytes its state may take.
+    pub(super) fn room(&self) -> u64 {
+        self.node.state_bytes_max.saturating_sub(self.node.live_bytes)
+    }
+
+    /// What it was told to give away, else the slice that it still delivers.
+    pub(super) fn moving(&self) -> Option<&(Range, ShardId)> {
+        let outgoing = self.status.outgoing.as_ref().filter(|(range, _)| !range.is_empty());
+        self.status.order.as_ref().or(outgoing)
+    }
+
+    /// Fails unless it can give and take keys.
+    pub(super) fn expect_ready(&self) -> Result<(), Failure> {
+        let id = self.status.id;
+        if self.status.is_suspended {
+            return Err(Failure::refused(ShardError::Suspended(id)));
+        }
+        if !self.has_joined() {
+            return Err(Failure::refused(format!(
+                "{id} has not joined yet; check that the machines of shard 1 reach its machines"
+            )));
+        }
+        Ok(())
+    }
+}
+
+impl Survey {
+    /// Fails unless this shard has answered.
+    pub(super) fn expect(&mut self, id: ShardId) -> Result<(), Failure> {
+        self.silent.remove(&id).map_or(Ok(()), Err)
+    }
+
+    /// Fails unless all shards have answered.
+    pub(super) fn expect_all(&mut self) -> Result<(), Failure> {
+        self.silent.pop_first().map_or(Ok(()), |(_, failure)| Err(failure))
+    }
+
+    /// The ranges that the shards own, or have on their way. That of a suspended shard may be outdated.
+    pub(super) fn accounted(&self) -> impl Iterator<Item = &Range> {
+        let sound = self.reports.values().map(|it| &it.status).filter(|it| !it.is_suspended);
+        sound.flat_map(|it| it.owned.iter().chain(it.outgoing.iter().map(|(range, _)| range)))
+    }
+}

@@ -1,0 +1,104 @@
+//! What commands do differently if the cluster has shards.
+//!
+//! The commands nest their transactions: the locks of `--holding` outside, the user's conditions inside. So the answer says
+//! which condition failed. A transaction across shards cannot nest, so it is sent flat, and reads tell the rest.
+
+use std::time::Duration;
+
+use quorate_client::command::{CommandError, Operation, OperationResult, ShardError, Txn};
+use quorate_client::{ChangeOptions, Client, Committed, Error, ReadOptions, ShardId};
+use quorate_protocol::access::AccessChange;
+
+use crate::common::exit::Failure;
+use crate::common::output::print_message;
+
+/// How long a change of users waits for the other shards.
+const USERS_WAIT: Duration = Duration::from_secs(2);
+
+/// A client for each shard, or the one client of a cluster that is not sharded.
+pub(crate) async fn each(
+    client: &Client,
+    timeout: Duration,
+) -> Result<Vec<(Option<ShardId>, Client)>, Error> {
+    let shards = client.shards(timeout).await?;
+    Ok(match shards.is_empty() {
+        true => vec![(None, client.clone())],
+        false => shards.into_iter().map(|(id, client)| (Some(id), client)).collect(),
+    })
+}
+
+/// Says in which shard something failed.
+pub(crate) fn failed_in<E: Into<Failure>>(shard: Option<ShardId>) -> impl Fn(E) -> Failure {
+    move |error| match shard {
+        Some(shard) => error.into().hint(format!("that was in {shard}; see `quorate status`")),
+        None => error.into(),
+    }
+}
+
+/// Changes users and roles, and warns of the shards that do not have the change soon.
+pub(crate) async fn change_access(
+    client: &Client,
+    changes: Vec<AccessChange>,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let options = ChangeOptions::default().timeout(timeout);
+    for shard in client.change_access_everywhere(changes, options, USERS_WAIT).await? {
+        print_message(&format!(
+            "warning: {shard} does not have this change yet, and goes by the old rights until it \
+             gets it from the first shard; see `quorate status`"
+        ));
+    }
+    Ok(())
+}
+
+/// Whether the library has not sent a transaction, because it cannot span shards as it is.
+pub(super) fn spans_shards(error: &Error) -> bool {
+    matches!(error, Error::Failed(CommandError::Shard(why)) if matches!(**why, ShardError::Invalid(_)))
+}
+
+/// Commits a transaction whose outer levels each have only conditions and the next level.
+pub(super) async fn commit(
+    client: &Client,
+    txn: Txn,
+    timeout: Duration,
+) -> Result<Committed, Error> {
+    let options = ChangeOptions::default().timeout(timeout);
+    match client.txn_with(txn.clone(), options).await {
+        Err(error) if spans_shards(&error) => commit_flat(client, txn, timeout).await,
+        outcome => outcome,
+    }
+}
+
+/// Sends all levels as one. The result looks as if they were nested.
+pub(super) async fn commit_flat(
+    client: &Client,
+    txn: Txn,
+    timeout: Duration,
+) -> Result<Committed, Error> {
+    let (mut outer, mut flat) = (Vec::new(), txn);
+    while let [Operation::Txn(inner)] = &mut flat.then[..] {
+        let inner = std::mem::take(&mut **inner);
+        outer.push(std::mem::replace(&mut flat, inner).compares);
+    }
+    flat.compares.extend(outer.iter().flatten().cloned());
+    let mut committed = client.txn_with(flat, ChangeOptions::default().timeout(timeout)).await?;
+    // An outer condition is on a revision, and those only rise. So if it holds now, it held at the commit.
+    let mut depth = 0;
+    for compares in outer {
+        if !committed.result.succeeded && !compares.is_empty() {
+            let check = Txn { compares, ..Txn::default() };
+            if !client.query(check, ReadOptions::default().timeout(timeout)).await?.result.succeeded
+            {
+                break;
+            }
+        }
+        depth += 1;
+    }
+    let result = &mut committed.result;
+    for _ in 0..depth {
+        let (succeeded, results) = (result.succeeded, std::mem::take(&mut result.results));
+        (result.succeeded, result.results) =
+            (true, vec![OperationResult::Txn { succeeded, results }]);
+    }
+    Ok(committed)
+}

@@ -1,0 +1,214 @@
+//! The health of all shards: which serve, what moves, and which parts of transactions wait for a home.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_protocol::command::Range;
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::shard::ShardMap;
+use serde_json::{Value as Json, json};
+
+use super::Health;
+use super::margin::Warning;
+use crate::client::Client;
+use crate::error::Error;
+
+/// The most ranges of one shard that are named.
+const NAMED_MAX: usize = 3;
+
+/// All shards at one moment.
+#[derive(Clone, Debug)]
+pub struct ShardsHealth {
+    /// The shard of the client's addresses.
+    pub own: ShardId,
+    /// Or why the map cannot be read. That needs a login.
+    pub all: Result<Vec<ShardHealth>, Error>,
+}
+
+/// One shard.
+#[derive(Clone, Debug)]
+pub struct ShardHealth {
+    pub id: ShardId,
+    pub addresses: Vec<String>,
+    pub health: Health,
+    /// `None` if no node tells.
+    pub status: Option<ShardStatus>,
+    /// What it owns: as it says, or else by the map.
+    pub ranges: Vec<Range>,
+}
+
+impl ShardsHealth {
+    /// Asks every process of every shard. `own` is the health of the client's cluster. Returns `None`, without a call, if
+    /// that is not a shard.
+    pub async fn take(client: &Client, own: &Health, timeout: Duration) -> Option<Self> {
+        let id = own.newest_state()?.shard?;
+        let map = match client.shard_status(timeout).await {
+            Ok(status) => status?.map,
+            Err(error) => return Some(Self { own: id, all: Err(error) }),
+        };
+        let each = map.shards.keys().map(|shard| {
+            ShardHealth::take(client, *shard, &map, (*shard == id).then_some(own), timeout)
+        });
+        Some(Self { own: id, all: join_all(each).await.into_iter().collect() })
+    }
+
+    /// The shards; none if the map cannot be read.
+    pub fn iter(&self) -> impl Iterator<Item = &ShardHealth> {
+        self.all.iter().flatten()
+    }
+
+    fn is_down(&self, shard: ShardId) -> bool {
+        self.iter().any(|it| it.id == shard && it.state() != "serving")
+    }
+
+    /// What needs an operator. The machines of our own shard are left to [`Health`].
+    #[must_use]
+    pub fn warnings(&self) -> Vec<Warning> {
+        let mut all = Vec::new();
+        let mut warn = |what, remedy: &str| all.push(Warning { what, remedy: remedy.to_owned() });
+        for shard in self.iter() {
+            let (id, keys) = (shard.id, shard.keys_text());
+            if id != self.own {
+                let see = format!("see `quorate doctor --server {}`", shard.addresses.join(","));
+                if let Some(why) = shard.outage() {
+                    let lost = match shard.ranges.is_empty() {
+                        true => "it has no keys".to_owned(),
+                        false => format!("its keys are unavailable: {keys}"),
+                    };
+                    warn(format!("{id} does not serve ({why}); {lost}"), &see);
+                }
+                for why in shard.health.degraded().into_iter().chain(shard.health.full()) {
+                    warn(format!("{id}: {why}"), &see);
+                }
+            }
+            let Some(status) = &shard.status else { continue };
+            if status.is_suspended {
+                warn(
+                    format!("{id} has lost data, and serves no key"),
+                    "see `quorate shard resume`",
+                );
+            }
+            for (home, count) in status.parts.iter().filter(|(home, _)| self.is_down(*home)) {
+                let what = format!(
+                    "{id} keeps keys locked for transactions that wait for {home}, which does not serve ({count} in all)"
+                );
+                warn(what, &format!("start {home}: only it knows whether they have committed"));
+            }
+            if let Some((range, to)) = shard.moving().filter(|(_, to)| self.is_down(*to)) {
+                let what =
+                    format!("the move of {range} from {id} waits for {to}, which does not serve");
+                warn(what, &format!("start {to}: keys that are on their way are unavailable"));
+            }
+        }
+        all
+    }
+
+    /// Adds the fields `shard` and `shards` to [`Health::json`], and the warnings.
+    pub fn put(&self, all: &mut Json) {
+        all["shard"] = json!(self.own.0);
+        all["shards"] = match &self.all {
+            Ok(shards) => shards.iter().map(ShardHealth::json).collect(),
+            Err(_) => Json::Null,
+        };
+        if let Some(warnings) = all["warnings"].as_array_mut() {
+            let own = self.warnings().into_iter();
+            warnings.extend(own.map(|it| json!(format!("{}; {}", it.what, it.remedy))));
+        }
+    }
+}
+
+impl ShardHealth {
+    async fn take(
+        client: &Client,
+        id: ShardId,
+        map: &ShardMap,
+        known: Option<&Health>,
+        timeout: Duration,
+    ) -> Result<Self, Error> {
+        let shard = client.shard(id)?;
+        let health = match known {
+            Some(health) => health.clone(),
+            None => Health::take(&shard, timeout).await,
+        };
+        let status = match health.newest_state() {
+            Some(_) => shard.shard_status(timeout).await.ok().flatten(),
+            None => None,
+        };
+        let mapped = map.split(&Range::all()).into_iter().filter(|(_, owner)| *owner == id);
+        let ranges = match &status {
+            Some(status) => status.owned.clone(),
+            None => mapped.map(|(range, _)| range).collect(),
+        };
+        Ok(Self { id, addresses: map.shards[&id].addresses.clone(), health, status, ranges })
+    }
+
+    /// Why it does not serve; `None` if it does.
+    #[must_use]
+    pub fn outage(&self) -> Option<String> {
+        match self.health.reached() {
+            true => self.health.outage(),
+            false => Some("none of its machines answers".to_owned()),
+        }
+    }
+
+    /// `serving`, `suspended` or `down`.
+    #[must_use]
+    pub fn state(&self) -> &'static str {
+        match &self.status {
+            _ if self.outage().is_some() => "down",
+            Some(status) if status.is_suspended => "suspended",
+            _ => "serving",
+        }
+    }
+
+    /// What it is giving away, and to whom.
+    #[must_use]
+    pub fn moving(&self) -> Option<(Range, ShardId)> {
+        let status = self.status.as_ref()?;
+        let outgoing = status.outgoing.clone().filter(|(range, _)| !range.is_empty());
+        status.order.clone().or(outgoing)
+    }
+
+    /// Its first ranges, for people.
+    #[must_use]
+    pub fn keys_text(&self) -> String {
+        let named: Vec<_> = self.ranges.iter().take(NAMED_MAX).map(ToString::to_string).collect();
+        match self.ranges.len() - named.len() {
+            _ if named.is_empty() => "none".to_owned(),
+            0 => named.join(", "),
+            more => format!("{} and {more} more", named.join(", ")),
+        }
+    }
+
+    /// What it is busy with, and why its last move failed.
+    #[must_use]
+    pub fn notes(&self) -> Vec<String> {
+        let Some(status) = &self.status else { return Vec::new() };
+        let moving = self.moving().map(|(range, to)| format!("moves {range} to {to}"));
+        let parts = status.parts.iter().map(|(home, count)| format!("parts for {home}: {count}"));
+        let failure = status.failure.iter().map(|why| format!("its last move failed: {why}"));
+        moving.into_iter().chain(parts).chain(failure).collect()
+    }
+
+    fn json(&self) -> Json {
+        let state = self.health.newest_state();
+        let parts = self.status.iter().flat_map(|status| &status.parts);
+        let parts: Json =
+            parts.map(|(home, count)| json!({ "home": home.0, "count": count })).collect();
+        json!({
+            "id": self.id.0,
+            "addresses": self.addresses,
+            "state": self.state(),
+            "outage": self.outage(),
+            "may_lose": self.health.may_lose(),
+            "revision": state.map(|it| it.revision.0),
+            "keys": state.map(|it| it.keys),
+            "live_bytes": state.map(|it| it.live_bytes),
+            "ranges": self.keys_text(),
+            "moving": self.moving().map(|(range, to)| json!({ "range": range.to_string(), "to": to.0 })),
+            "parts": parts,
+            "notes": self.notes(),
+        })
+    }
+}

@@ -1,0 +1,193 @@
+//! The polls of a watch over shards: one for each, which stays under way while the others are answered.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::{Mutex, PoisonError};
+use std::task::Poll as Ready;
+use std::time::Duration;
+
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, poll_fn};
+use quorate_protocol::command::{CommandError, KeyChange, WatchPosition};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::rpc::kv::{Watch, WatchReply};
+use quorate_protocol::shard::Moved;
+use tokio::time::sleep;
+
+use super::core::{Cut, Interrupted, Poll, Watcher, one_revision};
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::error::Error;
+use crate::options::DEFAULT_TIMEOUT;
+
+/// Stands for the only shard of a client that knows no others.
+const ONLY: ShardId = ShardId(0);
+
+type Calls = BTreeMap<ShardId, (Poll, BoxFuture<'static, Result<WatchReply, Error>>)>;
+
+pub(crate) struct Polls {
+    watcher: Watcher,
+    /// The mutex only makes a watch `Sync`.
+    calls: Mutex<Calls>,
+    /// How often the shard of the first revision was guessed wrongly.
+    guesses: u32,
+    /// The shard that has answered last.
+    last: ShardId,
+}
+
+impl fmt::Debug for Polls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.watcher.fmt(f)
+    }
+}
+
+impl Polls {
+    fn of(watcher: Watcher) -> Box<Self> {
+        Box::new(Self { watcher, calls: Mutex::default(), guesses: 0, last: ONLY })
+    }
+
+    pub(crate) fn after_cut(cut: &Cut) -> Box<Self> {
+        Self::of(Watcher::after_cut(cut))
+    }
+
+    /// Goes on with a watch that has only a position. `is_local`: it has been polling our own cluster.
+    pub(crate) async fn after(
+        client: &Client,
+        watch: &Watch,
+        is_local: bool,
+    ) -> Result<Box<Self>, Error> {
+        let Some(router) = client.router() else {
+            return Ok(Self::of(Watcher::after(&watch.range, ONLY, watch.after)));
+        };
+        while !client.is_sharded() {
+            match client.shard_status(DEFAULT_TIMEOUT).await {
+                Ok(Some(_)) => {}
+                Ok(None) | Err(Error::Unavailable { .. }) => sleep(Backoff::nth(u32::MAX)).await,
+                Err(error) => return Err(error),
+            }
+        }
+        let shard = router
+            .local()
+            .filter(|_| is_local)
+            .unwrap_or_else(|| router.map().shard_of(watch.range.first()));
+        Ok(Self::of(Watcher::after(&watch.range, shard, watch.after)))
+    }
+
+    pub(crate) fn position(&self) -> WatchPosition {
+        self.watcher.position()
+    }
+
+    /// The shard that has answered last, if it has returned only a part of this revision.
+    pub(crate) fn shard_within(&self, revision: Revision) -> Option<ShardId> {
+        self.watcher.is_within(self.last, revision).then_some(self.last)
+    }
+
+    /// Waits for the next answer of any shard, or of `only` one. `watch` has the range, and what to return. Cancel safe.
+    pub(crate) async fn poll(
+        &mut self,
+        client: &Client,
+        watch: &Watch,
+        only: Option<ShardId>,
+        timeout: Duration,
+    ) -> Result<Vec<KeyChange>, Error> {
+        let wanted = self.watcher.polls();
+        let calls = self.calls.get_mut().unwrap_or_else(PoisonError::into_inner);
+        calls.retain(|shard, (poll, _)| wanted.get(shard) == Some(poll));
+        for (shard, poll) in wanted {
+            calls.entry(shard).or_insert_with(|| {
+                let Poll { range, after, tenures_seen } = poll.clone();
+                let watch =
+                    Watch { range, after, tenures_seen: Some(tenures_seen), ..watch.clone() };
+                (poll, ask(client.clone(), shard, watch, timeout).boxed())
+            });
+        }
+        // The shard that has answered last comes last, so that a busy one starves no other.
+        let last = self.last;
+        let (shard, reply) = poll_fn(|context| {
+            let heard = calls.iter_mut().filter(|(shard, _)| only.is_none_or(|it| it == **shard));
+            let (later, earlier): (Vec<_>, Vec<_>) = heard.partition(|(shard, _)| **shard > last);
+            let mut ready = later.into_iter().chain(earlier).filter_map(|(shard, (_, call))| {
+                match call.poll_unpin(context) {
+                    Ready::Ready(reply) => Some((*shard, reply)),
+                    Ready::Pending => None,
+                }
+            });
+            ready.next().map_or(Ready::Pending, Ready::Ready)
+        })
+        .await;
+        calls.remove(&shard);
+        self.last = shard;
+        let reply = reply?;
+        // Tenures may interrupt the watch halfway. The next call must then find the same.
+        let before = matches!(reply, WatchReply::Tenures { .. }).then(|| self.watcher.clone());
+        let taken = match reply {
+            WatchReply::Changes { changes, up_to, .. } => {
+                self.watcher.take_changes(shard, changes, up_to)
+            }
+            WatchReply::Tenures { tenures, up_to } => {
+                self.watcher.take_tenures(shard, &tenures, up_to).map(|()| Vec::new())
+            }
+            WatchReply::Compacted { oldest } => Err(Interrupted::Compacted { oldest }),
+            WatchReply::Refused(why) => return Err(Error::Refused(why)),
+        };
+        let interrupted = match taken {
+            Ok(changes) => return Ok(changes),
+            Err(interrupted) => interrupted,
+        };
+        if let Some(before) = before {
+            self.watcher = before;
+        }
+        match interrupted {
+            Interrupted::Compacted { oldest } => Err(Error::Compacted { oldest }),
+            _ if shard == ONLY => {
+                let moved = Moved {
+                    key: watch.range.first().clone(),
+                    from: client.own_shard().unwrap_or_default(),
+                    hint: None,
+                };
+                Err(Error::Failed(CommandError::Moved(Box::new(moved))))
+            }
+            Interrupted::SeveralShards => Err(one_revision(&watch.range)),
+            Interrupted::Elsewhere => {
+                let [(_, owner)] = client.owners(&watch.range, shard).await[..] else {
+                    return Err(one_revision(&watch.range));
+                };
+                // The range may be on its way.
+                sleep(Backoff::nth(self.guesses)).await;
+                self.guesses += 1;
+                self.watcher = Watcher::after(&watch.range, owner, self.watcher.position());
+                Ok(Vec::new())
+            }
+        }
+    }
+}
+
+/// Polls a shard until it answers.
+async fn ask(
+    client: Client,
+    shard: ShardId,
+    watch: Watch,
+    timeout: Duration,
+) -> Result<WatchReply, Error> {
+    if shard == ONLY {
+        return client.poll_until_answered(&watch, timeout).await;
+    }
+    let Some(router) = client.router() else {
+        return Ok(WatchReply::Compacted { oldest: watch.after.revision });
+    };
+    loop {
+        let map = router.map();
+        match client.shard(shard) {
+            Ok(owner) => match owner.poll_reply(watch.clone(), timeout).await {
+                Err(Error::Unavailable { .. }) => {}
+                answer => return answer,
+            },
+            // It was removed, and its history with it.
+            Err(_) if shard <= map.last => {
+                return Ok(WatchReply::Compacted { oldest: watch.after.revision });
+            }
+            Err(_) => sleep(Backoff::nth(u32::MAX)).await,
+        }
+        client.owners(&watch.range, router.local().unwrap_or(ShardId::FIRST)).await;
+    }
+}

@@ -1,0 +1,103 @@
+//! Changes. One that spans shards is an optimistic two-phase commit, which its *home* decides.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use quorate_protocol::command::{Answer, Attempt, Command, ShardCommand, Txn, TxnResult};
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::mutant::{self, Mutant};
+
+use super::retry::Retries;
+use super::split::{Owners, Split};
+use super::{Applied, Shards};
+use crate::error::Error;
+
+/// Sends a command to the shard that it is for, and follows its keys if they move.
+///
+/// # Errors
+/// See [`Error`]. After `Unknown`, the request may only be repeated at the shard of its token.
+pub async fn change(shards: &impl Shards, command: &Command) -> Result<Applied, Error> {
+    let mut retries = Retries::default();
+    loop {
+        let map = shards.map();
+        let owners = Owners { map: &map, local: shards.local() };
+        let tried = match command {
+            Command::Txn(txn) => match owners.only_shard(txn) {
+                Some(shard) => shards.change(shard, command.clone()).await,
+                None => attempt(shards, txn, &owners.split(txn)?).await,
+            },
+            Command::Grant { key: Some(key), .. } | Command::Revoke { key: Some(key), .. } => {
+                shards.change(map.shard_of(key), command.clone()).await
+            }
+            Command::Access(_) => shards.change(ShardId::FIRST, command.clone()).await,
+            _ => return shards.change(owners.local, command.clone()).await,
+        };
+        match tried {
+            Ok(applied) => return Ok(applied),
+            Err(error) => retries.after(shards, error).await?,
+        }
+    }
+}
+
+/// The result has the revision of the home.
+async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Applied, Error> {
+    let first =
+        |parts: &mut dyn Iterator<Item = (&ShardId, &Txn)>| parts.next().map(|(shard, _)| *shard);
+    let writing = first(&mut split.parts.iter().filter(|(_, part)| !part.is_read()));
+    let home = writing.or(first(&mut split.parts.iter())).expect("it spans shards");
+    let attempt = Attempt { id: shards.new_attempt(), home, born: shards.born(home).await? };
+    let others: Vec<_> = split.parts.keys().copied().filter(|shard| *shard != home).collect();
+    let prepare = |shard: &ShardId| {
+        let command = ShardCommand::Prepare { attempt, txn: split.parts[shard].clone() };
+        shards.change(*shard, command.into())
+    };
+    let answers = join_all(others.iter().map(prepare)).await;
+    let mut results = BTreeMap::new();
+    let mut ended = None;
+    for (shard, answer) in others.iter().zip(answers) {
+        match answer {
+            Ok((_, Answer::Txn(result), _)) if result.succeeded => {
+                drop(results.insert(*shard, result));
+            }
+            // One condition that fails is the answer, whatever the other parts say.
+            Ok(failed) => ended = Some(Ok(failed)),
+            Err(error) => drop(ended.get_or_insert(Err(never_committed(error)))),
+        }
+    }
+    let outcome = match ended {
+        Some(ended) => ended,
+        None => {
+            let commit = ShardCommand::Commit { attempt, txn: split.parts[&home].clone(), others };
+            shards.change(home, commit.into()).await
+        }
+    };
+    match outcome {
+        Ok((entry_id, Answer::Txn(result), by)) if result.succeeded => {
+            let revision = result.revision;
+            results.insert(home, result);
+            let results = split.join(txn, results).unwrap_or_default();
+            Ok((entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by))
+        }
+        // It may have committed. The parts find out from the home.
+        Err(error @ (Error::Unknown { .. } | Error::Expired { .. }))
+            if !mutant::is_on(Mutant::ShardAbortsUnanswered) =>
+        {
+            Err(error)
+        }
+        outcome => {
+            join_all(results.keys().map(|shard| shards.abort(*shard, attempt.id))).await;
+            outcome
+        }
+    }
+}
+
+/// Whatever has become of a part, the transaction is not applied without a `Commit`.
+fn never_committed(error: Error) -> Error {
+    match error {
+        Error::Unknown { why, .. } => Error::Unavailable { why },
+        Error::Expired { .. } => {
+            Error::Unavailable { why: "a shard has forgotten its answer".to_owned() }
+        }
+        error => error,
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads. One that spans shards reads each. When all have answered, it asks each whether anything has changed since. If
+//! not, all of it was there at once, between the two rounds.
+
+use std::collections::BTreeMap;
+
+use futures::future::join_all;
+use quorate_protocol::command::{CommandError, Compare, Range, Target, Txn};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::time::Millis;
+
+use super::retry::Retries;
+use super::split::{Owners, Split};
+use super::{Cut, Shards};
+use crate::error::Error;
+use crate::results::QueryResult;
+
+/// After so many tries that met a change, the shards are asked for a pause.
+const TRIES_BEFORE_PAUSE: u32 = 2;
+
+/// The same for tries that met a lock. Under many transactions, a range is never free of locks by itself.
+const LOCKS_BEFORE_PAUSE: u32 = 6;
+
+/// The pause ends earlier if the read succeeds.
+const PAUSE: Millis = Millis(200);
+
+/// Runs a transaction that only reads. A weak read of several shards shows each at a moment of its own.
+///
+/// # Errors
+/// See [`Error`].
+pub async fn read(
+    shards: &impl Shards,
+    txn: &Txn,
+    level: Level,
+) -> Result<(QueryResult, Cut), Error> {
+    let mut paused = Vec::new();
+    let outcome = read_until_quiet(shards, txn, level, &mut paused).await;
+    pause(shards, &paused, Millis(0)).await;
+    outcome
+}
+
+/// One moment of a range, at which its pages can be read.
+///
+/// # Errors
+/// See [`Error`].
+pub async fn cut(
+    shards: &impl Shards,
+    range: &Range,
+    level: Level,
+) -> Result<(QueryResult, Cut), Error> {
+    let txn = Txn { compares: vec![Compare::unchanged(range.clone(), ANY)], ..Txn::default() };
+    read(shards, &txn, level).await
+}
+
+/// Nothing has changed after this revision, so a condition on it only meets the locks of its range.
+const ANY: Revision = Revision(u64::MAX);
+
+async fn read_until_quiet(
+    shards: &impl Shards,
+    txn: &Txn,
+    level: Level,
+    paused: &mut Vec<ShardId>,
+) -> Result<(QueryResult, Cut), Error> {
+    let (mut retries, mut changed, mut locked) = (Retries::default(), 0, 0);
+    loop {
+        let map = shards.map();
+        let owners = Owners { map: &map, local: shards.local() };
+        let (tried, asked) = match owners.only_shard(txn) {
+            Some(shard) => {
+                let found = shards.read(shard, txn.clone(), level).await;
+                (
+                    found.map(|found| Some((cut_of(txn, shard, found.result.revision), found))),
+                    vec![shard],
+                )
+            }
+            None => {
+                let split = owners.split(txn)?;
+                (read_twice(shards, txn, &split, level).await, split.parts.into_keys().collect())
+            }
+        };
+        let why = match tried {
+            Ok(Some((cut, found))) => return Ok((found, cut)),
+            Ok(None) => "the keys kept changing while several shards were read".to_owned(),
+            Err(Error::Failed(lock @ CommandError::Locked))
+                if locked >= LOCKS_BEFORE_PAUSE && !reads_one_key(txn) =>
+            {
+                lock.to_string()
+            }
+            Err(error) => {
+                locked += u32::from(error == Error::Failed(CommandError::Locked));
+                retries.after(shards, error).await?;
+                continue;
+            }
+        };
+        changed += 1;
+        let mut round = 0;
+        if changed >= TRIES_BEFORE_PAUSE {
+            *paused = asked;
+            if !pause(shards, paused, PAUSE).await {
+                // A pause of some only uses up their time for one.
+                pause(shards, &std::mem::take(paused), Millis(0)).await;
+                round = changed + TRIES_BEFORE_PAUSE;
+            }
+        }
+        shards.back_off(round, &why).await?;
+    }
+}
+
+/// One key is free between two of its writers, so it is worth no pause.
+fn reads_one_key(txn: &Txn) -> bool {
+    matches!(cut_of(txn, ShardId::FIRST, ANY).0[..], [(Range::Key(_), ..)])
+}
+
+/// Returns whether all of them pause.
+async fn pause(shards: &impl Shards, all: &[ShardId], time: Millis) -> bool {
+    join_all(all.iter().map(|shard| shards.pause(*shard, time)))
+        .await
+        .into_iter()
+        .all(|pauses| pauses)
+}
+
+/// What a part has read of the present.
+fn cut_of(part: &Txn, shard: ShardId, revision: Revision) -> Cut {
+    let compared = part.all_compares().into_iter().map(|it| it.range.clone());
+    let read = part.footprints().filter(|it| it.at.is_none()).map(|it| it.range.into_owned());
+    Cut(compared.chain(read).map(|range| (range, shard, revision)).collect())
+}
+
+async fn read_all(
+    shards: &impl Shards,
+    parts: &BTreeMap<ShardId, Txn>,
+    level: Level,
+) -> Result<BTreeMap<ShardId, QueryResult>, Error> {
+    let answers =
+        join_all(parts.iter().map(|(shard, part)| shards.read(*shard, part.clone(), level))).await;
+    parts.keys().zip(answers).map(|(shard, found)| Ok((*shard, found?))).collect()
+}
+
+/// `None`: something has changed between the two rounds. The result has the highest revision of the shards.
+async fn read_twice(
+    shards: &impl Shards,
+    txn: &Txn,
+    split: &Split,
+    level: Level,
+) -> Result<Option<(Cut, QueryResult)>, Error> {
+    let found = read_all(shards, &split.parts, level).await?;
+    if let Some(failed) = found.values().find(|it| !it.result.succeeded) {
+        return Ok(Some((Cut::default(), failed.clone())));
+    }
+    let mut cut = Cut::default();
+    let mut checks: BTreeMap<_, Txn> = BTreeMap::new();
+    for (shard, part) in &split.parts {
+        for (range, _, revision) in cut_of(part, *shard, found[shard].result.revision).0 {
+            checks
+                .entry(*shard)
+                .or_default()
+                .compares
+                .push(Compare::unchanged(range.clone(), revision));
+            cut.0.push((range, *shard, revision));
+        }
+    }
+    // Then this was the second round, of a transaction that has read by itself.
+    let is_check = txn.then.is_empty()
+        && txn
+            .compares
+            .iter()
+            .all(|it| matches!(it.target, Target::Unchanged(after) if after != ANY));
+    if level != Level::Weak
+        && !is_check
+        && read_all(shards, &checks, level).await?.values().any(|it| !it.result.succeeded)
+    {
+        return Ok(None);
+    }
+    cut.0.sort_by(|one, other| one.0.first().cmp(other.0.first()));
+    let newest = found.values().max_by_key(|it| it.result.revision).expect("it spans shards");
+    let heard_ms_ago = found.values().filter_map(|it| it.heard_ms_ago).max();
+    let mut joined = QueryResult { heard_ms_ago, ..newest.clone() };
+    joined.result.results =
+        split.join(txn, found.into_iter().map(|(shard, it)| (shard, it.result)).collect())?;
+    Ok(Some((cut, joined)))
+}

@@ -1,0 +1,365 @@
+//! The steward: the task beside a shard's coordinator that talks to other shards.
+//!
+//! It keeps nothing that matters. Its shard's state says what is to be done, and every command may be sent again, also by
+//! a steward that was deposed long ago.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::pin::pin;
+
+use futures::StreamExt as _;
+use futures::future::{Either, join_all, select};
+use futures::stream::FuturesUnordered;
+use quorate_protocol::command::{
+    Answer, Attempt, CommandError, Plan, ShardAnswer, ShardCommand, ShardError,
+};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, Revision, ShardId};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::rpc::kv::Refused;
+use quorate_protocol::rpc::steward::{
+    Chores, Decision, NextStep, ShardStatus, StewardQuery, StewardReply,
+};
+use quorate_protocol::shard::ShardMap;
+use quorate_protocol::time::{Millis, Moment};
+
+use crate::error::{Error, MISFIT};
+
+/// A part that has been prepared for so long is resolved.
+const RESOLVE_AFTER: Millis = Millis(1_000);
+
+/// The wait after a job has failed, and between two claims.
+const PAUSE: Millis = Millis(200);
+
+/// The first and the longest wait before `Give` is sent again after it has met a lock, and how often it is. Each try is an
+/// entry, and a lock stays for as long as its home is down.
+const GIVE_AGAIN_AFTER: Millis = Millis(2);
+const GIVE_WAIT_MAX: Millis = Millis(50);
+const GIVE_TRIES: u32 = 20;
+
+/// Each shard gets the map at least this often, in case that it has lost data.
+const SYNC_INTERVAL: Millis = Millis(30_000);
+
+/// What a steward can do.
+#[expect(
+    async_fn_in_trait,
+    reason = "each user knows the type, and so whether its futures are Send"
+)]
+pub trait Office {
+    /// Asks our own node, which coordinates.
+    async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error>;
+    /// Sends a command as a machine. An answer that is a failure is returned as [`Error::Failed`].
+    async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error>;
+    /// Our shard's status has come. Its map says where the others are.
+    fn note_status(&self, status: &ShardStatus);
+    /// A job has failed, and will be tried again.
+    fn note_failure(&self, job: &'static str, error: &Error);
+    async fn sleep(&self, time: Millis);
+    fn now(&self) -> Moment;
+}
+
+/// Identifies a job. Each runs at most once at a time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum JobId {
+    Finish(AttemptId),
+    Resolve(AttemptId),
+    Forget,
+    Move,
+    Claim,
+    Sync(ShardId),
+}
+
+enum Job {
+    Finish(Decision),
+    /// Whether its home is still in the map.
+    Resolve(Attempt, bool),
+    Forget(Vec<AttemptId>),
+    Move(ShardMap),
+    Claim(ShardCommand),
+    Sync(ShardId, ShardMap, Option<Revision>),
+}
+
+/// What a job has found out.
+enum Done {
+    Nothing,
+    Finished(AttemptId),
+    Synced(ShardId, EntryId, Revision),
+}
+
+#[derive(Default)]
+struct Steward {
+    running: BTreeSet<JobId>,
+    /// The decisions whose parts are all finished.
+    finished: BTreeSet<AttemptId>,
+    /// When each part was first seen.
+    parts: BTreeMap<AttemptId, Moment>,
+    /// The versions of the map and the users that each shard has, and when it said so.
+    synced: BTreeMap<ShardId, (EntryId, Revision, Moment)>,
+}
+
+/// Looks after a shard, until the future is dropped.
+pub async fn run(office: &impl Office) -> Infallible {
+    let mut steward = Steward::default();
+    let mut jobs = FuturesUnordered::new();
+    let mut seen = 0;
+    loop {
+        let mut asking = pin!(office.ask(StewardQuery::Chores { seen }));
+        let reply = loop {
+            if jobs.is_empty() {
+                break asking.await;
+            }
+            match select(asking.as_mut(), jobs.next()).await {
+                Either::Left((reply, _)) => break reply,
+                Either::Right((ended, _)) => {
+                    steward.ended(ended.expect("a job runs"), office.now());
+                }
+            }
+        };
+        let Ok(StewardReply::Chores(chores)) = reply else {
+            office.sleep(PAUSE).await;
+            continue;
+        };
+        seen = chores.version;
+        office.note_status(&chores.status);
+        let me = chores.status.id;
+        for (id, job) in steward.plan(*chores, office.now()) {
+            jobs.push(async move { (id, work(office, me, job).await) });
+        }
+    }
+}
+
+impl Steward {
+    fn ended(&mut self, (id, done): (JobId, Done), now: Moment) {
+        self.running.remove(&id);
+        match done {
+            Done::Nothing => {}
+            Done::Finished(attempt) => drop(self.finished.insert(attempt)),
+            Done::Synced(shard, map, users_at) => {
+                self.synced.insert(shard, (map, users_at, now));
+            }
+        }
+    }
+
+    /// The jobs to begin.
+    fn plan(&mut self, chores: Chores, now: Moment) -> Vec<(JobId, Job)> {
+        let Chores { status, must_claim, parts, decisions, .. } = chores;
+        let map = &status.map;
+        let mut jobs = Vec::new();
+        let mut begin = |id, job: &mut dyn FnMut() -> Job| {
+            if self.running.insert(id) {
+                jobs.push((id, job()));
+            }
+        };
+        let mut finished = BTreeSet::new();
+        for mut decision in decisions {
+            if self.finished.contains(&decision.attempt) {
+                finished.insert(decision.attempt);
+            } else {
+                // A shard that has left the map had no parts.
+                decision.others.retain(|shard| map.shards.contains_key(shard));
+                begin(JobId::Finish(decision.attempt), &mut || Job::Finish(decision.clone()));
+            }
+        }
+        self.finished = finished;
+        if !self.finished.is_empty() {
+            begin(JobId::Forget, &mut || Job::Forget(self.finished.iter().copied().collect()));
+        }
+        self.parts = parts
+            .iter()
+            .map(|it| (it.id, self.parts.get(&it.id).copied().unwrap_or(now)))
+            .collect();
+        for part in parts.into_iter().filter(|it| now >= self.parts[&it.id] + RESOLVE_AFTER) {
+            begin(JobId::Resolve(part.id), &mut || {
+                Job::Resolve(part, map.shards.contains_key(&part.home))
+            });
+        }
+        if status.order.is_some() || status.outgoing.is_some() {
+            begin(JobId::Move, &mut || Job::Move(map.clone()));
+        }
+        if must_claim {
+            let (shard, revision) = (status.id, status.revision);
+            begin(JobId::Claim, &mut || {
+                Job::Claim(ShardCommand::Claim { shard, revision, ranges: status.owned.clone() })
+            });
+        }
+        for shard in
+            map.shards.keys().filter(|shard| status.id == ShardId::FIRST && **shard != status.id)
+        {
+            let known = self.synced.get(shard);
+            let users_after = known
+                .map(|(_, users_at, _)| *users_at)
+                .filter(|at| *at < status.users_at || at.0 == 0);
+            let has_map = known.is_some_and(|(version, _, at)| {
+                *version >= map.version && now < *at + SYNC_INTERVAL
+            });
+            if !has_map || users_after.is_some() {
+                begin(JobId::Sync(*shard), &mut || Job::Sync(*shard, map.clone(), users_after));
+            }
+        }
+        jobs
+    }
+}
+
+async fn work(office: &impl Office, me: ShardId, job: Job) -> Done {
+    let (name, outcome) = match job {
+        Job::Finish(decision) => ("finish a transaction", finish(office, decision).await),
+        Job::Resolve(attempt, has_home) => {
+            ("resolve a transaction", resolve(office, me, attempt, has_home).await)
+        }
+        Job::Forget(attempts) => {
+            let sent = office.send(me, ShardCommand::Forget { attempts }).await;
+            ("forget transactions", sent.map(|_| Done::Nothing))
+        }
+        Job::Move(map) => ("move a range", move_range(office, me, &map).await),
+        Job::Claim(claim) => {
+            let sent = office.send(ShardId::FIRST, claim).await;
+            office.sleep(PAUSE).await;
+            ("change the map", sent.map(|_| Done::Nothing))
+        }
+        Job::Sync(shard, map, users_after) => {
+            ("copy the map", sync(office, shard, map, users_after).await)
+        }
+    };
+    match outcome {
+        Ok(done) => done,
+        Err(error) => {
+            office.note_failure(name, &error);
+            office.sleep(PAUSE).await;
+            Done::Nothing
+        }
+    }
+}
+
+fn misfit() -> Error {
+    Error::Unavailable { why: MISFIT.to_owned() }
+}
+
+async fn finish(
+    office: &impl Office,
+    Decision { attempt, others }: Decision,
+) -> Result<Done, Error> {
+    let sends = others
+        .iter()
+        .map(|shard| office.send(*shard, ShardCommand::Finish { attempt, commit: true }));
+    for sent in join_all(sends).await {
+        match sent {
+            // It was applied, and has left no part.
+            Ok(_) | Err(Error::Failed(_)) => {}
+            Err(_) if mutant::is_on(Mutant::ShardForgetsEarly) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(Done::Finished(attempt))
+}
+
+async fn resolve(
+    office: &impl Office,
+    me: ShardId,
+    attempt: Attempt,
+    has_home: bool,
+) -> Result<Done, Error> {
+    // A home leaves the map only without decisions.
+    let commit = has_home
+        && match office.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
+            Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
+            _ => return Err(misfit()),
+        };
+    office.send(me, ShardCommand::Finish { attempt: attempt.id, commit }).await?;
+    Ok(Done::Nothing)
+}
+
+async fn sync(
+    office: &impl Office,
+    you: ShardId,
+    map: ShardMap,
+    users_after: Option<Revision>,
+) -> Result<Done, Error> {
+    let users = match users_after {
+        None => None,
+        Some(after) => match office
+            .ask(StewardQuery::Users { after: Some(after).filter(|it| it.0 > 0) })
+            .await?
+        {
+            StewardReply::Users(users) => Some(users),
+            _ => return Err(misfit()),
+        },
+    };
+    match office.send(you, ShardCommand::Sync { you, map, users }).await? {
+        Answer::Shard(ShardAnswer::Synced { map, users_at }) => {
+            Ok(Done::Synced(you, map, users_at))
+        }
+        _ => Err(misfit()),
+    }
+}
+
+/// Moves slice after slice, until nothing is left or a step fails.
+async fn move_range(office: &impl Office, me: ShardId, map: &ShardMap) -> Result<Done, Error> {
+    // Our map may be older than an order, so only a number that it has issued can have been removed.
+    let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
+    loop {
+        let StewardReply::Next(next) = office.ask(StewardQuery::Plan).await? else {
+            return Err(misfit());
+        };
+        let cancel =
+            |number, why: String| ShardCommand::Cancel { number: Some(number), why: Some(why) };
+        let own = match next {
+            NextStep::Nothing => return Ok(Done::Nothing),
+            NextStep::Impossible(number, why) => cancel(number, why.to_string()),
+            NextStep::Give(plan) if is_removed(plan.to) => {
+                cancel(plan.number, ShardError::NoShard(plan.to).to_string())
+            }
+            NextStep::Give(plan) => {
+                match office.send(plan.to, ShardCommand::Reserve(plan.clone())).await {
+                    Ok(_) => {
+                        give(office, plan).await?;
+                        continue;
+                    }
+                    Err(error) if is_lasting(&error) => {
+                        cancel(plan.number, format!("{} refuses: {error}", plan.to))
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+            NextStep::Deliver(slice) => {
+                let (to, number, is_empty) = (slice.to, slice.number, slice.range.is_empty());
+                if !is_removed(to) {
+                    match office.send(to, ShardCommand::Take(slice)).await {
+                        Err(Error::Failed(_)) if is_empty => {}
+                        sent => drop(sent?),
+                    }
+                }
+                ShardCommand::Drop { number }
+            }
+        };
+        office.send(me, own).await?;
+    }
+}
+
+/// Whether a target's refusal of a slice needs an operator.
+fn is_lasting(error: &Error) -> bool {
+    match error {
+        Error::Refused(Refused::Full { .. } | Refused::Denied(_) | Refused::Invalid { .. }) => true,
+        Error::Failed(CommandError::Shard(why)) => {
+            !matches!(**why, ShardError::Outdated | ShardError::NotSharded)
+        }
+        _ => false,
+    }
+}
+
+/// While it meets locks, the shard prepares no new parts there.
+async fn give(office: &impl Office, plan: Plan) -> Result<(), Error> {
+    for round in 0..GIVE_TRIES {
+        match office.send(plan.from, ShardCommand::Give(plan.clone())).await {
+            Err(Error::Failed(CommandError::Locked)) => {
+                office.sleep(GIVE_AGAIN_AFTER.times(1 << round).min(GIVE_WAIT_MAX)).await;
+            }
+            // The next plan fits, or says why none does.
+            Err(Error::Failed(_)) => {
+                office.sleep(GIVE_AGAIN_AFTER).await;
+                return Ok(());
+            }
+            sent => return sent.map(drop),
+        }
+    }
+    Err(Error::Failed(CommandError::Locked))
+}

@@ -1,0 +1,266 @@
+//! A watch over shards. It has a shard and a revision for each part of its range, and one poll for each shard.
+//!
+//! A shard tells when it has owned each part: its [`Tenure`]s. A part stays with its shard until the watch has all changes
+//! up to the revision at which it was given away. Then it goes to the next owner, and waits until that has taken it.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::command::{KeyChange, Range, WatchPosition};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::range_map::RangeMap;
+use quorate_protocol::shard::{Tenure, TenureEnd};
+
+use super::Cut;
+
+/// The position of a poll that only waits for a range to arrive.
+const NEVER: WatchPosition = WatchPosition { revision: Revision(u64::MAX), changes: 0 };
+
+/// What to ask one shard.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Poll {
+    pub range: Range,
+    pub after: WatchPosition,
+    pub tenures_seen: Revision,
+}
+
+/// Why a watch cannot go on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Interrupted {
+    /// Changes are lost. A part can be watched again from this revision.
+    Compacted { oldest: Revision },
+    /// The revision that it began with is of no part of the range at this shard.
+    Elsewhere,
+    /// That revision is of some parts only.
+    SeveralShards,
+}
+
+/// Where a part of the range is watched.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    shard: ShardId,
+    /// The watch has all changes up to this revision.
+    after: Revision,
+    /// It has come to this shard, and is not part of its poll yet.
+    is_new: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Stream {
+    tenures: RangeMap<Tenure>,
+    tenures_seen: Revision,
+    /// The position, while it is in the middle of a revision. No part joins then.
+    partial: Option<WatchPosition>,
+}
+
+impl Default for Stream {
+    /// A shard that says nothing else has always owned everything.
+    fn default() -> Self {
+        let tenures = RangeMap::of(Tenure { end: TenureEnd::Open, ..Tenure::default() });
+        Self { tenures, tenures_seen: Revision(0), partial: None }
+    }
+}
+
+/// The state of a watch.
+#[derive(Clone, Debug)]
+pub struct Watcher {
+    places: RangeMap<Option<Place>>,
+    streams: BTreeMap<ShardId, Stream>,
+    /// It has begun with a revision, and we do not know yet whether that is of this shard.
+    is_guess: bool,
+}
+
+/// The last revision up to which a shard has the next changes of a part. `None`: it has not got that part yet.
+fn last_revision(tenure: &Tenure, after: Revision) -> Option<Revision> {
+    match tenure.end {
+        TenureEnd::Open => Some(Revision(u64::MAX)),
+        TenureEnd::Given { at, .. } if after <= at => Some(at),
+        _ => None,
+    }
+}
+
+impl Watcher {
+    /// Watches what happens after a cut.
+    #[must_use]
+    pub fn after_cut(cut: &Cut) -> Self {
+        let mut watcher =
+            Self { places: RangeMap::of(None), streams: BTreeMap::new(), is_guess: false };
+        for (range, shard, after) in &cut.0 {
+            watcher.places.set(range, &Some(Place { shard: *shard, after: *after, is_new: false }));
+            watcher.streams.entry(*shard).or_default();
+        }
+        watcher
+    }
+
+    /// Watches a range after a position, which is probably one of this shard.
+    #[must_use]
+    pub fn after(range: &Range, shard: ShardId, after: WatchPosition) -> Self {
+        let mut watcher = Self::after_cut(&Cut(vec![(range.clone(), shard, after.revision)]));
+        watcher.streams.insert(
+            shard,
+            Stream { partial: Some(after).filter(|it| it.changes > 0), ..Stream::default() },
+        );
+        Self { is_guess: true, ..watcher }
+    }
+
+    /// The parts at a shard, cut by its tenures.
+    fn parts_at(&self, shard: ShardId) -> Vec<(Range, Place, Tenure)> {
+        let Some(stream) = self.streams.get(&shard) else { return Vec::new() };
+        let mut parts = Vec::new();
+        for (range, place) in self.places.iter() {
+            if let Some(place) = place.filter(|it| it.shard == shard && !it.is_new) {
+                parts.extend(
+                    stream.tenures.cut(&range).map(|(piece, tenure)| (piece, place, *tenure)),
+                );
+            }
+        }
+        parts
+    }
+
+    /// What to ask each shard now. The answer to a poll that is no longer among these must be dropped.
+    #[must_use]
+    pub fn polls(&self) -> BTreeMap<ShardId, Poll> {
+        let poll = |(shard, stream): (&ShardId, &Stream)| {
+            let parts = self.parts_at(*shard);
+            let (first, end) = (parts.first()?.0.first().clone(), parts.last()?.0.end());
+            // A user's rights may be for exactly one key.
+            let range = if end == Some(first.successor()) {
+                Range::Key(first)
+            } else {
+                Range::Span(first, end)
+            };
+            let held = parts
+                .iter()
+                .filter(|(_, place, tenure)| last_revision(tenure, place.after).is_some());
+            let oldest =
+                held.map(|(_, place, _)| WatchPosition { revision: place.after, changes: 0 }).min();
+            let after = stream.partial.or(oldest).unwrap_or(NEVER);
+            Some((*shard, Poll { range, after, tenures_seen: stream.tenures_seen }))
+        };
+        self.streams.iter().filter_map(poll).collect()
+    }
+
+    /// The lowest position of any part. It means something only while one shard has the range.
+    #[must_use]
+    pub fn position(&self) -> WatchPosition {
+        let of = |place: &Place| {
+            let partial = self.streams.get(&place.shard).and_then(|stream| stream.partial);
+            partial
+                .filter(|it| it.revision == place.after)
+                .unwrap_or(WatchPosition { revision: place.after, changes: 0 })
+        };
+        self.places.iter().filter_map(|(_, place)| place.as_ref().map(of)).min().unwrap_or(NEVER)
+    }
+
+    /// Whether a shard has returned only a part of this revision.
+    #[must_use]
+    pub fn is_within(&self, shard: ShardId, revision: Revision) -> bool {
+        let partial = self.streams.get(&shard).and_then(|stream| stream.partial);
+        partial.is_some_and(|it| it.revision < revision)
+    }
+
+    /// A shard has answered with changes. Returns those that are new.
+    ///
+    /// # Errors
+    /// If changes are lost.
+    pub fn take_changes(
+        &mut self,
+        shard: ShardId,
+        mut changes: Vec<KeyChange>,
+        up_to: WatchPosition,
+    ) -> Result<Vec<KeyChange>, Interrupted> {
+        let Some(stream) = self.streams.get(&shard) else { return Ok(Vec::new()) };
+        changes.retain(|change| {
+            let place = self.places.get(&change.key).filter(|it| it.shard == shard && !it.is_new);
+            place.is_some_and(|place| {
+                let last = last_revision(stream.tenures.get(&change.key), place.after);
+                change.revision > place.after && Some(change.revision) <= last
+            })
+        });
+        self.advance(shard, up_to)?;
+        Ok(changes)
+    }
+
+    /// A shard has answered that its tenures have changed.
+    ///
+    /// # Errors
+    /// If changes are lost, or the first revision was not one of this shard.
+    pub fn take_tenures(
+        &mut self,
+        shard: ShardId,
+        tenures: &[(Range, Tenure)],
+        up_to: WatchPosition,
+    ) -> Result<(), Interrupted> {
+        let mut awaited = self.parts_at(shard);
+        awaited.retain(|(_, place, tenure)| last_revision(tenure, place.after).is_none());
+        let Some(stream) = self.streams.get_mut(&shard) else { return Ok(()) };
+        for (range, tenure) in tenures {
+            stream.tenures.set(range, tenure);
+            stream.tenures_seen = stream.tenures_seen.max(tenure.changed);
+        }
+        // `up_to` is the position of the other parts. One that has only just arrived may be further back, so it joins anew.
+        for (range, place, _) in awaited {
+            for (piece, tenure) in stream.tenures.cut(&range) {
+                if last_revision(tenure, place.after).is_some() {
+                    self.places.set(&piece, &Some(Place { is_new: true, ..place }));
+                }
+            }
+        }
+        if std::mem::take(&mut self.is_guess) {
+            let parts = self.parts_at(shard);
+            let held = parts
+                .iter()
+                .filter(|(_, place, tenure)| last_revision(tenure, place.after).is_some())
+                .count();
+            if held < parts.len() {
+                return Err(if held == 0 {
+                    Interrupted::Elsewhere
+                } else {
+                    Interrupted::SeveralShards
+                });
+            }
+        }
+        self.advance(shard, up_to)
+    }
+
+    /// Moves the parts at a shard up to a position, and hands on those that are complete there.
+    fn advance(&mut self, shard: ShardId, up_to: WatchPosition) -> Result<(), Interrupted> {
+        let parts = self.parts_at(shard);
+        if let Some((_, _, tenure)) =
+            parts.iter().find(|(_, place, tenure)| place.after < tenure.after)
+        {
+            return Err(Interrupted::Compacted { oldest: tenure.from });
+        }
+        let reached = if up_to == NEVER { WatchPosition::default() } else { up_to };
+        let mut is_partial = false;
+        for (range, place, tenure) in parts {
+            let Some(last) = last_revision(&tenure, place.after) else { continue };
+            let after = place.after.max(tenure.from).max(reached.revision).min(last);
+            let next = match tenure.end {
+                TenureEnd::Given { to, at } if after == at => {
+                    Place { shard: to, after, is_new: true }
+                }
+                _ => Place { after, ..place },
+            };
+            is_partial |= reached.changes > 0 && !next.is_new && after == reached.revision;
+            self.places.set(&range, &Some(next));
+        }
+        self.streams.entry(shard).or_default().partial = is_partial.then_some(reached);
+        self.let_new_parts_join();
+        Ok(())
+    }
+
+    fn let_new_parts_join(&mut self) {
+        let new = self
+            .places
+            .iter()
+            .filter_map(|(range, place)| Some((range, place.filter(|it| it.is_new)?)));
+        for (range, place) in new.collect::<Vec<_>>() {
+            let stream = self.streams.entry(place.shard).or_default();
+            if stream.partial.is_none() {
+                // Its poll gets a larger range, whose tenures we have not seen.
+                *stream = Stream::default();
+                self.places.set(&range, &Some(Place { is_new: false, ..place }));
+            }
+        }
+    }
+}

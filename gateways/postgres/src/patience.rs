@@ -1,0 +1,30 @@
+//! A limit for the database's answers. TCP does not notice a server that hangs on a healthy host.
+
+use std::time::Duration;
+
+use crate::error::Fault;
+
+/// How long the database may take for one step of bounded size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Patience(pub(crate) Duration);
+
+impl Patience {
+    /// After a failure the connection must be dropped.
+    pub(crate) async fn wait<T, E: Into<Fault>>(
+        self,
+        step: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, Fault> {
+        match tokio::time::timeout(self.0, step).await {
+            Ok(answer) => answer.map_err(Into::into),
+            Err(_) => Err(Fault::DatabaseAway(format!(
+                "no answer within {:?}; if it is only slow, raise --database-timeout",
+                self.0
+            ))),
+        }
+    }
+
+    /// The server gives up on a lock before we give up on the server. Otherwise each attempt would leave a waiting backend.
+    pub(crate) fn lock_timeout_ms(self) -> u128 {
+        (self.0.as_millis() * 3 / 4).clamp(1, 1 << 30)
+    }
+}

@@ -1,0 +1,122 @@
+//! What a shard's coordinator does outside the log: it answers its steward, and pauses writes for readers.
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Command, ShardCommand};
+use quorate_protocol::rpc::kv::{KvResponse, Refused};
+use quorate_protocol::rpc::steward::{StewardQuery, StewardReply};
+use quorate_protocol::time::{Millis, Moment};
+use quorate_store::Store;
+
+use super::message::CoordinatorEvent;
+use super::{CallId, Driver, Response, Work};
+
+/// How long the steward's call waits for news. It notices old parts only when it is answered.
+const STEWARD_WAIT: Millis = Millis(250);
+
+/// A slice has about this many times [`part_bytes`](super::InitialState::part_bytes).
+const PARTS_OF_SLICE: u64 = 4;
+
+const PAUSE_MAX: Millis = Millis(200);
+
+/// After a pause, writes run this many times as long.
+const RUN_FACTOR: u64 = 9;
+
+#[derive(Debug, Default)]
+pub(super) struct Waiting {
+    /// The steward's call, the version that it has seen, and when it came.
+    steward: Option<(CallId, u64, Moment)>,
+    /// When the pause began, and when it ends.
+    pause: Option<(Moment, Moment)>,
+    next_pause_at: Moment,
+    /// The changes that it holds back. Each caller has a bound on its unanswered calls.
+    held: Vec<CoordinatorEvent>,
+}
+
+impl Driver {
+    /// How many calls of the steward wait for news.
+    #[must_use]
+    pub fn waiting_stewards(&self) -> usize {
+        usize::from(self.shard.steward.is_some())
+    }
+
+    pub(super) fn steward(&mut self, call: CallId, who: &Principal, query: StewardQuery) {
+        let store = match self.serving(who) {
+            Ok((_, store)) if *who == Principal::Machine => store,
+            Ok(_) => {
+                return self.answer_steward(
+                    call,
+                    Err(Refused::Invalid { why: "only for machines".to_owned() }),
+                );
+            }
+            Err(refused) => return self.answer_steward(call, Err(refused)),
+        };
+        let reply = match query {
+            StewardQuery::Plan => {
+                StewardReply::Next(store.next_step(self.part_bytes as u64 * PARTS_OF_SLICE))
+            }
+            StewardQuery::Users { after } => StewardReply::Users(store.copy_users(after)),
+            StewardQuery::Chores { seen } => {
+                if let Some((earlier, ..)) = self.shard.steward.replace((call, seen, self.now)) {
+                    self.answer_steward(earlier, Err(Refused::Busy));
+                }
+                return self.wake_steward();
+            }
+        };
+        let reply = if store.is_damaged() { Err(Refused::Damaged) } else { Ok(reply) };
+        self.answer_steward(call, reply);
+    }
+
+    fn answer_steward(&mut self, call: CallId, reply: Result<StewardReply, Refused>) {
+        self.answer(call, Response::Kv(KvResponse::Steward(reply)));
+    }
+
+    pub(super) fn wake_steward(&mut self) {
+        let version = self.store.as_ref().map(Store::chores_version);
+        let is_due = |(_, seen, at): &mut (_, u64, Moment)| {
+            version != Some(*seen) || self.now >= *at + STEWARD_WAIT
+        };
+        if let Some((call, ..)) = self.shard.steward.take_if(is_due) {
+            let chores = self.store.as_ref().and_then(Store::chores).ok_or(Refused::NotServing);
+            self.answer_steward(call, chores.map(|chores| StewardReply::Chores(Box::new(chores))));
+        }
+    }
+
+    pub(super) fn pause_writes(&mut self, who: &Principal, time: Millis) -> Result<bool, Refused> {
+        let is_shard = self.serving(who)?.1.shard_id().is_some();
+        match &mut self.shard.pause {
+            Some((_, until)) if time.0 == 0 => *until = self.now,
+            None if is_shard && time.0 > 0 && self.now >= self.shard.next_pause_at => {
+                self.shard.pause = Some((self.now, self.now + time.min(PAUSE_MAX)));
+            }
+            _ => {}
+        }
+        self.end_pause();
+        Ok(self.shard.pause.is_some())
+    }
+
+    /// Ends the pause if its time is up.
+    pub(super) fn end_pause(&mut self) {
+        if let Some((began, _)) = self.shard.pause.take_if(|(_, until)| self.now >= *until) {
+            self.shard.next_pause_at = self.now + self.now.since(began).times(RUN_FACTOR);
+            self.work.extend(self.shard.held.drain(..).map(Work::Coordinator));
+        }
+    }
+
+    /// What finishes a transaction across shards passes during a pause, because readers wait for its locks.
+    pub(super) fn order_or_hold(&mut self, event: CoordinatorEvent) {
+        let begins = |command: &Command| match command {
+            Command::Shard(command) => {
+                matches!(**command, ShardCommand::Prepare { .. } | ShardCommand::Give(_))
+            }
+            command => command.txn().is_some(),
+        };
+        match &event {
+            CoordinatorEvent::Change { change, .. }
+                if self.shard.pause.is_some() && begins(&change.command) =>
+            {
+                self.shard.held.push(event);
+            }
+            _ => self.work.push_back(Work::Coordinator(event)),
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! Applies one entry: its session, its rights, and its command.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_protocol::access::{Author, Denial, Principal, Via};
+use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
+use quorate_protocol::entry::{Entry, Token};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::time::Timestamp;
+
+use crate::changes::Origin;
+use crate::execution::{Execution, Request};
+use crate::shard::Outcome;
+use crate::snapshot::Snapshot;
+use crate::{
+    ApplyResult, DROPPED_AT_ONCE, FINGERPRINTS_MAX, Lease, REVISION_GAP, SKIPPED_REVISION_MAX,
+    Store, StoredAnswer, shares,
+};
+
+impl Store {
+    /// Applies the next entry. Returns `None` if it takes several slices: then call [`apply_more`](Self::apply_more)
+    /// until that returns the result.
+    ///
+    /// # Panics
+    /// When the entry does not follow the last one, or the last one is not finished.
+    pub fn apply(&mut self, entry: Entry) -> Option<ApplyResult> {
+        let Entry { id: entry_id, time, author, token, command } = entry;
+        assert!(entry_id.index.follows(self.applied.index), "entries are applied in order");
+        assert!(self.execution.is_none(), "the entry before is finished first");
+        self.entry_cost = 0;
+        let cost_before = self.cost();
+        if let Some(result) = self.admit(entry_id, &author, token, &command) {
+            self.finish_entry(entry_id);
+            return Some(result);
+        }
+        let origin = Origin { time, user: author.who.name().cloned() };
+        let request = Request { entry_id, token, origin, who: author.who };
+        let answer = match command {
+            // An example for the tests of an upgrade: version 2 does not let transactions be empty.
+            #[cfg(test)]
+            Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
+                Answer::Failed(CommandError::TooLarge)
+            }
+            Command::Txn(txn) | Command::Layer { txn, .. } => match self.admits(&txn) {
+                Ok(()) => {
+                    return self.run_slice(cost_before, Execution::of_txn(self, request, txn));
+                }
+                Err(error) => Answer::Failed(error),
+            },
+            Command::Revoke { lease, granted_at, key } => {
+                match self
+                    .owns_key(key.as_ref())
+                    .and_then(|()| self.check_revoke(lease, granted_at))
+                {
+                    Ok(()) => {
+                        return self
+                            .run_slice(cost_before, Execution::of_revoke(self, request, lease));
+                    }
+                    Err(error) => Answer::Failed(error),
+                }
+            }
+            Command::Grant { lease, ttl, key } => match self.owns_key(key.as_ref()) {
+                Ok(()) if self.is_reserved(lease) => {
+                    Answer::Failed(CommandError::LeaseExists { lease })
+                }
+                Ok(()) => {
+                    let (granted_at, owner) = (entry_id.index, self.owner(&request.who));
+                    self.leases
+                        .grant(lease, Lease { granted_at, ttl, owner, key, keys: BTreeSet::new() })
+                }
+                Err(error) => Answer::Failed(error),
+            },
+            Command::Shard(command) => match self.apply_shard(request, *command) {
+                Outcome::Run(execution) => return self.run_slice(cost_before, *execution),
+                Outcome::Answer(request, answer) => {
+                    self.charge_entry(cost_before);
+                    return Some(self.record_answer(request, answer));
+                }
+            },
+            Command::Compact { revision } => {
+                self.changes.compact(revision.min(self.compactable()));
+                Answer::Done
+            }
+            Command::Shrink { revision } => {
+                self.changes.compact(revision.min(self.revision));
+                Answer::Done
+            }
+            Command::SkipTo { revision } => {
+                if revision > self.revision {
+                    self.revision = revision.min(SKIPPED_REVISION_MAX).max(self.revision);
+                    self.changes.begin_anew(self.revision, time);
+                }
+                Answer::Done
+            }
+            Command::Access(changes) => match self.keeps_users() {
+                Ok(()) => self.change_access(changes, &request.origin),
+                Err(error) => Answer::Failed(error),
+            },
+            Command::RaiseRules { to } => self.raise_rules(to, &request.origin),
+            Command::Barrier(barrier) => self.open_epoch(entry_id, time, &barrier),
+        };
+        self.charge_entry(cost_before);
+        Some(self.record_answer(request, answer))
+    }
+
+    fn check_revoke(
+        &mut self,
+        lease: LeaseId,
+        granted_at: Option<Index>,
+    ) -> Result<(), CommandError> {
+        match self.leases.get(lease) {
+            Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
+                self.may_revoke(lease, granted_at)
+            }
+            _ => Err(CommandError::NoLease { lease }),
+        }
+    }
+
+    /// The result of an entry that must not be executed.
+    ///
+    /// The sessions come before the rights: the retry of a request that ran gets its answer, whatever has changed since.
+    fn admit(
+        &mut self,
+        entry_id: EntryId,
+        author: &Author,
+        token: Option<Token>,
+        command: &Command,
+    ) -> Option<ApplyResult> {
+        let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
+            true => Ok(()),
+            false => self.authorize_command(author, command),
+        };
+        if let Some(token) = token {
+            // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
+            let owner = match author.via {
+                Via::Gateway => Principal::Machine.account(),
+                Via::ObserverGateway => Principal::Observer.account(),
+                Via::Direct | Via::Observer => self.owner(&author.who),
+            };
+            // A client without a user was ordered before access control came on. It gets no user's answers.
+            let is_nobody = owner.is_none() && self.access_is_on();
+            if is_nobody && self.sessions.is_owned(token.client) {
+                return Some(ApplyResult::Denied(Denial::NoLogin));
+            }
+            if let Some(result) = self.sessions.admit(token, owner, entry_id.index) {
+                return Some(result);
+            }
+        }
+        rights.err().map(ApplyResult::Denied)
+    }
+
+    /// Runs one slice, and charges all cost since `cost_before` to applying.
+    fn run_slice(&mut self, cost_before: u64, mut execution: Execution) -> Option<ApplyResult> {
+        let answer = execution.advance(self);
+        self.charge_entry(cost_before);
+        let Some(answer) = answer else {
+            self.execution = Some(Box::new(execution));
+            return None;
+        };
+        Some(self.record_answer(execution.request, answer))
+    }
+
+    fn charge_entry(&mut self, cost_before: u64) {
+        let cost = self.cost() - cost_before;
+        self.turn.apply_cost += cost;
+        self.entry_cost += cost;
+    }
+
+    /// Runs the next slice of the entry under way. Returns `None` if there are more.
+    pub fn apply_more(&mut self) -> Option<ApplyResult> {
+        let execution = self.execution.take()?;
+        self.run_slice(self.cost(), *execution)
+    }
+
+    /// After `abandon-data` and after `rebuild` a new history begins: writes may be lost, and their revisions must not
+    /// come again. An old login or watch would take them for its own.
+    fn open_epoch(&mut self, entry_id: EntryId, time: Timestamp, barrier: &Barrier) -> Answer {
+        let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
+        let is_new_history =
+            barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD;
+        if let Some(shard) = &mut self.shard {
+            shard.open_epoch(entry_id, is_new_history);
+        }
+        if is_new_history {
+            self.incarnation = self.incarnation.max(barrier.view.incarnation);
+            // The state that goes on may be empty, and know nothing of the jumps before.
+            let histories =
+                self.incarnation.0.saturating_add(entry_id.epoch.0 / Epoch::SKIPPED_BY_REBUILD);
+            let least = histories.saturating_mul(REVISION_GAP).min(SKIPPED_REVISION_MAX.0);
+            self.revision = Revision(self.revision.0.saturating_add(REVISION_GAP).max(least));
+            self.changes.begin_anew(self.revision, time);
+        }
+        Answer::Done
+    }
+
+    fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {
+        let Request { entry_id, token, origin: Origin { user, .. }, .. } = request;
+        self.entry_cost += shares::sending_cost(&answer);
+        self.count_work(user.as_ref(), self.entry_cost);
+        let stored = Arc::new(StoredAnswer { entry_id, user, answer });
+        let is_moved = || matches!(stored.answer, Answer::Failed(CommandError::Moved(_)));
+        if let Some(token) =
+            token.filter(|_| !(mutant::is_on(Mutant::ShardForgetsMoved) && is_moved()))
+        {
+            self.sessions.keep(token, &stored);
+        }
+        self.finish_entry(entry_id);
+        ApplyResult::Answer(stored)
+    }
+
+    fn finish_entry(&mut self, entry_id: EntryId) {
+        self.applied = entry_id;
+        self.fingerprints.push_back(self.fingerprint());
+        if self.fingerprints.len() > FINGERPRINTS_MAX {
+            self.fingerprints.pop_front();
+        }
+        if mutant::is_on(Mutant::CompactAlone) && self.fingerprints.len().is_multiple_of(16) {
+            self.changes.compact(self.revision);
+        }
+        let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
+        self.changes.drop_old(needed, self.watched, DROPPED_AT_ONCE);
+    }
+}

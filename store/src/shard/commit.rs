@@ -1,0 +1,226 @@
+//! Transactions across shards: a part is prepared, the home decides, and the part is finished.
+//!
+//! A prepared part can no longer fail. Its locks keep everything as it was when the part first ran, so running its writes
+//! again has the same effect.
+
+use std::sync::Arc;
+
+use quorate_protocol::access::{Name, Principal};
+use quorate_protocol::command::{
+    ATTEMPTS_MAX, Answer, Attempt, CommandError, Delete, Operation, Put, Range, ShardAnswer,
+    ShardError, Txn,
+};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, Index, LeaseId, ShardId};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::steward::Decision;
+
+use super::locks::Count;
+use super::ownership::needs;
+use super::{Digest, Outcome, Shard};
+use crate::Store;
+use crate::execution::{Ending, Execution, Request};
+use crate::part::{Mode, Prepared};
+
+/// The most locked ranges that are not single keys. Each request is compared with all of them.
+const SPANS_MAX: usize = 1_024;
+
+impl Shard {
+    pub(crate) fn keep_part(&mut self, part: Arc<Prepared>) {
+        self.remove_part(part.attempt.id);
+        let digest = Digest::of(&part);
+        self.digest.add(digest);
+        self.locks.count(&part.locks, &part.leases, Count::Up);
+        self.parts.insert(part.attempt.id, (part, digest));
+    }
+
+    pub(crate) fn remove_part(&mut self, attempt: AttemptId) {
+        if let Some((part, digest)) = self.parts.remove(&attempt) {
+            self.digest.remove(digest);
+            self.locks.count(&part.locks, &part.leases, Count::Down);
+        }
+    }
+
+    pub(crate) fn decide(&mut self, decision: Decision) {
+        self.forget(&[decision.attempt]);
+        let digest = Digest::of(&decision);
+        self.digest.add(digest);
+        self.decisions.insert(decision.attempt, (decision, digest));
+        self.version += 1;
+    }
+
+    pub(super) fn forget(&mut self, attempts: &[AttemptId]) -> Answer {
+        for (_, digest) in attempts.iter().filter_map(|attempt| self.decisions.remove(attempt)) {
+            self.digest.remove(digest);
+        }
+        Answer::Done
+    }
+
+    /// Says whether an attempt has committed. If it has not, it never will.
+    pub(super) fn resolve(
+        &mut self,
+        now: EntryId,
+        attempt: Attempt,
+    ) -> Result<Answer, CommandError> {
+        if attempt.home != self.head.id {
+            return Err(ShardError::NoShard(attempt.home).into());
+        }
+        let commit = self.decisions.contains_key(&attempt.id);
+        if !commit && self.head.is_suspended {
+            // The decision may be among what we have lost.
+            return Err(ShardError::Suspended(self.head.id).into());
+        }
+        if !commit && !mutant::is_on(Mutant::ShardNoHorizon) {
+            // Never beyond this entry, or one forged attempt would end all later ones.
+            let above =
+                EntryId { index: Index(attempt.born.index.0.saturating_add(1)), ..attempt.born };
+            self.edit(|head| head.horizon = head.horizon.max(above.min(now)));
+        }
+        Ok(Answer::Shard(ShardAnswer::Resolved { commit }))
+    }
+
+    /// What `Prepare` and `Commit` both check. `named` are the other shards.
+    fn admits_part(&self, txn: &Txn, named: &[ShardId]) -> Result<(), CommandError> {
+        if let Some(why) = txn.flaw_across_shards() {
+            return Err(ShardError::Invalid(why.to_owned()).into());
+        }
+        self.admits(txn)?;
+        let is_unknown =
+            |shard: &&ShardId| **shard == self.head.id || !self.head.map.shards.contains_key(shard);
+        match named.iter().find(is_unknown) {
+            Some(shard) => Err(ShardError::NoShard(*shard).into()),
+            None if self.head.is_retired => Err(ShardError::NoShard(self.head.id).into()),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Store {
+    pub(super) fn prepare(&self, request: Request, attempt: Attempt, txn: Txn) -> Outcome {
+        match self.draft_part(&request.who, attempt, &txn) {
+            Ok(part) => self.run_with(request, txn, Ending::Prepare(Arc::new(part))),
+            Err(error) => Outcome::Answer(request, Answer::Failed(error)),
+        }
+    }
+
+    fn run_with(&self, request: Request, txn: Txn, ending: Ending) -> Outcome {
+        Outcome::Run(Box::new(Execution::of_txn(self, request, txn).with(ending)))
+    }
+
+    fn draft_part(
+        &self,
+        who: &Principal,
+        attempt: Attempt,
+        txn: &Txn,
+    ) -> Result<Prepared, CommandError> {
+        let shard = self.shard()?;
+        shard.admits_part(txn, &[attempt.home])?;
+        let mut locks: Vec<_> = needs(txn).collect();
+        locks.retain(|(_, mode)| {
+            *mode == Mode::Exclusive || !mutant::is_on(Mutant::ShardNoSharedLocks)
+        });
+        let leases: Vec<_> =
+            txn.footprints().map(|it| it.lease).filter(|it| *it != LeaseId::NONE).collect();
+        let spans = locks.iter().filter(|(range, _)| matches!(range, Range::Span(..))).count();
+        if spans > SPANS_MAX / 4 {
+            let why =
+                format!("a transaction across shards has at most {} ranges in each", SPANS_MAX / 4);
+            return Err(ShardError::Invalid(why).into());
+        }
+        let has_room = shard.parts.len() < ATTEMPTS_MAX && shard.locks.spans() + spans <= SPANS_MAX;
+        if !has_room
+            || shard.parts.contains_key(&attempt.id)
+            || self.is_wanted(shard, &locks, &leases)
+        {
+            return Err(CommandError::Locked);
+        }
+        let writes = txn.then.iter().filter_map(|operation| match operation.clone() {
+            Operation::Get(_) => None,
+            Operation::Put(put) => Some(Operation::Put(Put { previous: false, ..put })),
+            Operation::Delete(delete) => Some(Operation::Delete(Delete::of(delete.range))),
+            other => Some(other),
+        });
+        let (user, owner) = (who.name().cloned(), self.owner(who));
+        Ok(Prepared {
+            attempt,
+            user,
+            owner,
+            writes: Txn::of(writes.collect::<Vec<_>>()),
+            locks,
+            leases,
+        })
+    }
+
+    /// Whether these locks would hold up a slice, or the end of a lease, once more.
+    fn is_wanted(&self, shard: &Shard, locks: &[(Range, Mode)], leases: &[LeaseId]) -> bool {
+        let ranges = || locks.iter().map(|(range, _)| range);
+        let head = &shard.head;
+        let holds_up = |wanted: &LeaseId| {
+            let keys = self.leases.get(*wanted).map(|lease| &lease.keys);
+            let has_key = |range: &Range| {
+                keys.is_some_and(|it| it.range::<Key, _>(range.bounds()).next().is_some())
+            };
+            leases.contains(wanted) || ranges().any(has_key)
+        };
+        head.wanted.as_ref().is_some_and(|wanted| ranges().any(|range| range.overlaps(wanted)))
+            || head.wanted_leases.iter().any(holds_up)
+    }
+
+    pub(super) fn commit(
+        &self,
+        request: Request,
+        attempt: Attempt,
+        txn: Txn,
+        others: Vec<ShardId>,
+    ) -> Outcome {
+        let checked = self.shard().and_then(|shard| {
+            shard.admits_part(&txn, &others)?;
+            if attempt.home != shard.head.id {
+                return Err(ShardError::NoShard(attempt.home).into());
+            }
+            if !(shard.head.horizon..request.entry_id).contains(&attempt.born) {
+                return Err(ShardError::TooLate.into());
+            }
+            let has_room =
+                shard.decisions.len() < ATTEMPTS_MAX && !shard.decisions.contains_key(&attempt.id);
+            if has_room { Ok(()) } else { Err(CommandError::Locked) }
+        });
+        match checked {
+            Ok(()) => self.run_with(
+                request,
+                txn,
+                Ending::Decide(Decision { attempt: attempt.id, others }),
+            ),
+            Err(error) => Outcome::Answer(request, Answer::Failed(error)),
+        }
+    }
+
+    pub(super) fn finish(
+        &mut self,
+        mut request: Request,
+        attempt: AttemptId,
+        commit: bool,
+    ) -> Outcome {
+        let shard = match self.shard_mut() {
+            Ok(shard) => shard,
+            Err(error) => return Outcome::Answer(request, Answer::Failed(error)),
+        };
+        match shard.parts.get(&attempt).filter(|_| commit) {
+            Some((part, _)) => {
+                request.origin.user.clone_from(&part.user);
+                let writes = part.writes.clone();
+                self.run_with(request, writes, Ending::Unlock(attempt))
+            }
+            None => {
+                shard.remove_part(attempt);
+                Outcome::Answer(request, Answer::Done)
+            }
+        }
+    }
+
+    /// The user who has prepared a part, if it is somebody's.
+    pub(crate) fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
+        self.shard.as_ref()?.parts.get(&attempt)?.0.owner.as_ref()
+    }
+}

@@ -1,0 +1,416 @@
+//! Moves a range in slices: `Reserve` at the target, `Give` at the source, `Take` at the target, `Drop` at the source.
+//!
+//! The keys leave and enter the state as changes that no watcher sees. So snapshots and the history need no second way.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_protocol::command::{
+    Answer, CommandError, Item, MovedLease, Plan, Range, SLICE_KEYS_MAX, ShardError, Slice,
+};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{LeaseId, Revision, ShardId};
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard};
+
+use super::{Head, Reservation, Shard};
+use crate::changes::Origin;
+use crate::part::Mode;
+use crate::read::merge;
+use crate::record::Record;
+use crate::records::bytes_of;
+use crate::{Lease, Store, cost};
+
+/// The largest slice, as it counts in the state. Only one large value, or the keys of one lease, make it that large.
+const SLICE_BYTES_MAX: u64 = 20 << 20;
+
+/// How much a slice may grow between its plan and `Give`.
+const SLACK_BYTES: u64 = 1 << 20;
+
+/// What a lease counts in a slice, besides its key.
+const LEASE_BYTES: u64 = 300;
+
+/// The longest reason for the end of an order that is kept.
+const FAILURE_CHARS_MAX: usize = 500;
+
+fn invalid(why: &str) -> CommandError {
+    ShardError::Invalid(why.to_owned()).into()
+}
+
+impl Head {
+    /// The first range of the order that we still own.
+    fn next_range(&self) -> Option<(Range, ShardId)> {
+        let (range, to) = self.order.as_ref()?;
+        let (owned, _) =
+            self.tenures.runs(range, Tenure::is_open).into_iter().find(|(_, is_open)| *is_open)?;
+        Some((owned, *to))
+    }
+
+    /// Joins ranges whose differences no watcher can ask for any more.
+    pub(super) fn join_tenures(&mut self, oldest: Revision) {
+        self.tenures.join(|one, other| {
+            let end = match (one.end, other.end) {
+                (TenureEnd::Given { to, at }, TenureEnd::Given { to: same, at: also })
+                    if to == same =>
+                {
+                    TenureEnd::Given { to, at: at.min(also) }
+                }
+                (end, same) if end == same => end,
+                _ => return None,
+            };
+            // A watcher that is further back must get `Compacted`. It would take a range that was given for one that is
+            // still to come, and wait for ever.
+            let changed = one.changed.max(other.changed);
+            (changed <= oldest).then_some(Tenure { after: changed, from: changed, end, changed })
+        });
+    }
+}
+
+impl Shard {
+    /// Uses up the next number, because the target may have a reservation for it.
+    pub(super) fn cancel(&mut self, number: Option<u64>, why: Option<String>) -> Answer {
+        let is_current = number.is_none_or(|number| number == self.head.number + 1);
+        let Some(&(_, to)) = self.head.order.as_ref().filter(|_| is_current) else {
+            return Answer::Done;
+        };
+        if self.outgoing.is_none() {
+            let number = self.head.number + 1;
+            self.edit(|head| head.number = number);
+            let (from, range, revision) = (self.head.id, Range::none(), Revision(0));
+            let slice =
+                Slice { from, to, number, range, revision, items: Vec::new(), leases: Vec::new() };
+            self.set_outgoing(Some(Arc::new(slice)));
+        }
+        let failure = why.map(|why| why.chars().take(FAILURE_CHARS_MAX).collect());
+        self.edit(|head| (head.order, head.wanted, head.failure) = (None, None, failure));
+        Answer::Done
+    }
+
+    pub(super) fn drop_slice(&mut self, number: u64) -> Answer {
+        if self.outgoing.as_ref().is_some_and(|(slice, _)| slice.number == number) {
+            self.set_outgoing(None);
+        }
+        Answer::Done
+    }
+
+    fn has_passed(&self, from: ShardId, number: u64) -> bool {
+        self.head.taken.get(&from).is_some_and(|taken| number <= *taken)
+    }
+}
+
+// The source.
+impl Store {
+    pub(super) fn order(&mut self, range: &Range, to: ShardId) -> Result<Answer, CommandError> {
+        let shard = self.shard()?;
+        let order = Some((range.clone(), to));
+        if shard.head.is_suspended {
+            return Err(ShardError::Suspended(shard.head.id).into());
+        }
+        if to == shard.head.id || !shard.head.map.shards.contains_key(&to) {
+            return Err(ShardError::NoShard(to).into());
+        }
+        if range.first().is_system() || range.end().is_some_and(|end| end.is_system()) {
+            return Err(invalid("system keys do not move"));
+        }
+        if let Some((range, to)) = shard.head.order.clone().filter(|_| shard.head.order != order) {
+            return Err(ShardError::OtherMove { range, to }.into());
+        }
+        let mut owned = shard.head.tenures.runs(range, Tenure::is_open);
+        owned.retain(|(_, is_open)| *is_open);
+        for (range, _) in &owned {
+            self.check_cursors(range)?;
+            self.leases_in(range)?;
+        }
+        let order = order.filter(|_| !owned.is_empty());
+        self.shard_mut()?.edit(|head| (head.order, head.failure) = (order, None));
+        Ok(Answer::Done)
+    }
+
+    /// A cursor's position is a revision of one shard.
+    fn check_cursors(&self, range: &Range) -> Result<(), CommandError> {
+        match self.all_cursors().into_iter().find(|(cursor, _)| cursor.range.overlaps(range)) {
+            Some((cursor, _)) => Err(ShardError::Cursor(cursor.name).into()),
+            None => Ok(()),
+        }
+    }
+
+    /// The leases that move with a range. Fails if one has keys on both sides, or must stay.
+    fn leases_in(&self, range: &Range) -> Result<Vec<(LeaseId, &Lease)>, CommandError> {
+        let moves = |key: &Key| range.contains(key) && !is_of_each_shard(key);
+        let mut found = Vec::new();
+        for (id, lease) in self.leases.iter() {
+            self.spend(cost::NEXT_CHANGE);
+            let is_touched =
+                lease.key.iter().chain(lease.keys.range::<Key, _>(range.bounds())).any(moves);
+            if !is_touched {
+                continue;
+            }
+            if lease.key.is_none() {
+                return Err(ShardError::LeaseStays(id).into());
+            }
+            if let Some(key) = lease.key.iter().chain(&lease.keys).find(|key| !moves(key)) {
+                return Err(ShardError::LeaseParted(id, key.clone()).into());
+            }
+            found.push((id, lease));
+        }
+        Ok(found)
+    }
+
+    fn moving<'a>(&'a self, range: &Range) -> impl Iterator<Item = (&'a Key, &'a Arc<Record>)> {
+        self.records.range(range).filter(|(key, _)| !is_of_each_shard(key))
+    }
+
+    /// What a slice counts in the state. It stops counting beyond the largest.
+    fn slice_bytes(&self, range: &Range, leases: &[(LeaseId, &Lease)]) -> u64 {
+        let of_lease =
+            |(_, lease): &(_, &Lease)| LEASE_BYTES + lease.key.as_ref().map_or(0, Key::len) as u64;
+        let mut bytes = leases.iter().map(of_lease).sum();
+        for (key, record) in self.moving(range) {
+            bytes += bytes_of(key, record) as u64;
+            if bytes > SLICE_BYTES_MAX {
+                break;
+            }
+        }
+        bytes
+    }
+
+    /// What the steward must do next for the move. A slice gets about `slice_bytes`.
+    #[must_use]
+    pub fn next_step(&self, slice_bytes: u64) -> NextStep {
+        let Some(shard) = &self.shard else { return NextStep::Nothing };
+        if let Some((slice, _)) = &shard.outgoing {
+            return NextStep::Deliver(Arc::clone(slice));
+        }
+        let next = shard.head.next_range().filter(|_| !shard.head.is_suspended);
+        let Some((owned, to)) = next else { return NextStep::Nothing };
+        let (from, number) = (shard.head.id, shard.head.number + 1);
+        let end = self.end_of_slice(&owned, slice_bytes).or(owned.end());
+        let range = Range::Span(owned.first().clone(), end);
+        let leases = match self.check_cursors(&range).and_then(|()| self.leases_in(&range)) {
+            Ok(leases) => leases,
+            Err(CommandError::Shard(why)) => return NextStep::Impossible(number, *why),
+            Err(error) => unreachable!("only errors of shards are returned, not {error}"),
+        };
+        let bytes = self.slice_bytes(&range, &leases);
+        if bytes > SLICE_BYTES_MAX {
+            return NextStep::Impossible(number, ShardError::SliceTooLarge(range));
+        }
+        let leases = leases.into_iter().map(|(id, _)| id).collect();
+        let bytes_max = (bytes + SLACK_BYTES).min(SLICE_BYTES_MAX);
+        NextStep::Give(Plan { from, to, number, range, bytes_max, leases })
+    }
+
+    /// Where the first slice of a range ends, unless it is all of it. It parts no lease from its keys.
+    fn end_of_slice(&self, range: &Range, slice_bytes: u64) -> Option<Key> {
+        let named = self.leases.iter().filter_map(|(id, lease)| Some((lease.key.as_ref()?, id)));
+        let named: BTreeSet<_> = named.filter(|(key, _)| range.contains(key)).collect();
+        let named = named.into_iter().map(|(key, lease)| (key, (lease, LEASE_BYTES)));
+        let stored = self
+            .moving(range)
+            .map(|(key, record)| (key, (record.lease, bytes_of(key, record) as u64)));
+        let (mut bytes, mut reach) = (0, None::<&Key>);
+        for (key, (lease, size)) in merge(named, stored, Ordering::Less) {
+            // The queue of a lock is leased keys side by side, and should stay in one shard.
+            let enough = if lease == LeaseId::NONE { slice_bytes } else { 4 * slice_bytes };
+            if let Some(last) = reach.filter(|last| bytes + size > enough && key > *last) {
+                return Some(separator(last, key));
+            }
+            if bytes > SLICE_BYTES_MAX {
+                return None;
+            }
+            bytes += size;
+            let of_lease =
+                self.leases.get(lease).and_then(|it| it.keys.last().max(it.key.as_ref()));
+            reach = reach.max(of_lease).max(Some(key));
+        }
+        None
+    }
+
+    pub(super) fn give(&mut self, plan: &Plan, origin: &Origin) -> Result<Answer, CommandError> {
+        let given = self.try_give(plan, origin);
+        let shard = self.shard_mut()?;
+        if plan.number == shard.head.number + 1 || given.is_ok() {
+            let wanted = (given == Err(CommandError::Locked)).then(|| plan.range.clone());
+            shard.edit(|head| head.wanted = wanted);
+        }
+        given
+    }
+
+    fn try_give(&mut self, plan: &Plan, origin: &Origin) -> Result<Answer, CommandError> {
+        let Plan { from, to, number, range, bytes_max, leases: reserved } = plan.clone();
+        let shard = self.shard()?;
+        let is_ordered =
+            shard.head.order.as_ref().is_some_and(|order| order.0.covers(&range) && order.1 == to);
+        let is_next =
+            from == shard.head.id && number == shard.head.number + 1 && shard.outgoing.is_none();
+        if !is_ordered || !is_next || shard.owns(&range).is_err() {
+            return Err(ShardError::Outdated.into());
+        }
+        self.check_cursors(&range)?;
+        let leases = self.leases_in(&range)?;
+        let reserved = BTreeSet::from_iter(reserved);
+        let is_covered = leases.iter().all(|(id, _)| reserved.contains(id));
+        if !is_covered || self.slice_bytes(&range, &leases) > bytes_max.min(SLICE_BYTES_MAX) {
+            return Err(ShardError::Outdated.into());
+        }
+        if shard.locks.blocks(&range, Mode::Exclusive)
+            || leases.iter().any(|(id, _)| shard.locks.holds_lease(*id))
+        {
+            return Err(CommandError::Locked);
+        }
+        let leases = leases.into_iter().map(|(id, lease)| {
+            let key = lease.key.clone().expect("a lease without a key stays");
+            MovedLease { id, ttl: lease.ttl, owner: lease.owner.clone(), key }
+        });
+        let leases: Vec<_> = leases.collect();
+        let (revision, oldest) = (self.revision, self.oldest());
+        let items = self.remove_range(&range, origin);
+        leases.iter().for_each(|lease| self.leases.remove(lease.id));
+        self.revision = revision.next();
+        self.owners_changed = self.revision;
+        let shard = self.shard_mut()?;
+        shard.edit(|head| {
+            let end = TenureEnd::Given { to, at: revision };
+            head.tenures.update(&range, |it| (it.end, it.changed) = (end, revision.next()));
+            head.join_tenures(oldest);
+            head.number = number;
+            head.wanted_leases.retain(|wanted| leases.iter().all(|lease| lease.id != *wanted));
+            if head.next_range().is_none() {
+                head.order = None;
+            }
+        });
+        shard.set_outgoing(Some(Arc::new(Slice {
+            from,
+            to,
+            number,
+            range,
+            revision,
+            items,
+            leases,
+        })));
+        Ok(Answer::Done)
+    }
+
+    /// Takes the keys of a range out of the state, for the next revision.
+    pub(super) fn remove_range(&mut self, range: &Range, origin: &Origin) -> Vec<Item> {
+        let items: Vec<_> =
+            self.moving(range).map(|(key, record)| record.item(key, false)).collect();
+        for item in &items {
+            self.move_record(item.key.clone(), None, origin);
+        }
+        items
+    }
+
+    fn move_record(&mut self, key: Key, after: Option<Arc<Record>>, origin: &Origin) {
+        self.spend(cost::STEP);
+        let before = self.records.set(&key, after.clone());
+        self.note_change(key, before, after, origin);
+        self.changes.hide_last();
+    }
+}
+
+// The target.
+impl Store {
+    pub(super) fn reserve(&mut self, plan: Plan) -> Result<Answer, CommandError> {
+        let shard = self.shard()?;
+        let head = &shard.head;
+        if head.is_suspended {
+            return Err(ShardError::Suspended(head.id).into());
+        }
+        if plan.to != head.id || head.is_retired {
+            return Err(ShardError::NoShard(plan.to).into());
+        }
+        let known = head.reserved.get(&plan.from).cloned().unwrap_or_default();
+        let is_given =
+            shard.outgoing.as_ref().is_some_and(|(slice, _)| slice.range.overlaps(&plan.range));
+        let is_ours = head.tenures.values(&plan.range).any(|(_, tenure)| tenure.is_open());
+        if shard.has_passed(plan.from, plan.number)
+            || plan.number < known.number
+            || is_given
+            || is_ours
+        {
+            return Err(ShardError::Outdated.into());
+        }
+        self.check_cursors(&plan.range)?;
+        let of_others = |id: &LeaseId| !known.leases.contains(id) && self.is_reserved(*id);
+        if let Some(id) =
+            plan.leases.iter().find(|id| self.leases.get(**id).is_some() || of_others(id))
+        {
+            return Err(ShardError::LeaseKnown(*id).into());
+        }
+        // An earlier plan with this number may still be given, by a steward that was deposed.
+        let mut reservation =
+            if known.number == plan.number { known } else { Reservation::default() };
+        (reservation.number, reservation.bytes) =
+            (plan.number, reservation.bytes.max(plan.bytes_max.min(SLICE_BYTES_MAX)));
+        reservation.leases.extend(plan.leases);
+        if reservation.leases.len() > 2 * SLICE_KEYS_MAX {
+            return Err(ShardError::SliceTooLarge(plan.range).into());
+        }
+        self.shard_mut()?.edit(|head| head.reserved.insert(plan.from, reservation));
+        Ok(Answer::Done)
+    }
+
+    pub(super) fn take(
+        &mut self,
+        slice: Slice,
+        at: EntryId,
+        origin: &Origin,
+    ) -> Result<Answer, CommandError> {
+        let Slice { from, to, number, range, revision: after, items, leases } = slice;
+        let shard = self.shard()?;
+        if to != shard.head.id {
+            return Err(ShardError::NoShard(to).into());
+        }
+        if shard.has_passed(from, number) && !mutant::is_on(Mutant::ShardStaleMove) {
+            return Ok(Answer::Done);
+        }
+        let items: BTreeMap<_, _> =
+            items.into_iter().map(|item| (item.key.clone(), item)).collect();
+        if after > crate::SKIPPED_REVISION_MAX
+            || items.keys().any(|key| !range.contains(key) || is_of_each_shard(key))
+        {
+            return Err(invalid("the slice has keys or revisions that no shard gives"));
+        }
+        self.shard_mut()?.edit(|head| {
+            head.taken.insert(from, number);
+            head.reserved.retain(|source, it| *source != from || it.number > number);
+        });
+        if range.is_empty() {
+            return Ok(Answer::Done);
+        }
+        if !mutant::is_on(Mutant::ShardKeepsRevision) {
+            self.revision = self.revision.max(after);
+        }
+        for MovedLease { id, ttl, owner, key } in leases {
+            self.leases.adopt(
+                id,
+                Lease { granted_at: at.index, ttl, owner, key: Some(key), keys: BTreeSet::new() },
+            );
+        }
+        for (key, item) in items {
+            let record = Record::of_item(item, self.changes.next_seq());
+            self.move_record(key, Some(Arc::new(record)), origin);
+        }
+        self.revision = self.revision.next();
+        self.owners_changed = self.revision;
+        let (revision, oldest) = (self.revision, self.oldest());
+        self.shard_mut()?.edit(|head| {
+            head.tenures.set(
+                &range,
+                &Tenure { after, from: revision, end: TenureEnd::Open, changed: revision },
+            );
+            head.join_tenures(oldest);
+        });
+        Ok(Answer::Done)
+    }
+}
+
+/// The shortest key that is above `last` and at most `next`. Every user may learn it, so it should tell little.
+fn separator(last: &Key, next: &Key) -> Key {
+    let common = last.as_bytes().iter().zip(next.as_bytes()).take_while(|(a, b)| a == b).count();
+    next.as_bytes()[..=common].into()
+}

@@ -1,0 +1,90 @@
+//! What clients and the steward are told about a shard.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::access::SystemKey;
+use quorate_protocol::command::{Range, UserCopy};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::steward::{Chores, ShardStatus};
+use quorate_protocol::shard::Tenure;
+
+use super::Head;
+use super::map::is_copied;
+use crate::Store;
+
+impl Head {
+    /// The right owner in the map is not enough. If a range has left and come back, clients may have hints from the time
+    /// between, and only a newer claim replaces those.
+    fn must_claim(&self) -> bool {
+        let is_claimed = |(range, tenure): (Range, &Tenure)| {
+            let mut owners = self.map.owners.values(&range);
+            owners.all(|(_, owner)| owner.shard == self.id && owner.revision >= tenure.from)
+        };
+        !self.is_suspended && !self.tenures.iter().filter(|(_, it)| it.is_open()).all(is_claimed)
+    }
+}
+
+impl Store {
+    /// `None` if the cluster was never sharded.
+    #[must_use]
+    pub fn shard_status(&self) -> Option<ShardStatus> {
+        let shard = self.shard.as_ref()?;
+        let head = &shard.head;
+        let owned = head.tenures.runs(&Range::all(), Tenure::is_open).into_iter();
+        let mut parts = BTreeMap::new();
+        for (part, _) in shard.parts.values() {
+            *parts.entry(part.attempt.home).or_default() += 1;
+        }
+        Some(ShardStatus {
+            id: head.id,
+            revision: self.revision,
+            map: head.map.clone(),
+            owned: owned.filter(|(_, is_open)| *is_open).map(|(range, _)| range).collect(),
+            users_at: if head.id == ShardId::FIRST { self.access_changed } else { head.users_at },
+            order: head.order.clone(),
+            failure: head.failure.clone(),
+            outgoing: shard.outgoing.as_ref().map(|(slice, _)| (slice.range.clone(), slice.to)),
+            parts: parts.into_iter().collect(),
+            decisions: shard.decisions.len() as u32,
+            is_suspended: head.is_suspended,
+            is_retired: head.is_retired,
+        })
+    }
+
+    /// Changes when the steward has something new to do at once.
+    #[must_use]
+    pub fn chores_version(&self) -> u64 {
+        self.shard.as_ref().map_or(0, |shard| shard.version.wrapping_add(self.access_changed.0))
+    }
+
+    #[must_use]
+    pub fn chores(&self) -> Option<Chores> {
+        let shard = self.shard.as_ref()?;
+        Some(Chores {
+            version: self.chores_version(),
+            status: self.shard_status()?,
+            must_claim: shard.head.must_claim(),
+            parts: shard.parts.values().map(|(part, _)| part.attempt).collect(),
+            decisions: shard.decisions.values().map(|(decision, _)| decision.clone()).collect(),
+        })
+    }
+
+    /// The users for a shard that has them as of a revision. All of them, if the history does not reach back to that.
+    #[must_use]
+    pub fn copy_users(&self, after: Option<Revision>) -> UserCopy {
+        let all = SystemKey::all();
+        let changed = after.and_then(|after| self.keys_changed_after(after));
+        let after = after.filter(|_| changed.is_some());
+        let keys: BTreeSet<&Key> = match changed {
+            Some(changed) => changed.filter(|key| key.is_system()).collect(),
+            None => self.records.range(&all).map(|(key, _)| key).collect(),
+        };
+        let value = |key| {
+            self.records.get(key).inspect(|it| self.check(key, it)).map(|it| it.value.clone())
+        };
+        let records =
+            keys.into_iter().filter(|key| is_copied(key)).map(|key| (key.clone(), value(key)));
+        UserCopy { after, at: self.revision, records: records.collect() }
+    }
+}

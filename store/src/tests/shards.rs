@@ -1,0 +1,217 @@
+//! Runs a golden script against several stores. A line that begins with `2:` is for the second; others are for the first.
+//!
+//! ```text
+//! add SHARD, sync SHARD [stale=]        the first adds a shard; gives it the map and the users (`stale`: the last copy again)
+//! prepare ATTEMPT HOME [born=]          sends the transaction that `if` and `then` have built
+//! decide ATTEMPT OTHER… [born=]         the same as a `Commit`
+//! finish ATTEMPT [commit=], resolve ATTEMPT [born=], forget ATTEMPT
+//! order KEYS TO, cancel                 at the source
+//! plan [bytes=], reserve, give, take [number=], drop     the steps of the source's last plan, each at its shard
+//! claim                                 tells the first shard what this one owns
+//! retire, remove-shard SHARD, resume KEYS…
+//! wipe                                  the shard loses everything
+//! peek KEYS                             a weak read
+//! shard, tenures KEYS                   prints what a client learns
+//! ```
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use goldenscript::{Command as Line, Context};
+use quorate_golden_scripts::{Args, ScriptResult, print};
+use quorate_protocol::command::{Attempt, Get, Operation, Plan, ShardCommand, Slice, Txn};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, ClusterId, ShardId};
+use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::shard::{Site, Tenure};
+
+use super::script::{self, range};
+use crate::{Loading, Store};
+
+#[derive(Default)]
+pub(super) struct Runner {
+    pub(super) shards: BTreeMap<ShardId, script::Runner>,
+    /// The last plan of each source.
+    plans: BTreeMap<ShardId, Plan>,
+    /// All slices, by source and number.
+    slices: BTreeMap<(ShardId, u64), Arc<Slice>>,
+    last_sync: Option<ShardCommand>,
+}
+
+fn site(shard: ShardId) -> Site {
+    Site { cluster: ClusterId(shard.0.into()), addresses: Vec::new() }
+}
+
+fn attempt(args: &mut Args<'_>) -> ScriptResult<AttemptId> {
+    Ok(AttemptId(args.take()?))
+}
+
+/// Unless the script says otherwise, an attempt is born with the home's first entry.
+fn born(args: &mut Args<'_>) -> ScriptResult<EntryId> {
+    Ok(args.key("born")?.unwrap_or(EntryId::new(1, 1)))
+}
+
+impl Runner {
+    fn at(&mut self, shard: ShardId) -> &mut script::Runner {
+        self.shards.entry(shard).or_default()
+    }
+
+    /// The command of a line, and the shard that gets it. `None` if the line is not one of these.
+    fn command(
+        &mut self,
+        me: ShardId,
+        name: &str,
+        args: &mut Args<'_>,
+    ) -> ScriptResult<Option<(ShardId, ShardCommand)>> {
+        let plan = self.plans.get(&me).cloned().ok_or("there is no plan");
+        let own = match name {
+            "add" => ShardCommand::Add { own: site(me), new: site(args.take()?) },
+            "sync" => return self.sync(args).map(Some),
+            "prepare" => {
+                let attempt = Attempt { id: attempt(args)?, home: args.take()?, born: born(args)? };
+                ShardCommand::Prepare { attempt, txn: std::mem::take(&mut self.at(me).txn) }
+            }
+            "decide" => {
+                let attempt = Attempt { id: attempt(args)?, home: me, born: born(args)? };
+                ShardCommand::Commit {
+                    attempt,
+                    txn: std::mem::take(&mut self.at(me).txn),
+                    others: args.rest::<ShardId, _>()?,
+                }
+            }
+            "finish" => {
+                ShardCommand::Finish { attempt: attempt(args)?, commit: args.flag("commit") }
+            }
+            "resolve" => ShardCommand::Resolve {
+                attempt: Attempt { id: attempt(args)?, home: me, born: born(args)? },
+            },
+            "forget" => ShardCommand::Forget { attempts: vec![attempt(args)?] },
+            "order" => ShardCommand::Order {
+                range: range(args.word().ok_or("no keys")?),
+                to: args.take()?,
+            },
+            "cancel" => ShardCommand::Cancel { number: None, why: None },
+            "reserve" => return Ok(Some(plan.map(|plan| (plan.to, ShardCommand::Reserve(plan)))?)),
+            "give" => ShardCommand::Give(plan?),
+            "take" | "drop" => {
+                if let NextStep::Deliver(slice) = self.at(me).store.next_step(0) {
+                    self.slices.insert((me, slice.number), slice);
+                }
+                let number = args.key("number")?.unwrap_or(u64::MAX);
+                let (_, slice) = self
+                    .slices
+                    .range((me, 0)..=(me, number))
+                    .next_back()
+                    .ok_or("there is no slice")?;
+                match name {
+                    "take" => return Ok(Some((slice.to, ShardCommand::Take(Arc::clone(slice))))),
+                    _ => ShardCommand::Drop { number: slice.number },
+                }
+            }
+            "claim" => {
+                let status = self.at(me).store.shard_status().ok_or("it is no shard")?;
+                let revision = args.key("at")?.unwrap_or(status.revision);
+                let ranges = args.word().map_or(status.owned, |keys| vec![range(keys)]);
+                return Ok(Some((
+                    ShardId::FIRST,
+                    ShardCommand::Claim { shard: me, revision, ranges },
+                )));
+            }
+            "retire" => ShardCommand::Retire,
+            "remove-shard" => ShardCommand::Remove { shard: args.take()? },
+            "resume" => ShardCommand::Resume {
+                owned: std::iter::from_fn(|| args.word()).map(range).collect(),
+            },
+            _ => return Ok(None),
+        };
+        Ok(Some((me, own)))
+    }
+
+    fn sync(&mut self, args: &mut Args<'_>) -> ScriptResult<(ShardId, ShardCommand)> {
+        let you = args.take()?;
+        if args.flag("stale") {
+            return Ok((you, self.last_sync.take().ok_or("there was no copy")?));
+        }
+        let known = self.at(you).store.shard_status().map(|status| status.users_at);
+        let after = args.key("after")?.or(known);
+        let first = &self.at(ShardId::FIRST).store;
+        let map = first.shard_status().ok_or("it is no shard")?.map;
+        let sync = ShardCommand::Sync { you, map, users: Some(first.copy_users(after)) };
+        self.last_sync.get_or_insert(sync.clone());
+        Ok((you, sync))
+    }
+
+    fn plan(&mut self, me: ShardId, bytes: u64) -> String {
+        match self.at(me).store.next_step(bytes) {
+            NextStep::Nothing => "nothing to move\n".to_owned(),
+            NextStep::Deliver(slice) => format!("deliver slice {}\n", slice.number),
+            NextStep::Impossible(_, why) => format!("impossible: {why}\n"),
+            NextStep::Give(plan) => {
+                let text = format!(
+                    "slice {}: {} with leases {:?}\n",
+                    plan.number,
+                    plan.range,
+                    Vec::from_iter(plan.leases.iter().map(|it| it.0))
+                );
+                self.plans.insert(me, plan);
+                text
+            }
+        }
+    }
+}
+
+fn show_shard(store: &Store) -> String {
+    let Some(status) = store.shard_status() else { return "no shard\n".to_owned() };
+    let owned: Vec<_> = status.owned.iter().map(ToString::to_string).collect();
+    let map = status.map.owners.iter().map(|(range, owner)| format!("{range} {}", owner.shard.0));
+    let parts: u32 = status.parts.iter().map(|(_, count)| count).sum();
+    let (map, decisions) = (map.collect::<Vec<_>>().join(", "), status.decisions);
+    format!("owns [{}], map [{map}], {parts} parts, {decisions} decisions\n", owned.join(", "))
+}
+
+/// Every state of a shard must come back from a snapshot with its fingerprint.
+fn check_snapshot(store: &mut Store) -> ScriptResult<()> {
+    let snapshot = store.snapshot().ok_or("an entry is under way")?;
+    let mut bytes = Vec::new();
+    std::iter::from_fn(|| store.part(snapshot, 1_000)).for_each(|part| part.encode(&mut bytes));
+    let mut loading = Loading::default();
+    loading.take(&bytes)?;
+    assert_eq!(loading.finish()?.position(), store.position());
+    Ok(())
+}
+
+impl goldenscript::Runner for Runner {
+    type Command = Line;
+
+    fn run(&mut self, line: &Line, context: &Context) -> ScriptResult<String> {
+        let me = context.prefix.as_deref().map_or(Ok(ShardId::FIRST), str::parse)?;
+        let mut args = Args::of(line);
+        let output = match (line.name.as_str(), self.command(me, &line.name, &mut args)?) {
+            (_, Some((to, command))) => {
+                let output = self.at(to).apply(command.into());
+                check_snapshot(&mut self.at(to).store)?;
+                output
+            }
+            ("plan", _) => self.plan(me, args.key("bytes")?.unwrap_or(1 << 20)),
+            ("wipe", _) => self.shards.remove(&me).map(|_| String::new()).ok_or("no such store")?,
+            ("shard", _) => show_shard(&self.at(me).store),
+            ("peek", _) => {
+                let get = Get::of(range(args.word().ok_or("no keys")?));
+                format!(
+                    "{}\n",
+                    print::answer(&self.at(me).store.read_weakly(&Txn::of([Operation::Get(get)])))
+                )
+            }
+            ("tenures", _) => {
+                let tenures = self.at(me).store.tenures(&range(args.word().ok_or("no keys")?));
+                let show = |(range, Tenure { after, from, end, .. })| {
+                    format!("{range}: after r{after}, from r{from}, {end:?}\n")
+                };
+                tenures.into_iter().map(show).collect()
+            }
+            _ => return self.at(me).run(line, context),
+        };
+        args.finish()?;
+        Ok(output)
+    }
+}

@@ -1,0 +1,79 @@
+//! Each key has one owner, or is on its way to one. At rest nothing is under way, and all maps are right.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::command::{Answer, Range, Txn};
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::record::Key;
+use quorate_store::Store;
+
+use super::model::{Model, Shown};
+use super::verdict::{Verdict, require};
+
+const OWNERS: &str = "one owner";
+const REST: &str = "comes to rest";
+
+/// A reservation is at least this large, and all keys together are far smaller.
+const RESERVATION_BYTES_MIN: usize = 1 << 20;
+
+pub(crate) type Stores<'a> = BTreeMap<ShardId, &'a Store>;
+
+fn owners_of(stores: &Stores<'_>, key: &Key) -> Vec<ShardId> {
+    let owns = |store: &Store| store.shard_id().is_some() && store.owns_key(Some(key)).is_ok();
+    stores.iter().filter(|(_, store)| owns(store)).map(|(shard, _)| *shard).collect()
+}
+
+/// The owner holds what the model does, unless the key is locked.
+pub(super) fn check_key(stores: &Stores<'_>, key: &Key, model: &Model) -> Verdict {
+    let owners = owners_of(stores, key);
+    let [owner] = owners[..] else {
+        let mut slices = stores.values().filter_map(|store| store.shard_status()?.outgoing);
+        let is_moving = owners.is_empty() && slices.any(|(range, _)| range.contains(key));
+        return require(is_moving, OWNERS, || format!("{key} belongs to {owners:?}"));
+    };
+    let txn = Txn::get(key.clone());
+    let Answer::Txn(found) = stores[&owner].read(&txn) else { return Ok(()) };
+    require(model.shows(&txn, &Shown::of(&found)), "no key lost", || {
+        format!("{owner} has {:?} as {key}, not {:?}", found.item(), model.0.get(key))
+    })
+}
+
+pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
+    let first = stores[&ShardId::FIRST];
+    let map = first.shard_status().expect("the cluster is sharded").map;
+    let users = first.copy_users(None).records;
+    for shard in map.shards.keys() {
+        let store = stores[shard];
+        let status = store.shard_status().unwrap_or_default();
+        let is_idle = status.parts.is_empty()
+            && status.decisions == 0
+            && status.order.is_none()
+            && status.outgoing.is_none()
+            && store.leases().len() == 0;
+        require(is_idle, REST, || format!("{shard} stays at {status:?}"))?;
+        require(status.map == map, REST, || format!("{shard} has {:?}, not {map:?}", status.map))?;
+        require(store.copy_users(None).records == users, REST, || {
+            format!("{shard} has other users")
+        })?;
+    }
+    for key in keys {
+        let (owners, mapped) = (owners_of(stores, key), map.shard_of(key));
+        require(owners == [mapped], OWNERS, || {
+            format!("{key} belongs to {owners:?}, and the map says {mapped}")
+        })?;
+        // Otherwise a client may prefer an old hint for ever.
+        let taken = stores[&mapped].tenures(&Range::Key(key.clone()))[0].1.from;
+        require(map.owners.get(key).revision >= taken, REST, || {
+            format!("the claim for {key} is older than its last move")
+        })?;
+    }
+    Ok(())
+}
+
+pub(super) fn check_reservations(stores: &Stores<'_>) -> Verdict {
+    let keeper = stores.iter().find(|(_, store)| store.live_bytes() >= RESERVATION_BYTES_MIN);
+    let keeper = keeper.map(|(shard, _)| shard);
+    require(keeper.is_none(), REST, || {
+        format!("{keeper:?} keeps room for a slice that never comes")
+    })
+}

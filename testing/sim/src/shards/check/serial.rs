@@ -1,0 +1,157 @@
+//! Strict serializability over all shards, and at most once.
+//!
+//! A change takes effect in the model when the entry that decides it is applied: its only one, or the home's `Commit`.
+//! That gives one order, which agrees with real time. Each change must return what the model returns at its place, and
+//! each read what the model held at one moment while the read ran.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_client::Error;
+use quorate_protocol::command::{Target, Txn, TxnResult};
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::{Key, Value};
+
+use super::model::{Model, Shown};
+use super::verdict::{Verdict, require};
+
+const SERIAL: &str = "serializable";
+const ONCE: &str = "at most once";
+const LEASES: &str = "leases";
+
+/// Identifies a client's change through all its tries.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ChangeId(usize);
+
+/// A read, and what it has returned.
+pub(crate) type Reading = (Txn, Vec<Shown>);
+
+struct Change {
+    txn: Txn,
+    /// What its closure has read. That must still be so when it commits.
+    premises: Vec<Reading>,
+    began: usize,
+    fate: Fate,
+}
+
+#[derive(Debug, PartialEq)]
+enum Fate {
+    Open,
+    Applied(Vec<Shown>),
+    /// Its client was told that it was not applied.
+    Denied,
+}
+
+pub(crate) struct Serial {
+    /// The model after each change.
+    moments: Vec<Model>,
+    changes: Vec<Change>,
+    leases: BTreeSet<LeaseId>,
+    /// All that each key has held.
+    pub(super) written: BTreeMap<Key, Vec<Option<Value>>>,
+}
+
+impl Serial {
+    pub(super) fn new() -> Self {
+        Self {
+            moments: vec![Model::default()],
+            changes: Vec::new(),
+            leases: BTreeSet::new(),
+            written: BTreeMap::new(),
+        }
+    }
+
+    /// The number of the present moment.
+    pub(crate) fn now(&self) -> usize {
+        self.moments.len() - 1
+    }
+
+    pub(super) fn model(&self) -> &Model {
+        &self.moments[self.now()]
+    }
+
+    pub(crate) fn begin(&mut self, txn: Txn, premises: Vec<Reading>) -> ChangeId {
+        self.changes.push(Change { txn, premises, began: self.now(), fate: Fate::Open });
+        ChangeId(self.changes.len() - 1)
+    }
+
+    fn note(&mut self, model: &Model, keys: Vec<Key>) {
+        for key in keys {
+            let value = model.0.get(&key).map(|(value, _)| value.clone());
+            self.written.entry(key).or_default().push(value);
+        }
+    }
+
+    pub(super) fn commit(&mut self, id: ChangeId) -> Verdict {
+        let mut model = self.model().clone();
+        let Change { txn, premises, fate, .. } = &self.changes[id.0];
+        require(*fate == Fate::Open, ONCE, || format!("{id:?} is applied, and was {fate:?}"))?;
+        let holds = premises.iter().all(|(read, shown)| model.shows(read, shown));
+        require(holds && model.meets_conditions(txn), SERIAL, || {
+            format!("{id:?} commits, but its conditions do not hold in {model:?}")
+        })?;
+        let is_alive = |lease| lease == LeaseId::NONE || self.leases.contains(&lease);
+        require(txn.footprints().all(|it| is_alive(it.lease)), LEASES, || {
+            format!("{id:?} commits with a lease that has ended")
+        })?;
+        let mut shown = Vec::new();
+        for operation in txn.then.clone() {
+            shown.push(model.show(&operation));
+            let keys = model.run(&operation);
+            self.note(&model, keys);
+        }
+        self.changes[id.0].fate = Fate::Applied(shown);
+        self.moments.push(model);
+        Ok(())
+    }
+
+    /// The client of a change has its outcome.
+    pub(crate) fn end(&mut self, id: ChangeId, outcome: Result<&TxnResult, &Error>) -> Verdict {
+        let Change { txn, began, fate, .. } = &mut self.changes[id.0];
+        let misfit = || format!("{id:?} is {fate:?}, but has returned {outcome:?}");
+        match outcome {
+            Err(Error::Unknown { .. } | Error::Expired { .. }) => return Ok(()),
+            Ok(result) if result.succeeded => {
+                return require(*fate == Fate::Applied(Shown::of(result)), SERIAL, misfit);
+            }
+            Ok(_) => require(may_fail(txn, &self.moments[*began..]), SERIAL, misfit)?,
+            Err(_) => {}
+        }
+        require(*fate == Fate::Open, ONCE, misfit)?;
+        *fate = Fate::Denied;
+        Ok(())
+    }
+
+    /// Some reads claim to show one moment between these two.
+    pub(crate) fn read(&self, (began, ended): (usize, usize), readings: &[Reading]) -> Verdict {
+        let fits = |model: &Model| readings.iter().all(|(txn, shown)| model.shows(txn, shown));
+        let moments = &self.moments[began..=ended];
+        require(moments.iter().any(fits), SERIAL, || {
+            format!("{readings:?} was read, but the keys were {moments:?}")
+        })
+    }
+
+    pub(super) fn grant(&mut self, lease: LeaseId) -> Verdict {
+        require(self.leases.insert(lease), ONCE, || format!("{lease} is granted twice"))
+    }
+
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Verdict {
+        let mut model = self.model().clone();
+        let keys = model.delete(|_, of| of == lease);
+        self.note(&model, keys);
+        self.moments.push(model);
+        require(self.leases.remove(&lease), LEASES, || format!("{lease} ends twice"))
+    }
+
+    /// The owner of its key says that a lease does not exist.
+    pub(crate) fn lease_is_gone(&self, lease: LeaseId) -> Verdict {
+        require(!self.leases.contains(&lease), LEASES, || {
+            format!("{lease} lives, but is not found")
+        })
+    }
+}
+
+/// Whether the conditions did not hold at one of these moments. `Unchanged` may also fail because of a move.
+fn may_fail(txn: &Txn, moments: &[Model]) -> bool {
+    txn.compares.iter().any(|it| matches!(it.target, Target::Unchanged(_)))
+        || moments.iter().any(|model| !model.meets_conditions(txn))
+}

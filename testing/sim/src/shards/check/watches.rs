@@ -1,0 +1,104 @@
+//! The revisions of a key only rise. A watch gets each change once and in order, or a `Compacted` that has a reason.
+
+use std::collections::BTreeMap;
+
+use quorate_client::shards::Cut;
+use quorate_protocol::command::{KeyChange, Range};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::record::{Key, Value};
+
+use super::verdict::{Verdict, require};
+
+const WATCHES: &str = "watches";
+
+/// What may interrupt a watch at a shard.
+#[derive(Debug)]
+pub(super) enum Event {
+    Compacted,
+    Given(Range),
+    Taken(Range),
+}
+
+#[derive(Default)]
+pub(crate) struct Watches {
+    /// The changes of each key, as the stores have made them.
+    pub(super) changes: BTreeMap<Key, Vec<(Revision, Option<Value>)>>,
+    pub(super) events: Vec<(ShardId, Event)>,
+    /// For each watcher and each of its keys, the place of the next change.
+    open: BTreeMap<u64, BTreeMap<Key, usize>>,
+}
+
+fn content(change: &KeyChange) -> (Revision, Option<Value>) {
+    (change.revision, change.item.as_ref().map(|item| item.value.clone()))
+}
+
+impl Watches {
+    /// A store has made a change.
+    pub(super) fn record(&mut self, change: &KeyChange) -> Verdict {
+        let changes = self.changes.entry(change.key.clone()).or_default();
+        let last = changes.last().map_or(Revision(0), |(revision, _)| *revision);
+        changes.push(content(change));
+        require(change.revision > last, "revisions rise", || {
+            format!("{} has revision {} after {last}", change.key, change.revision)
+        })
+    }
+
+    /// The number of the next event.
+    pub(crate) fn now(&self) -> usize {
+        self.events.len()
+    }
+
+    pub(crate) fn begin(&mut self, watcher: u64, keys: &[Key], cut: &Cut) {
+        let place = |key: &Key| {
+            let (_, _, after) = cut.0.iter().find(|(range, ..)| range.contains(key))?;
+            let changes = self.changes.get(key).map_or(&[][..], Vec::as_slice);
+            Some((key.clone(), changes.partition_point(|(revision, _)| revision <= after)))
+        };
+        self.open.insert(watcher, keys.iter().filter_map(place).collect());
+    }
+
+    pub(crate) fn end(&mut self, watcher: u64) {
+        self.open.remove(&watcher);
+    }
+
+    pub(crate) fn deliver(&mut self, watcher: u64, change: &KeyChange) -> Verdict {
+        let place = self.open.get_mut(&watcher).and_then(|places| places.get_mut(&change.key));
+        let expected = place.and_then(|place| {
+            *place += 1;
+            self.changes.get(&change.key)?.get(*place - 1)
+        });
+        require(expected == Some(&content(change)), WATCHES, || {
+            format!(
+                "watcher {watcher} gets {:?} of {}, not {expected:?}",
+                content(change),
+                change.key
+            )
+        })
+    }
+
+    /// Since the watch began, the shard must have compacted, or got a part of the range back: it keeps only its last tenure.
+    pub(crate) fn compacted(&self, began: usize, shard: ShardId, watched: &Range) -> Verdict {
+        let mut given = Vec::new();
+        for (_, event) in self.events[began..].iter().filter(|(at, _)| *at == shard) {
+            match event {
+                Event::Compacted => return Ok(()),
+                Event::Given(range) if range.overlaps(watched) => given.push(range),
+                Event::Taken(range) if given.iter().any(|it| it.overlaps(range)) => return Ok(()),
+                Event::Given(_) | Event::Taken(_) => {}
+            }
+        }
+        require(false, WATCHES, || format!("{shard} ends a watch of {watched} without a reason"))
+    }
+
+    pub(super) fn are_complete(&self) -> Verdict {
+        for (watcher, places) in &self.open {
+            for (key, place) in places {
+                let missing = self.changes.get(key).and_then(|changes| changes.get(*place));
+                require(missing.is_none(), WATCHES, || {
+                    format!("watcher {watcher} never gets {missing:?} of {key}")
+                })?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,124 @@
+//! Runs tasks on one thread, in simulated time. The order of their steps depends on nothing but the tasks.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::FutureExt as _;
+use futures::future::{Either, LocalBoxFuture, select};
+use quorate_protocol::time::{Millis, Moment};
+
+#[derive(Default)]
+pub(super) struct Executor {
+    now: Cell<Moment>,
+    /// The last number of a task or a timer.
+    last: Cell<u64>,
+    tasks: RefCell<BTreeMap<u64, (LocalBoxFuture<'static, ()>, Waker)>>,
+    timers: RefCell<BTreeMap<(Moment, u64), Waker>>,
+    ready: Arc<Ready>,
+}
+
+/// The tasks that were woken. The mutex is only there because a `Waker` must be `Sync`.
+#[derive(Default)]
+struct Ready(Mutex<VecDeque<u64>>);
+
+impl Ready {
+    fn queue(&self) -> MutexGuard<'_, VecDeque<u64>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct TaskWaker(u64, Arc<Ready>);
+
+impl Wake for TaskWaker {
+    fn wake(self: Arc<Self>) {
+        self.1.queue().push_back(self.0);
+    }
+}
+
+impl Executor {
+    pub(super) fn now(&self) -> Moment {
+        self.now.get()
+    }
+
+    fn number(&self) -> u64 {
+        self.last.update(|last| last + 1);
+        self.last.get()
+    }
+
+    pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        let id = self.number();
+        let waker = Waker::from(Arc::new(TaskWaker(id, Arc::clone(&self.ready))));
+        waker.wake_by_ref();
+        self.tasks.borrow_mut().insert(id, (task.boxed_local(), waker));
+    }
+
+    /// Polls one task, or advances the time to the next timer.
+    ///
+    /// # Panics
+    /// If every task waits, and none for a timer.
+    pub(super) fn step(&self) {
+        let next = self.ready.queue().pop_front();
+        let Some(id) = next else {
+            let ((at, _), waker) = self.timers.borrow_mut().pop_first().expect("a timer is set");
+            self.now.set(at);
+            return waker.wake();
+        };
+        let task = self.tasks.borrow_mut().remove(&id);
+        if let Some((mut task, waker)) = task
+            && task.poll_unpin(&mut Context::from_waker(&waker)).is_pending()
+        {
+            self.tasks.borrow_mut().insert(id, (task, waker));
+        }
+    }
+
+    /// Drops all tasks. They refer to the owner of the executor, which would otherwise leak.
+    pub(super) fn clear(&self) {
+        drop(self.tasks.take());
+    }
+
+    pub(super) fn sleep_until(&self, until: Moment) -> Sleep<'_> {
+        Sleep { executor: self, timer: (until, self.number()) }
+    }
+
+    pub(super) fn sleep(&self, time: Millis) -> Sleep<'_> {
+        self.sleep_until(self.now() + time)
+    }
+
+    /// Drops `work` at the deadline, wherever it is.
+    pub(super) async fn until<T>(
+        &self,
+        deadline: Moment,
+        work: impl Future<Output = T>,
+    ) -> Option<T> {
+        match select(pin!(work), self.sleep_until(deadline)).await {
+            Either::Left((result, _)) => Some(result),
+            Either::Right(_) => None,
+        }
+    }
+}
+
+pub(super) struct Sleep<'a> {
+    executor: &'a Executor,
+    timer: (Moment, u64),
+}
+
+impl Future for Sleep<'_> {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        if self.executor.now() >= self.timer.0 {
+            return Poll::Ready(());
+        }
+        self.executor.timers.borrow_mut().insert(self.timer, context.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep<'_> {
+    fn drop(&mut self) {
+        self.executor.timers.borrow_mut().remove(&self.timer);
+    }
+}

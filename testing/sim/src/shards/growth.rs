@@ -1,0 +1,93 @@
+//! Counts what some common work costs with a given number of shards. Then the same shards go through the faults.
+
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use quorate_client::Level;
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Get, Operation, Range, Txn};
+use quorate_protocol::ids::{LeaseId, ShardId};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::Millis;
+use quorate_store::SessionLimits;
+
+use super::operator::Operator;
+use super::plan::{Plan, keys};
+use super::run::{play, settle, storm};
+use super::workload::Client;
+use super::world::{Traffic, World};
+use crate::check::Violation;
+
+/// The traffic of each kind of work, with all that follows from it.
+pub type Costs = Vec<(&'static str, Traffic)>;
+
+/// Runs so many shards, three at least, each with one range.
+///
+/// # Errors
+/// If a check fails.
+pub fn count_costs(shards: u32, seed: u64) -> Result<Costs, Violation> {
+    let mut rng = SeededRng::new(seed);
+    let plan = Plan {
+        shards,
+        keys: keys(2 * u64::from(shards)),
+        adds_late: false,
+        removes: false,
+        loses_data: false,
+        watchers: 2,
+        duration: Millis(2_000),
+        timeout: Millis(3_000),
+        latency_us_max: 2_000,
+        slice_bytes: 10_000,
+        sessions: SessionLimits::default(),
+        ..Plan::draw(&mut rng)
+    };
+    let costs = Rc::new(RefCell::new(Costs::new()));
+    let found = Rc::clone(&costs);
+    let outcome = play(&World::new(plan, rng, false), async move |world| {
+        found.replace(measure_all(&world).await);
+        storm(&world, &Principal::Unknown).await;
+    });
+    outcome.violation.map_or_else(|| Ok(costs.take()), Err)
+}
+
+async fn measure(world: &World, work: impl Future<Output = ()>) -> Traffic {
+    world.state().traffic = Some(Traffic::default());
+    work.await;
+    settle(world).await;
+    world.state().traffic.take().expect("it was just set")
+}
+
+async fn measure_all(world: &Rc<World>) -> Costs {
+    let (plan, operator) = (&world.plan, Operator::new(world));
+    let last = ShardId(plan.shards);
+    for shard in (2..last.0).map(ShardId) {
+        operator.add(shard).await;
+    }
+    for shard in (2..last.0).map(ShardId) {
+        operator.move_range(ShardId::FIRST, plan.share(shard), shard).await;
+    }
+    settle(world).await;
+    let mut costs = vec![("add a shard", measure(world, operator.add(last)).await)];
+    let moving = operator.move_range(ShardId::FIRST, plan.share(last), last);
+    costs.push(("move a range of one slice", measure(world, moving).await));
+
+    let mut client = Client::new(world, Principal::Unknown, ShardId::FIRST, Arc::default());
+    costs.push(("fetch the map", measure(world, client.caller.refresh_map(ShardId::FIRST)).await));
+    let all = Txn::of([Operation::Get(Get::of(Range::all()))]);
+    let reading = async { client.read(all, Level::Majority).await.expect("nothing fails") };
+    costs.push(("read all shards at one moment", measure(world, reading).await));
+    let writes =
+        [("write a key", 1), ("write to two shards", 2), ("write to all shards", last.0 as usize)];
+    for (name, shards) in writes {
+        let keys = plan.keys.iter().step_by(2).take(shards);
+        let puts: Vec<_> = keys.map(|key| client.put(key.clone(), LeaseId::NONE)).collect();
+        // If the map is due to be fetched, that happens here and is not counted.
+        client.caller.route(None).await;
+        let writing =
+            async { client.change(Txn::of(puts), Vec::new()).await.expect("nothing fails") };
+        costs.push((name, measure(world, writing).await));
+    }
+    costs.push(("an idle minute", measure(world, world.sleep(Millis(60_000))).await));
+    costs
+}

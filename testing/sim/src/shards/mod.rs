@@ -1,0 +1,32 @@
+//! Simulation of shards: real stores, and the real routing, watcher and steward of the client library.
+//!
+//! Each shard's replication is a model, as the rest of this crate simulates that. Its log is linearizable, but the way to
+//! it is bad: requests and answers are lost or late, so retries arrive twice and out of order.
+//!
+//! * `executor`: tasks and timers.
+//! * `plan`: the parameters of a run.
+//! * `cluster`: one shard's log and stores.
+//! * `check`: what must hold.
+//! * `world`: the network, and what all tasks share.
+//! * `caller`, `coordinator`: the shells around the real routing and the real steward.
+//! * `workload`, `watch`, `operator`, `faults`: who does what.
+//! * `run`: the phases of a run.
+//! * `growth`: counts messages and bytes.
+
+mod executor;
+mod plan;
+mod cluster;
+mod check;
+mod world;
+mod caller;
+mod coordinator;
+mod workload;
+mod watch;
+mod operator;
+mod faults;
+mod run;
+mod growth;
+
+pub use growth::{Costs, count_costs};
+pub(crate) use run::run;
+pub use world::Traffic;

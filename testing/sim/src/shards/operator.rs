@@ -1,0 +1,165 @@
+//! The operator: adds and removes shards, moves ranges there and back, and changes rights.
+
+use std::rc::Rc;
+use std::sync::Arc;
+
+use quorate_client::Error;
+use quorate_protocol::access::{
+    AccessChange, Grant, Name, Password, PasswordHash, Principal, Proof,
+};
+use quorate_protocol::command::{Command, Range, ShardCommand};
+use quorate_protocol::ids::{ClusterId, ShardId};
+use quorate_protocol::range_map::RangeMap;
+use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::shard::Site;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::caller::Caller;
+use super::plan::DELAY_MAX;
+use super::world::World;
+
+/// The wait before it looks again, or repeats a command.
+const PATIENCE: Millis = Millis(100);
+
+pub(super) struct Operator(Caller);
+
+fn name(text: &str) -> Name {
+    text.parse().expect("it is a valid name")
+}
+
+fn set_role(has: bool) -> AccessChange {
+    AccessChange::SetRole { user: name("app"), role: name("all"), has }
+}
+
+/// Three machines, with addresses of a usual length.
+fn site(shard: ShardId) -> Site {
+    let addresses = (1..=3).map(|machine| format!("10.20.{}.{machine}:7400", shard.0));
+    Site { cluster: ClusterId(u128::MAX - u128::from(shard.0)), addresses: addresses.collect() }
+}
+
+impl Operator {
+    pub(super) fn new(world: &Rc<World>) -> Self {
+        Self(Caller::new(world, Principal::Machine, ShardId::FIRST, Arc::default()))
+    }
+
+    fn status(&self, shard: ShardId) -> Option<ShardStatus> {
+        self.0.world.at(shard, |cluster| cluster.store.shard_status())
+    }
+
+    async fn send(&self, shard: ShardId, command: ShardCommand) -> Result<(), Error> {
+        let deadline = self.0.world.now() + self.0.world.plan.timeout;
+        self.0.send(shard, (command.into(), None), deadline).await.map(drop)
+    }
+
+    async fn insist(&self, shard: ShardId, command: ShardCommand) {
+        while self.send(shard, command.clone()).await.is_err() {
+            self.0.world.sleep(PATIENCE).await;
+        }
+    }
+
+    /// Turns access control on, if the plan says so. Returns who the clients are.
+    pub(super) fn add_users(&self) -> Principal {
+        let world = &self.0.world;
+        if !world.plan.has_users {
+            return Principal::Unknown;
+        }
+        let password = Some(Password { salt: ClusterId(1), hash: PasswordHash([0; 32]) });
+        let grant = Grant { keys: Range::all(), read: true, write: true };
+        let changes = vec![
+            AccessChange::AddUser { user: Name::root(), password },
+            AccessChange::AddUser { user: name("app"), password },
+            AccessChange::AddRole { role: name("all") },
+            AccessChange::Allow { role: name("all"), grant },
+            set_role(true),
+            AccessChange::Switch { on: true },
+        ];
+        world.command(ShardId::FIRST, Command::Access(changes));
+        let user =
+            world.at(ShardId::FIRST, |it| it.store.user(&name("app"))).expect("it was added");
+        Principal::user(name("app"), Proof::Password(user.password_set_at))
+    }
+
+    pub(super) async fn add(&self, shard: ShardId) {
+        let add = ShardCommand::Add { own: site(ShardId::FIRST), new: site(shard) };
+        self.insist(ShardId::FIRST, add).await;
+    }
+
+    /// Moves a range, and waits for that.
+    pub(super) async fn move_range(&self, from: ShardId, range: Range, to: ShardId) {
+        self.insist(from, ShardCommand::Order { range, to }).await;
+        while self.status(from).is_some_and(|it| it.order.is_some() || it.outgoing.is_some()) {
+            self.0.world.sleep(PATIENCE).await;
+        }
+    }
+
+    /// Works while the faults last. Many of its commands make no sense, and must be refused.
+    pub(super) async fn meddle(&self) {
+        let world = &self.0.world;
+        let mut back = None;
+        while world.is_stormy() {
+            let (from, to) =
+                world.draw(|rng| (world.plan.any_shard(rng), world.plan.any_shard(rng)));
+            match world.draw(|rng| rng.below(10)) {
+                0 => drop(self.send(from, ShardCommand::Cancel { number: None, why: None }).await),
+                1 | 2 if world.plan.has_users => {
+                    world.command(ShardId::FIRST, Command::Access(vec![set_role(false)]));
+                    world.sleep_up_to(PATIENCE).await;
+                    world.command(ShardId::FIRST, Command::Access(vec![set_role(true)]));
+                }
+                _ if from == to => continue,
+                _ => {
+                    let new = (from, world.draw(|rng| world.plan.any_span(rng)), to);
+                    let (from, range, to) =
+                        back.take().filter(|_| world.percent(60)).unwrap_or(new);
+                    if self
+                        .send(from, ShardCommand::Order { range: range.clone(), to })
+                        .await
+                        .is_ok()
+                    {
+                        back = Some((to, range, from));
+                    }
+                }
+            }
+            world.sleep_up_to(world.plan.operator_pause).await;
+        }
+    }
+
+    /// Empties a shard, removes it, and perhaps stops its machines.
+    pub(super) async fn remove(&self, shard: ShardId) {
+        let world = &self.0.world;
+        while self.send(shard, ShardCommand::Retire).await.is_err() {
+            let order = ShardCommand::Order { range: Range::all(), to: ShardId::FIRST };
+            drop(self.send(shard, order).await);
+            world.sleep(PATIENCE).await;
+        }
+        self.insist(ShardId::FIRST, ShardCommand::Remove { shard }).await;
+        if world.percent(70) {
+            world.at(shard, |cluster| cluster.down_until = Moment(u64::MAX));
+        }
+    }
+
+    /// Once no slice is under way, gives a shard that has lost data all keys that no other one owns.
+    pub(super) async fn resume(&self, shard: ShardId) {
+        let world = &self.0.world;
+        let statuses = || world.plan.all_shards().filter_map(|shard| self.status(shard));
+        loop {
+            // A move may wait for a part whose home is this shard.
+            for source in statuses().filter(|it| it.order.is_some()).map(|it| it.id) {
+                self.insist(source, ShardCommand::Cancel { number: None, why: None }).await;
+            }
+            world.sleep(DELAY_MAX.times(2)).await;
+            let is_moving =
+                |it: ShardStatus| it.outgoing.is_some() || (it.order.is_some() && it.id != shard);
+            if !statuses().any(is_moving) {
+                break;
+            }
+        }
+        let mut is_free = RangeMap::of(true);
+        for range in statuses().filter(|it| it.id != shard).flat_map(|it| it.owned) {
+            is_free.set(&range, &false);
+        }
+        let owned =
+            is_free.iter().filter(|(_, is_free)| **is_free).map(|(range, _)| range).collect();
+        self.insist(shard, ShardCommand::Resume { owned }).await;
+    }
+}

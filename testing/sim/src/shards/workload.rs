@@ -1,0 +1,279 @@
+//! What clients do. Each operation goes through the real routing, and its outcome to the checks.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use quorate_client::shards::core::{Retries, Shards as _, change, cut, read};
+use quorate_client::{Error, Level};
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{
+    Answer, Command, CommandError, Compare, Delete, Get, Operation, Put, Range, Relation, Target,
+    Txn,
+};
+use quorate_protocol::ids::{LeaseId, ShardId};
+use quorate_protocol::record::{Key, Value};
+use quorate_protocol::shard::ShardMap;
+use quorate_protocol::time::Millis;
+
+use super::caller::{Caller, unavailable};
+use super::check::{Reading, Shown};
+use super::world::{TRY_TIMEOUT, World};
+use crate::rng::RngExt as _;
+
+pub(super) struct Client {
+    pub(super) caller: Caller,
+    /// The values that it has written last. It makes conditions of them.
+    written: BTreeMap<Key, Value>,
+    lease: Option<(LeaseId, Key)>,
+}
+
+/// Runs one client after the other while the faults last. Each dies at a random moment. Returns the last one's map.
+pub(super) async fn run(world: Rc<World>, who: Principal, local: ShardId) -> Arc<ShardMap> {
+    let mut map = Arc::default();
+    while world.is_stormy() {
+        let mut client = Client::new(&world, who.clone(), local, map);
+        let life = Millis(world.draw(|rng| rng.between(1, world.plan.lifetime.0)));
+        if world.executor.until(world.now() + life, client.work()).await.is_none() {
+            world.state().figures.fault("client dies");
+        }
+        // Most take over the map, so that it collects hints as that of a long-lived client does.
+        let is_new = world.is_stormy() && world.percent(20);
+        map = if is_new { Arc::default() } else { client.caller.map() };
+    }
+    map
+}
+
+impl Client {
+    pub(super) fn new(
+        world: &Rc<World>,
+        who: Principal,
+        local: ShardId,
+        map: Arc<ShardMap>,
+    ) -> Self {
+        Self { caller: Caller::new(world, who, local, map), written: BTreeMap::new(), lease: None }
+    }
+
+    async fn work(&mut self) {
+        let world = Rc::clone(&self.caller.world);
+        while world.is_stormy() {
+            if self.caller.map().shards.is_empty() {
+                self.caller.refresh_map(self.caller.local).await;
+                continue;
+            }
+            let outcome = match world.draw(|rng| rng.below(100)) {
+                0..40 => {
+                    let txn = self.any_change();
+                    self.change(txn, Vec::new()).await
+                }
+                40..55 => self.closure().await,
+                55..75 => self.read(self.any_read(), Level::Majority).await,
+                75..80 => self.read(self.any_read(), Level::Weak).await,
+                80..86 => self.list().await,
+                _ => self.use_lease().await,
+            };
+            if let Err(error) = outcome {
+                world.log(|| format!("a client gives up: {error}"));
+                world.state().figures.given_up += 1;
+            }
+            world.sleep_up_to(world.plan.client_pause).await;
+        }
+    }
+
+    fn any_key(&self) -> Key {
+        self.caller.world.draw(|rng| rng.one_of(&self.caller.world.plan.keys))
+    }
+
+    fn any_range(&self) -> Range {
+        let world = &self.caller.world;
+        match world.percent(40) {
+            true => world.draw(|rng| world.plan.any_span(rng)),
+            false => Range::Key(self.any_key()),
+        }
+    }
+
+    fn some<T>(&self, (least, most): (u64, u64), make: impl Fn() -> T) -> Vec<T> {
+        (0..self.caller.world.draw(|rng| rng.between(least, most))).map(|_| make()).collect()
+    }
+
+    fn any_get(&self) -> Operation {
+        let world = &self.caller.world;
+        let limit = world.percent(25).then(|| world.draw(|rng| rng.between(1, 3) as u32));
+        Operation::Get(Get { limit, reverse: world.percent(25), ..Get::of(self.any_range()) })
+    }
+
+    fn any_read(&self) -> Txn {
+        Txn::of(self.some((1, 3), || self.any_get()))
+    }
+
+    /// No value is written twice.
+    pub(super) fn put(&self, key: Key, lease: LeaseId) -> Operation {
+        let value = format!("v{}", self.caller.world.number()).into();
+        Operation::Put(Put { lease: Some(lease), previous: true, ..Put::of(key, value) })
+    }
+
+    /// Writes that do not overlap.
+    fn any_writes(&self) -> Vec<Operation> {
+        let world = &self.caller.world;
+        let deleted = if world.percent(20) { self.any_range() } else { Range::none() };
+        let mut keys = self.some((1, 3), || self.any_key());
+        keys.sort();
+        keys.dedup();
+        let puts = keys.into_iter().filter(|key| !deleted.contains(key)).map(|key| {
+            let lease = self.lease.as_ref().filter(|(_, own)| *own == key || world.percent(10));
+            self.put(key, lease.map_or(LeaseId::NONE, |(lease, _)| *lease))
+        });
+        let mut writes: Vec<_> = puts.collect();
+        if !deleted.is_empty() {
+            writes.push(Operation::Delete(Delete { range: deleted, previous: true }));
+        }
+        writes
+    }
+
+    fn any_change(&self) -> Txn {
+        let compare = || {
+            let range = self.any_range();
+            let known = self.written.get(range.first()).filter(|_| matches!(range, Range::Key(_)));
+            let target = known.cloned().map_or(Target::Changes(0), Target::Value);
+            Compare { range, relation: Relation::Equal, target }
+        };
+        let most = if self.caller.world.percent(30) { 2 } else { 0 };
+        let mut then = self.some((0, 1), || self.any_get());
+        then.extend(self.any_writes());
+        Txn { compares: self.some((0, most), compare), then, otherwise: Vec::new() }
+    }
+
+    pub(super) async fn change(&mut self, txn: Txn, premises: Vec<Reading>) -> Result<(), Error> {
+        let world = &self.caller.world;
+        let id = world.checks(|checks| checks.serial.begin(txn.clone(), premises));
+        world.log(|| format!("{id:?} begins: {txn:?}"));
+        let outcome = change(&self.caller.route(Some(id)).await, &Command::Txn(txn.clone())).await;
+        let outcome = outcome.map(|(_, answer, _)| match answer {
+            Answer::Txn(result) => result,
+            other => panic!("a transaction was answered with {other:?}"),
+        });
+        world.log(|| format!("{id:?} ends: {outcome:?}"));
+        world.check(|checks| checks.serial.end(id, outcome.as_ref()));
+        world.state().figures.operations += 1;
+        if outcome?.succeeded {
+            world.state().figures.acknowledged += 1;
+            for operation in txn.then {
+                if let Operation::Put(Put { key, value: Some(value), .. }) = operation {
+                    self.written.insert(key, value);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn moment(&self) -> usize {
+        self.caller.world.checks(|checks| checks.serial.now())
+    }
+
+    fn check_read(&self, moments: (usize, usize), readings: &[Reading]) {
+        let world = &self.caller.world;
+        world.check(|checks| checks.serial.read(moments, readings));
+        let figures = &mut world.state().figures;
+        figures.operations += 1;
+        figures.reads += 1;
+    }
+
+    /// A weak read may show each shard at another moment, so only the way to its answer is tested.
+    pub(super) async fn read(&self, txn: Txn, level: Level) -> Result<(), Error> {
+        let began = self.moment();
+        let (found, _) = read(&self.caller.route(None).await, &txn, level).await?;
+        if level != Level::Weak {
+            self.check_read((began, self.moment()), &[(txn, Shown::of(&found.result))]);
+        }
+        Ok(())
+    }
+
+    /// Reads one range after the other, and commits if none has changed, as `Client::transaction` does.
+    async fn closure(&mut self) -> Result<(), Error> {
+        let began = self.moment();
+        let (mut premises, mut txn) = (Vec::new(), Txn::default());
+        for range in self.some((1, 3), || self.any_range()) {
+            let get = Txn::of([Operation::Get(Get::of(range))]);
+            let (found, cut) = read(&self.caller.route(None).await, &get, Level::Majority).await?;
+            txn.compares
+                .extend(cut.0.into_iter().map(|(range, _, at)| Compare::unchanged(range, at)));
+            premises.push((get, Shown::of(&found.result)));
+        }
+        if self.caller.world.percent(70) {
+            txn.then = self.any_writes();
+            return self.change(txn, premises).await;
+        }
+        let (found, _) = read(&self.caller.route(None).await, &txn, Level::Majority).await?;
+        if found.result.succeeded {
+            self.check_read((began, self.moment()), &premises);
+        }
+        Ok(())
+    }
+
+    /// Takes a cut, and reads its pages later, as a backup does.
+    async fn list(&self) -> Result<(), Error> {
+        let world = &self.caller.world;
+        let (began, range) = (self.moment(), world.draw(|rng| world.plan.any_span(rng)));
+        let (_, cut) = cut(&self.caller.route(None).await, &range, Level::Majority).await?;
+        let (ended, mut pages) = (self.moment(), Vec::new());
+        for (range, shard, at) in cut.0 {
+            world.sleep_up_to(world.plan.client_pause).await;
+            let txn = Txn::of([Operation::Get(Get { at: Some(at), ..Get::of(range) })]);
+            let route = self.caller.route(None).await;
+            let page = route.read(shard, txn.clone(), Level::Majority).await?;
+            pages.push((txn, Shown::of(&page.result)));
+        }
+        world.count("listed");
+        self.check_read((began, ended), &pages);
+        Ok(())
+    }
+
+    async fn use_lease(&mut self) -> Result<(), Error> {
+        let world = Rc::clone(&self.caller.world);
+        let Some((lease, key)) = self.lease.take() else {
+            let (lease, key) = (LeaseId(world.number()), self.any_key());
+            let ttl = Millis(world.draw(|rng| rng.between(50, 800)));
+            let grant = Command::Grant { lease, ttl, key: Some(key.clone()) };
+            change(&self.caller.route(None).await, &grant).await?;
+            self.lease = Some((lease, key.clone()));
+            return self.change(Txn::of([self.put(key, lease)]), Vec::new()).await;
+        };
+        if world.percent(40) {
+            let revoke = Command::Revoke { lease, granted_at: None, key: Some(key) };
+            return change(&self.caller.route(None).await, &revoke).await.map(drop);
+        }
+        self.keep_alive(lease, &key).await?;
+        self.lease = Some((lease, key));
+        Ok(())
+    }
+
+    async fn keep_alive(&self, lease: LeaseId, key: &Key) -> Result<(), Error> {
+        let world = &self.caller.world;
+        let (route, mut retries) = (self.caller.route(None).await, Retries::default());
+        loop {
+            let (shard, key) = (route.map().shard_of(key), key.clone());
+            let serve = async move |world: &World| renew(world, shard, lease, &key);
+            match world.call(shard, world.now() + TRY_TIMEOUT, serve).await {
+                None => return Err(unavailable("no answer")),
+                Some(Ok(())) => return Ok(()),
+                Some(Err(failure)) => retries.after(&route, Error::Failed(failure)).await?,
+            }
+        }
+    }
+}
+
+fn renew(world: &World, shard: ShardId, lease: LeaseId, key: &Key) -> Result<(), CommandError> {
+    world.at(shard, |cluster| {
+        cluster.store.owns_key(Some(key))?;
+        let Some(found) = cluster.store.lease(lease) else {
+            world.check(|checks| checks.serial.lease_is_gone(lease));
+            return Err(CommandError::NoLease { lease });
+        };
+        // One whose time is up is being revoked.
+        let deadline = cluster.deadlines.get_mut(&(lease, found.granted_at));
+        if let Some(deadline) = deadline.filter(|it| world.now() < **it) {
+            *deadline = world.now() + found.ttl;
+        }
+        Ok(())
+    })
+}

@@ -1,0 +1,74 @@
+//! Cases that random runs of shards hardly reach.
+
+use quorate_client::shards::core::{Cut, Interrupted, Watcher};
+use quorate_protocol::command::{Command, Range, ShardCommand, Txn};
+use quorate_protocol::entry::Entry;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, Epoch, Revision, ShardId};
+use quorate_protocol::rpc::steward::NextStep;
+use quorate_protocol::shard::{Site, Tenure, TenureEnd};
+use quorate_store::Store;
+
+fn apply(store: &mut Store, command: Command) {
+    let id = EntryId { index: store.applied().index.next(), ..store.applied() };
+    assert!(store.apply(Entry::of(id, command)).is_some());
+}
+
+fn first_shard() -> Store {
+    let site = |number| Site { cluster: ClusterId(number), addresses: Vec::new() };
+    let mut store = Store::new();
+    apply(&mut store, ShardCommand::Add { own: site(1), new: site(2) }.into());
+    store
+}
+
+fn give(store: &mut Store, prefix: &str) {
+    let range = Range::prefix(&prefix.into());
+    apply(store, ShardCommand::Order { range, to: ShardId(2) }.into());
+    let NextStep::Give(plan) = store.next_step(1_000) else { panic!("{prefix} does not move") };
+    let number = plan.number;
+    apply(store, ShardCommand::Give(plan).into());
+    apply(store, ShardCommand::Drop { number }.into());
+}
+
+#[test]
+fn a_watch_that_has_missed_a_move_and_a_compaction_is_told_so() {
+    let mut store = first_shard();
+    give(&mut store, "a");
+    let range = Range::prefix(&"b".into());
+    let mut watcher = Watcher::after_cut(&Cut(vec![(range.clone(), ShardId(1), store.revision())]));
+    apply(&mut store, Command::Txn(Txn::put("b", "missed")));
+    give(&mut store, "b");
+    let oldest = store.revision();
+    apply(&mut store, Command::Compact { revision: oldest });
+    // This joins the tenures of `a` and `b`. Together they seem to have left before the watch began.
+    give(&mut store, "x");
+
+    let after = watcher.polls()[&ShardId(1)].after;
+    let taken = watcher.take_tenures(ShardId(1), &store.tenures(&range), after);
+    assert_eq!(taken, Err(Interrupted::Compacted { oldest }));
+}
+
+#[test]
+fn a_first_shard_that_resumes_without_keys_still_spreads_its_map() {
+    let mut store = first_shard();
+    let barrier = EntryId::new(Epoch::SKIPPED_BY_REBUILD, 2);
+    store.apply(Entry::barrier(barrier));
+    apply(&mut store, ShardCommand::Resume { owned: Vec::new() }.into());
+    assert!(store.shard_status().unwrap().map.version > barrier);
+}
+
+#[test]
+fn a_range_that_arrives_is_not_moved_on_to_the_position_of_its_neighbour() {
+    let shard = ShardId(2);
+    let [old, new] = ["a", "b"].map(|prefix| Range::prefix(&prefix.into()));
+    let cut = Cut(vec![(old, shard, Revision(15)), (new.clone(), shard, Revision(13))]);
+    let mut watcher = Watcher::after_cut(&cut);
+    // A node that lags has not taken the range yet. The next one has.
+    let from = Revision(14);
+    let taken = Tenure { after: Revision(13), from, end: TenureEnd::Open, changed: from };
+    for tenure in [Tenure { changed: Revision(2), ..Tenure::default() }, taken] {
+        let after = watcher.polls()[&shard].after;
+        watcher.take_tenures(shard, &[(new.clone(), tenure)], after).unwrap();
+    }
+    assert!(watcher.polls()[&shard].after.revision <= from);
+}

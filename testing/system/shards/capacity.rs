@@ -1,0 +1,70 @@
+//! Shards together hold more than one of them may.
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::command::{Get, Range};
+use quorate_client::{ChangeOptions, Client, Error, ReadOptions, Refused, Value};
+
+use crate::cluster::{Cluster, eventually};
+use crate::common::TIMEOUT;
+
+const STATE_BYTES_MAX: u64 = 256 << 20;
+const VALUE_BYTES: usize = 64 << 10;
+
+/// 175 MiB.
+const KEYS_OF_SHARD: usize = 2_800;
+
+fn key(prefix: u32, number: usize) -> String {
+    format!("{prefix}/{number:013}/")
+}
+
+/// The key, over and over.
+fn value(key: &str) -> Value {
+    key.repeat(VALUE_BYTES / key.len()).into()
+}
+
+async fn fill(client: &Client, prefix: u32, numbers: std::ops::Range<usize>) -> Result<(), Error> {
+    let write = |number| async move {
+        let (key, options) = (key(prefix, number), ChangeOptions::default().timeout(TIMEOUT));
+        client.write_with(key.as_str(), value(&key), options).await.map(drop)
+    };
+    stream::iter(numbers).map(write).buffer_unordered(16).try_collect().await
+}
+
+#[test]
+#[ignore = "slow: .ci/long runs it"]
+fn four_shards_of_256_mib_hold_700_mib() {
+    let cluster = Cluster::start(4, 1);
+    for shard in (1..=4).map(|shard| cluster.operator.shard(shard)) {
+        cluster.block_on(async {
+            shard.set_setting("state_bytes_max", "256MiB", TIMEOUT).await.unwrap();
+            eventually("the node has the limit", async || {
+                let node = shard.status(TIMEOUT).await.nodes.pop()?.status.ok()?;
+                (node.state_bytes_max == STATE_BYTES_MAX).then_some(())
+            })
+            .await;
+        });
+    }
+    // The first shard takes each quarter, and hands it on to make room for the next.
+    let client = cluster.client(1);
+    for prefix in (1..=4).rev() {
+        cluster.block_on(fill(&client, prefix, 0..KEYS_OF_SHARD)).unwrap();
+        cluster.move_prefix(&format!("{prefix}/"), prefix);
+    }
+    cluster.block_on(async {
+        let options = ReadOptions::default().timeout(TIMEOUT);
+        let (mut listing, mut bytes) = (client.list(Get::of(Range::all()), options), 0);
+        while let Some(page) = listing.next().await.unwrap() {
+            for item in page {
+                assert!(item.value == value(&item.key.to_string()), "{}", item.key);
+                bytes += item.value.len();
+            }
+        }
+        assert_eq!(bytes, 700 << 20);
+
+        // No shard holds two quarters.
+        let more = fill(&client, 4, KEYS_OF_SHARD..2 * KEYS_OF_SHARD).await;
+        assert!(matches!(more, Err(Error::Refused(Refused::Full { .. }))), "{more:?}");
+        let moved = cluster.operator.move_range(&Range::prefix(&"3/".into()), 4).await;
+        assert!(moved.as_ref().is_err_and(|why| why.contains("state_bytes_max")), "{moved:?}");
+    });
+}

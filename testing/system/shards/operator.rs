@@ -1,0 +1,282 @@
+//! `quorate shard` and `quorate up --shards`, as `docs/shards.md` tells an operator to use them.
+
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Output};
+
+use quorate_client::command::{Attempt, Operation, Put, ShardCommand, Txn};
+use quorate_client::{EntryId, ShardId};
+use quorate_protocol::ids::AttemptId;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value as Json, json};
+
+use crate::cluster::Cluster;
+use crate::common::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
+
+/// Generous, for busy machines.
+const TIMEOUT: (&str, &str) = ("QUORATE_TIMEOUT", "30s");
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn spawn(cluster: &Cluster, line: &str) -> Child {
+    cluster.command(&words(line)).envs([TIMEOUT]).spawn().unwrap()
+}
+
+fn run(cluster: &Cluster, line: &str) -> Output {
+    spawn(cluster, line).wait_with_output().unwrap()
+}
+
+#[track_caller]
+fn expect(output: &Output, code: i32, text: &str) {
+    let said = stderr(output);
+    assert!(output.status.code() == Some(code) && said.contains(text), "{}: {said}", output.status);
+}
+
+#[track_caller]
+fn json(cluster: &Cluster, line: &str) -> Json {
+    let output = run(cluster, &format!("{line} --json"));
+    expect(&output, 0, "");
+    serde_json::from_slice(&output.stdout).unwrap()
+}
+
+/// One field of each shard of the list.
+fn column(cluster: &Cluster, field: &str) -> Json {
+    let list = json(cluster, "shard list");
+    list["shards"].as_array().unwrap().iter().map(|shard| shard[field].clone()).collect()
+}
+
+fn addresses(cluster: &Cluster, shard: u32) -> String {
+    cluster.fleet(shard).addresses.join(",")
+}
+
+fn add(cluster: &Cluster, shard: u32) -> Output {
+    run(cluster, &format!("shard add {}", addresses(cluster, shard)))
+}
+
+fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usize) {
+    let put = |number| {
+        let key = format!("{prefix}{number:03}");
+        Operation::Put(Put::of(key.into(), vec![b'v'; value_bytes].into()))
+    };
+    let txn = Txn::of((0..keys).map(put).collect::<Vec<_>>());
+    cluster.block_on(cluster.client(1).txn(txn)).unwrap();
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn an_operator_adds_fills_balances_and_removes_shards() {
+    let mut cluster = Cluster::apart(4, 1);
+    bad_shards_are_refused(&mut cluster);
+    expect(&add(&cluster, 2), 0, "added shard 2");
+    expect(&add(&cluster, 2), 3, "is shard 2 already");
+    expect(&add(&cluster, 1), 3, "is shard 1 already");
+    expect(&add(&cluster, 3), 0, "added shard 3");
+
+    ["a/", "b/", "c/"].iter().for_each(|prefix| fill(&cluster, prefix, 100, 100));
+    assert_eq!(json(&cluster, "shard move 2 --prefix b/")["keys"], 100);
+    assert_eq!(json(&cluster, "shard move 2 --prefix b/")["keys"], 0);
+    // This range has two owners.
+    assert_eq!(json(&cluster, "shard move 3 --from a/090 --to b/020")["keys"], 30);
+    assert_eq!(column(&cluster, "keys"), json!([190, 80, 30]));
+    assert_eq!(column(&cluster, "ranges")[1], json!([{ "from": "b/020", "to": "b0" }]));
+    assert_eq!(cluster.run_ok(&["shard", "of", "b/019"]), "3\n");
+    assert!(cluster.run_ok(&["shard", "list"]).contains("a/090..b/020"));
+    expect(&run(&cluster, "shard move 9 --prefix a/"), 3, "the shards are 1, 2, 3");
+
+    let plan = json(&cluster, "shard balance");
+    assert!(plan["carried_out"] == false && plan["moves"][0]["to"] == 3, "{plan}");
+    assert_eq!(column(&cluster, "keys"), json!([190, 80, 30]));
+    assert_eq!(json(&cluster, "shard balance --yes")["moves"], plan["moves"]);
+    for keys in column(&cluster, "keys").as_array().unwrap() {
+        assert!((80..=120).contains(&keys.as_u64().unwrap()), "{keys} after {plan}");
+    }
+    assert_eq!(json(&cluster, "shard balance")["moves"], json!([]));
+
+    expect(&run(&cluster, "shard remove 1"), 3, "cannot be removed");
+    expect(&run(&cluster, "shard remove 3"), 0, "removed shard 3");
+    assert_eq!(column(&cluster, "id"), json!([1, 2]));
+    assert_eq!(cluster.run_ok(&["list", "--count"]), "300\n");
+    expect(&add(&cluster, 3), 3, "was removed");
+
+    cluster.fleet(2).run_ok(&["settings", "set", "state_bytes_max", "1MiB"]);
+    wait_until("the limit holds", || column(&cluster, "bytes_max")[1] == 1 << 20);
+    fill(&cluster, "z/", 12, 100_000);
+    let before = column(&cluster, "ranges");
+    expect(&run(&cluster, "shard move 2 --prefix z/"), 3, "shard 2 has no room");
+    assert_eq!(column(&cluster, "ranges"), before);
+    assert_eq!(json(&cluster, "shard move 2 --from z/ --to z/002")["keys"], 2);
+}
+
+fn bad_shards_are_refused(cluster: &mut Cluster) {
+    expect(&add(cluster, 1), 3, "the cluster itself");
+    cluster.fleet(4).run_ok(&["role", "allow", "app", "app/"]);
+    expect(&add(cluster, 4), 3, "it has users, roles");
+    cluster.fleet(4).run_ok(&["write", "k", "v"]);
+    expect(&add(cluster, 4), 3, "is not empty: it has 1");
+    cluster.fleet_mut(4).kill(0);
+    expect(&add(cluster, 4), 5, "start the new shard");
+    expect(&run(cluster, "shard move 2 --prefix a/"), 3, "not sharded");
+    assert_eq!(json(cluster, "shard list")["sharded"], false);
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
+    let mut cluster = Cluster::start(3, 1);
+    fill(&cluster, "a/", 10, 1);
+    // A part whose home is down keeps its lock, so the move waits.
+    cluster.fleet_mut(3).kill(0);
+    let attempt = Attempt { id: AttemptId(1), home: ShardId(3), born: EntryId::new(1, 1) };
+    let prepare = ShardCommand::Prepare { attempt, txn: Txn::put("a/005", "new") };
+    cluster.block_on(cluster.operator.send(1, prepare)).unwrap();
+    let begin = |cluster: &Cluster| {
+        let moving = spawn(cluster, "shard move 2 --prefix a/");
+        cluster.block_on(cluster.operator.wait_for(1, "it is ordered", |it| it.order.is_some()));
+        moving
+    };
+
+    let moving = begin(&cluster);
+    assert_eq!(column(&cluster, "state"), json!(["moving", "serves", "down"]));
+    expect(&run(&cluster, "shard move 2 --prefix a/00"), 3, "shard 1 is moving a/* to shard 2");
+    kill_process(Pid::from_child(&moving), Signal::INT).unwrap();
+    expect(&moving.wait_with_output().unwrap(), 5, "the same command moves the rest");
+    assert_eq!(column(&cluster, "move")[0], Json::Null);
+
+    cluster.block_on(cluster.operator.wait_for(1, "it has stopped", |it| it.order.is_none()));
+    let moving = begin(&cluster);
+    assert_eq!(json(&cluster, "shard cancel 2 --timeout 1s")["cancelled"][0]["from"], 1);
+    expect(&moving.wait_with_output().unwrap(), 3, "it was cancelled");
+
+    // The steward gives up, and the command says why.
+    let moving = begin(&cluster);
+    let give_up = ShardCommand::Cancel { number: None, why: Some("its reason".to_owned()) };
+    cluster.block_on(cluster.operator.send(1, give_up)).unwrap();
+    expect(&moving.wait_with_output().unwrap(), 3, "its reason");
+    assert_eq!(column(&cluster, "failure")[0], "its reason");
+
+    cluster.start_machine(3, 0, &[]);
+    assert_eq!(json(&cluster, "shard move 2 --prefix a/")["keys"], 10);
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
+    let mut cluster = Cluster::start(3, 1);
+    fill(&cluster, "a/", 10, 1);
+    cluster.move_prefix("a/", 2);
+    expect(&run(&cluster, "shard resume 2"), 0, "nothing to resume");
+    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 3, "shard 2 still runs");
+
+    cluster.fleet(2).run_ok(&["abandon-data", "--yes"]);
+    wait_until("it is suspended", || column(&cluster, "state")[1] == "suspended");
+    expect(&run(&cluster, "read a/001"), 3, "quorate shard resume");
+    expect(&run(&cluster, "shard resume 2"), 2, "shard 2 will own a/*");
+    expect(&run(&cluster, "shard resume 2 --yes"), 0, "shard 2 serves a/*");
+    assert_eq!(cluster.run_ok(&["read", "a/001"]), "v\n");
+
+    cluster.fleet_mut(2).kill(0);
+    // Each look waits that long for the shard that is gone.
+    expect(&run(&cluster, "shard resume 3 --replaces 2 --yes --timeout 1s"), 0, "they are LOST");
+    assert_eq!(column(&cluster, "id"), json!([1, 3]));
+    cluster.run_ok(&["write", "a/001", "new"]);
+    assert_eq!(column(&cluster, "keys"), json!([0, 1]));
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
+    let mut cluster = Cluster::apart(4, 1);
+    let restart_after = |cluster: &mut Cluster, script: &str| {
+        cluster.fleet_mut(1).kill(0);
+        let mut shell = std::process::Command::new("sh");
+        let dir = cluster.fleet(1).dir();
+        assert!(shell.args(["-c", script]).current_dir(dir).status().unwrap().success());
+        cluster.start_machine(1, 0, &[]);
+        cluster.wait_whole(1);
+    };
+    cluster.join(2);
+    cluster.run_ok(&words("write c/1 old"));
+    restart_after(&mut cluster, "cp -a data-0 old");
+    cluster.join(3);
+    cluster.join(4);
+    for line in ["shard remove 3", "shard move 4 --prefix c/", "write c/1 new"] {
+        expect(&run(&cluster, line), 0, "");
+    }
+    restart_after(&mut cluster, "rm -r data-0 && mv old data-0");
+    cluster.run_ok(&["abandon-data", "--yes"]);
+    wait_until("it is suspended", || column(&cluster, "state")[0] == "suspended");
+
+    expect(&run(&cluster, "shard resume 1 --yes"), 0, "had forgotten shard 4");
+    assert_eq!(column(&cluster, "id"), json!([1, 2, 4]));
+    assert_eq!(cluster.run_ok(&["read", "c/1"]), "new\n");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_new_shard_needs_the_same_authority_and_gets_the_users() {
+    let cluster = Cluster::apart_with_tls(2, &["root", "alice"]);
+    let foreign = Cluster::apart_with_tls(1, &["root"]);
+    for line in [
+        "user add root --certificate",
+        "user add alice --certificate",
+        "role allow app app/",
+        "user grant alice app",
+    ] {
+        cluster.run_ok(&words(line));
+    }
+    let stolen = cluster.certificates("stolen").unwrap();
+    run_ok(stolen.ancestors().nth(2).unwrap(), &["certs", "issue", "stolen"]);
+    cluster.run_ok(&["certs", "revoke", stolen.to_str().unwrap()]);
+    let run_as = |who: &str, line: &str| {
+        let mut command = cluster.command(&words(line));
+        command.envs([TIMEOUT]).env("QUORATE_TLS", cluster.certificates(who).unwrap());
+        command.output().unwrap()
+    };
+    let refused = run_as("root", &format!("shard add {}", addresses(&foreign, 1)));
+    assert!(!refused.status.success() && stderr(&refused).contains("authority"), "{refused:?}");
+    let add = format!("shard add {}", addresses(&cluster, 2));
+    expect(&run_as("alice", &add), 3, "root");
+    assert_eq!(json(&cluster, "shard list")["sharded"], false);
+
+    expect(&run_as("root", &add), 0, "added shard 2");
+    expect(&run_as("root", "shard move 2 --from app/"), 0, "shard 2 owns app/..");
+    expect(&run_as("alice", "write app/k v"), 0, "");
+    expect(&run_as("alice", "write other v"), 3, "alice");
+    let read = format!("read app/k --server {}", addresses(&cluster, 2));
+    wait_until("the revocation holds", || stderr(&run_as("stolen", &read)).contains("revoked"));
+    assert_eq!(column(&cluster, "keys"), json!([0, 1]));
+}
+
+/// The address and the process of the only machine in a directory of `up`.
+fn machine(dir: &Path) -> (String, u32) {
+    let text = std::fs::read_to_string(dir.join("cluster.json")).unwrap();
+    let node = &serde_json::from_str::<Json>(&text).unwrap()["nodes"][0];
+    (node["server"].as_str().unwrap().to_owned(), node["process"]["pid"].as_u64().unwrap() as u32)
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn up_starts_shards_and_keeps_them_over_restarts() {
+    let (cluster, said) = Detached::start_and_listen(&words("--shards 2 --nodes 1"));
+    assert!(said.contains("shard 1 owns all keys"), "{said}");
+    let second = cluster.dir().join(".quorate/shard-2");
+    for line in ["write a/1 one", "shard move 2 --prefix a/", "up kill 1 --shard 2"] {
+        run_ok(cluster.dir(), &words(line));
+    }
+    assert!(!is_alive(machine(&second).1));
+    run_ok(cluster.dir(), &["up", "restart"]);
+    let (address, pid) = machine(&second);
+    assert!(is_alive(pid));
+    let dir = cluster.stop();
+    assert!(!is_alive(pid));
+    let fewer = quorate(dir.path(), &words("up --detach --shards 1")).output().unwrap();
+    expect(&fewer, 2, "there are 2 shards here");
+
+    // If its port is taken, the map gets the new one.
+    let _taken = TcpListener::bind(&address);
+    let cluster = Detached::start_in(dir, &[]);
+    assert_ne!(machine(&second).0, address);
+    assert_eq!(run_ok(cluster.dir(), &["read", "a/1"]), "one\n");
+}

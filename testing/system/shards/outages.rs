@@ -1,0 +1,153 @@
+//! Shards that are down, clients that die between the two phases, and locks that never end.
+
+use std::time::Duration;
+
+use quorate_client::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
+use quorate_client::{ChangeOptions, Client, Error, ReadOptions, ShardId};
+use quorate_protocol::ids::AttemptId;
+
+use crate::cluster::Cluster;
+use crate::common::TIMEOUT;
+
+/// The timeout of a request that must fail.
+const BRIEF: Duration = Duration::from_millis(300);
+
+/// Shard N has the prefix `N/`.
+fn three_shards() -> Cluster {
+    let cluster = Cluster::start(3, 1);
+    cluster.move_prefix("2/", 2);
+    cluster.move_prefix("3/", 3);
+    cluster
+}
+
+fn put_all(keys: &[&str], value: &str) -> Txn {
+    Txn::of(keys.iter().flat_map(|key| Txn::put(*key, value).then).collect::<Vec<_>>())
+}
+
+#[track_caller]
+fn read(cluster: &Cluster, client: &Client, key: &str) -> String {
+    let reading = cluster.block_on(client.read_with(key, ReadOptions::default().timeout(TIMEOUT)));
+    reading.unwrap().value.unwrap_or_default().to_string()
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_shard_that_is_down_takes_only_its_own_keys() {
+    let mut cluster = three_shards();
+    let client = cluster.client(1);
+    cluster.block_on(client.txn(put_all(&["1/k", "2/k", "3/k"], "old"))).unwrap();
+    assert_eq!(read(&cluster, &client, "2/k"), "old");
+
+    cluster.fleet_mut(2).kill(0);
+    cluster.block_on(async {
+        let lost = client.read_with("2/k", ReadOptions::default().timeout(BRIEF)).await;
+        let Err(Error::Unavailable { why }) = lost else { panic!("{lost:?}") };
+        assert!(why.contains("shard 2"), "{why}");
+        let (all, brief) = (put_all(&["1/k", "2/k"], "half"), ChangeOptions::default());
+        let lost = client.txn_with(all, brief.timeout(BRIEF)).await;
+        assert!(matches!(lost, Err(Error::Unavailable { .. })), "{lost:?}");
+    });
+    assert_eq!(read(&cluster, &client, "1/k"), "old");
+    cluster.block_on(client.txn(put_all(&["1/k", "3/k"], "without 2"))).unwrap();
+    assert_eq!(read(&cluster, &cluster.client(3), "1/k"), "without 2");
+    assert_eq!(read(&cluster, &client, "3/k"), "without 2");
+    cluster.start_machine(2, 0, &[]);
+    assert_eq!(read(&cluster, &client, "2/k"), "old");
+
+    // The first shard keeps the map. Each of the others has a copy, and they even move keys without it.
+    cluster.fleet_mut(1).kill(0);
+    cluster.block_on(client.txn(put_all(&["2/k", "3/k"], "without 1"))).unwrap();
+    assert_eq!(read(&cluster, &cluster.client(2), "3/k"), "without 1");
+    let range = Range::prefix(&"3/".into());
+    cluster.block_on(cluster.operator.move_range(&range, 2)).unwrap();
+    assert_eq!(read(&cluster, &client, "3/k"), "without 1");
+    cluster.start_machine(1, 0, &[]);
+    assert_eq!(read(&cluster, &client, "1/k"), "without 2");
+    cluster.block_on(cluster.operator.wait_mapped(&range, 2));
+}
+
+fn new_attempt(cluster: &Cluster, home: u32) -> Attempt {
+    let born = cluster.block_on(cluster.operator.shard(home).txn(Txn::default())).unwrap().entry_id;
+    Attempt { id: AttemptId(home.into()), home: ShardId(home), born }
+}
+
+/// Prepares a write at shard 3.
+fn prepare(cluster: &Cluster, attempt: Attempt, key: &str) {
+    let prepare = ShardCommand::Prepare { attempt, txn: Txn::put(key, "prepared") };
+    let answer = cluster.block_on(cluster.operator.send(3, prepare)).unwrap();
+    assert!(matches!(answer, Answer::Txn(result) if result.succeeded));
+}
+
+fn commit(cluster: &Cluster, attempt: Attempt, key: &str) -> Result<Answer, Error> {
+    let (txn, others) = (Txn::put(key, "committed"), vec![ShardId(3)]);
+    let commit = ShardCommand::Commit { attempt, txn, others };
+    cluster.block_on(cluster.operator.send(attempt.home.0, commit))
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
+    let mut cluster = three_shards();
+    let client = cluster.client(1);
+
+    // One client dies after its commit, and one before. Until then, no part can ask its home.
+    let (committed, abandoned) = (new_attempt(&cluster, 1), new_attempt(&cluster, 2));
+    cluster.fleet_mut(1).kill(0);
+    cluster.fleet_mut(2).kill(0);
+    prepare(&cluster, committed, "3/committed");
+    prepare(&cluster, abandoned, "3/abandoned");
+    cluster.fleet_mut(3).kill(0);
+    cluster.start_machine(1, 0, &[]);
+    commit(&cluster, committed, "1/committed").unwrap();
+    cluster.start_machine(3, 0, &[]);
+    assert_eq!(read(&cluster, &client, "3/committed"), "prepared");
+
+    // Only the home knows the outcome.
+    let waits = cluster.block_on(cluster.operator.status(3)).unwrap().parts;
+    assert_eq!(waits, [(ShardId(2), 1)]);
+    let brief = ChangeOptions::default().timeout(BRIEF);
+    let locked = cluster.block_on(client.write_with("3/abandoned", "", brief));
+    assert!(locked.is_err(), "{locked:?}");
+    cluster.start_machine(2, 0, &[]);
+    assert_eq!(read(&cluster, &client, "3/abandoned"), "");
+
+    // It was only slow after all.
+    let late = commit(&cluster, abandoned, "2/abandoned");
+    assert_eq!(late, Err(Error::Failed(ShardError::TooLate.into())));
+    assert_eq!(read(&cluster, &client, "2/abandoned"), "");
+    cluster.block_on(cluster.operator.wait_for(1, "it forgets", |it| it.decisions == 0));
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_list_gets_through_although_some_key_is_always_locked() {
+    let cluster = Cluster::start(2, 1);
+    cluster.move_prefix("2/", 2);
+    let (client, operator, first) =
+        (cluster.client(1), &cluster.operator, new_attempt(&cluster, 1));
+    let prepare = |number: u128| {
+        let attempt = Attempt { id: AttemptId(number), ..first };
+        operator
+            .send(2, ShardCommand::Prepare { attempt, txn: Txn::put(format!("2/{number}"), "") })
+    };
+    // Each part is dropped once the next one is prepared, or seems to be held back.
+    let relay = async {
+        for number in 1.. {
+            let mut next = std::pin::pin!(prepare(number + 1));
+            let is_held = tokio::time::timeout(BRIEF / 6, &mut next).await.is_err();
+            let finish = ShardCommand::Finish { attempt: AttemptId(number), commit: false };
+            operator.send(2, finish).await.unwrap();
+            if is_held {
+                next.await.unwrap();
+            }
+        }
+    };
+    cluster.block_on(async {
+        prepare(1).await.unwrap();
+        let listing = client.list(Get::of(Range::all()), ReadOptions::default().timeout(TIMEOUT));
+        tokio::select! {
+            () = relay => unreachable!(),
+            all = listing.all() => assert_eq!(all.unwrap(), []),
+        }
+    });
+}

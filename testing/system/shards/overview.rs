@@ -1,0 +1,141 @@
+//! What operators see of shards: status, doctor, metrics, the dashboard and traces. And changes that must reach all.
+
+use std::io::Write as _;
+use std::net::TcpStream;
+
+use quorate_client::command::{Attempt, Range, ShardCommand, Txn};
+use quorate_client::{EntryId, ShardId};
+use quorate_protocol::ids::AttemptId;
+use serde_json::json;
+
+use crate::browser::{self, Browser};
+use crate::cluster::Cluster;
+use crate::commands::{fails, json_lines, ok};
+use crate::common::{free_pair, stderr, stdout, wait_until};
+
+fn get(address: &str, path: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
+    stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).unwrap();
+    std::io::read_to_string(stream).unwrap()
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
+    let http = format!("127.0.0.1:{}", free_pair());
+    let args =
+        |shard| if shard == 1 { vec!["--http".to_owned(), http.clone()] } else { Vec::new() };
+    let mut cluster = Cluster::apart_with(2, args);
+    assert!(!ok(&cluster, "status").contains("shard"));
+    assert!(!ok(&cluster, "status --json").contains("shard"));
+    assert!(!get(&http, "/metrics").contains("shard"));
+
+    cluster.join(2);
+    cluster.move_prefix("b/", 2);
+    ok(&cluster, "write b/k v");
+    assert!(ok(&cluster, "status").contains("2 of 2 serve; these machines are shard 1"));
+    let doctor = stdout(&cluster.run(&["doctor"]));
+    for finding in ["ok  shard 2: all 1 servers answer", "ok  all 2 shards serve"] {
+        assert!(doctor.contains(finding), "{doctor}");
+    }
+    assert!(get(&http, "/api/key?key=b/k").contains(r#""value":"v""#));
+
+    cluster.fleet_mut(2).kill(0);
+    let attempt = Attempt { id: AttemptId(7), home: ShardId(2), born: EntryId::ZERO };
+    let order = ShardCommand::Order { range: Range::prefix(&"c/".into()), to: ShardId(2) };
+    for command in [ShardCommand::Prepare { attempt, txn: Txn::put("a", "v") }, order] {
+        cluster.block_on(cluster.operator.send(1, command)).unwrap();
+    }
+    let warnings = [
+        "shard 2 does not serve (none of its machines answers); its keys are unavailable: b/..b0",
+        "shard 1 keeps keys locked for transactions that wait for shard 2",
+        "the move of c/..c0 from shard 1 waits for shard 2",
+    ];
+    for command in ["status", "doctor"] {
+        let output = cluster.run(&[command]);
+        assert_eq!(output.status.code(), Some(7), "{command}: {}", stderr(&output));
+        assert!(warnings.iter().all(|it| stdout(&output).contains(it)), "{}", stdout(&output));
+    }
+    let shards = &json_lines(&stdout(&cluster.run(&["status", "--json"])))[0]["shards"];
+    assert_eq!(shards[0]["parts"], json!([{ "home": 2, "count": 1 }]));
+    assert_eq!(shards[1]["state"], "down");
+    let metrics = get(&http, "/metrics");
+    for line in ["quorate_shards 2", "quorate_shard_moving 1", "quorate_shard_parts{home=\"2\"} 1"]
+    {
+        assert!(metrics.lines().any(|it| it == line), "{line}");
+    }
+    fails(&cluster, &["read", "b/k", "--timeout", "200ms"], 5, "shard 2");
+
+    let Some(program) = browser::find() else { return crate::skip::skip("there is no chromium") };
+    let mut browser = Browser::start(&program);
+    browser.call("Page.navigate", &json!({ "url": format!("http://{http}/") }));
+    wait_until("the dashboard shows the shards", || {
+        let card = browser.run("document.getElementById('shards')?.innerText ?? ''");
+        ["down", "moves c/..c0 to shard 2"].iter().all(|it| card.as_str().unwrap().contains(it))
+    });
+    assert!(
+        browser.run("document.getElementById('alarm').innerText").to_string().contains("hard 2")
+    );
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
+    let mut cluster = Cluster::apart_with_tls(2, &["root"]);
+    cluster.join(2);
+    let (machine, root) = (cluster.certificates("machine").unwrap(), cluster.certificates("root"));
+    let (machine, root) = (machine.to_str().unwrap(), root.as_ref().unwrap().to_str().unwrap());
+    let added = cluster.run(&["user", "add", "root", "--certificate"]);
+    assert!(added.status.success() && !stderr(&added).contains("shard"), "{}", stderr(&added));
+    assert_eq!(cluster.fleet(2).run_ok(&["auth", "status", "--tls", machine]), "on\n");
+
+    cluster.fleet(2).run_ok(&["settings", "--tls", root]);
+    cluster.fleet_mut(2).kill(0);
+    fails(&cluster, &["role", "allow", "app", "a/"], 0, "shard 2 does not have this change yet");
+    let revoke = ["certs", "revoke", root, "--timeout", "1s"];
+    fails(&cluster, &revoke, 4, "shard 2 may still accept certificate");
+
+    cluster.start_machine(2, 0, &[]);
+    cluster.wait_whole(2);
+    assert!(stdout(&cluster.run(&["doctor"])).contains("shard 2 accepts certificate"));
+    cluster.run_ok(&revoke[..3]);
+    assert!(!stdout(&cluster.run(&["doctor"])).contains("accepts certificate"));
+    assert!(!cluster.fleet(2).run(&["settings", "--tls", root]).status.success());
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
+    let dir = tempfile::tempdir().unwrap();
+    let traces = dir.path().to_str().unwrap();
+    let args = |shard| ["--trace", traces, "--trace-name", &format!("s{shard}")].map(String::from);
+    let cluster = Cluster::apart_with(2, |shard| args(shard).to_vec());
+    cluster.join(2);
+    cluster.move_prefix("b/", 2);
+    cluster.run_ok(&["txn", "write a/k 1", "write b/k 1", "--trace", traces]);
+    // The key of one part leads to all steps.
+    let mut timeline = String::new();
+    wait_until("the trace has the last step", || {
+        timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "b/k"]));
+        timeline.contains("s1.1 received the reply finish from s2.1")
+    });
+    let steps = [
+        "s2.1 received the message prepare from client",
+        "s1.1 received the message commit from client",
+        "s2.1 received the message finish from s1.1",
+    ];
+    let places = steps.map(|step| timeline.find(step).unwrap_or_else(|| panic!("{timeline}")));
+    assert!(places.is_sorted(), "{timeline}");
+
+    // Both shards have a node n1, and the same versions.
+    cluster.run_ok(&["write", "a/alone", "1"]);
+    wait_until("the trace has the write", || {
+        timeline = stdout(&cluster.run(&["trace", "explain", traces, "--key", "a/alone"]));
+        timeline.contains("fsync")
+    });
+    assert!(!timeline.contains("  s2.1 "), "{timeline}");
+    let elections = cluster.run_ok(&["trace", "explain", traces, "--election"]);
+    assert!(!elections.contains("took over") && !elections.contains("rpc=shard."), "{elections}");
+    let page = dir.path().join("page.html");
+    cluster.run_ok(&["trace", "view", traces, "--out", page.to_str().unwrap()]);
+}

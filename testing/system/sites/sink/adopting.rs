@@ -1,0 +1,101 @@
+//! Clusters that do not continue a database: rolled back, or restored from a backup.
+
+use std::process::Command;
+
+use super::site::{Site, put};
+use crate::common::stderr;
+use crate::fleet::Fleet;
+
+/// The values of a schema's changes, and the reasons of its gaps.
+fn story(site: &Site, schema: &str) -> String {
+    site.postgres.query(&format!(
+        "SELECT string_agg(what, ', ' ORDER BY history, revision) FROM (
+            SELECT history, revision, value_text AS what FROM {schema}.changes
+            UNION ALL SELECT history, revision, reason FROM {schema}.gaps
+        ) AS everything"
+    ))
+}
+
+/// The id that an error tells the operator to adopt.
+#[track_caller]
+fn named_cluster(said: &str) -> String {
+    let (_, rest) = said.split_once("--adopt-cluster ").unwrap_or_else(|| panic!("{said}"));
+    rest.chars().take_while(char::is_ascii_hexdigit).collect()
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
+    let Some(mut site) = Site::start() else { return };
+    let (data, copy) = (site.fleet.dir().join("data-0"), site.fleet.dir().join("copy"));
+    let (running, away) = (site.schema("running"), site.schema("away"));
+    let write = |fleet: &Fleet, value: &str| {
+        fleet.run_ok(&["write", "sensors/a", value, "--timeout", "60s"]);
+    };
+    write(&site.fleet, "kept");
+    site.fleet.kill(0);
+    assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
+    site.fleet.start(0, 1, &[]);
+    write(&site.fleet, "lost");
+    site.catch_up(&away, &[]);
+    let mut sink = site.spawn(&running, &[]);
+    sink.wait_for_log("caught up");
+
+    site.fleet.kill(0);
+    site.fleet.wipe(0);
+    std::fs::rename(copy, data).unwrap();
+    site.fleet.start(0, 1, &[]);
+    // The revisions pass the position of both databases.
+    let values = ["1", "2", "3", "4", "5", "6", "7", "8"];
+    values.iter().for_each(|value| write(&site.fleet, value));
+    assert_eq!(sink.wait(), 2);
+    assert!(sink.log().contains("put back to an older state"));
+    assert_eq!(story(&site, "running"), "kept, lost");
+
+    let mut sink = site.spawn(&away, &[]);
+    assert_eq!(sink.wait(), 2);
+    assert!(sink.log().contains("are not those of the cluster"));
+    let adopt = ["--adopt-cluster", &named_cluster(&sink.log())];
+    // The second time it has nothing to adopt.
+    for _ in 0..2 {
+        site.catch_up(&away, &adopt);
+        let expected = format!("kept, lost, new history, kept, {}", values.join(", "));
+        assert_eq!(story(&site, "away"), expected);
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
+    let Some(site) = Site::start() else { return };
+    let [first, late, new] = ["first", "late", "added"].map(|it| site.schema(it));
+    site.apply([put("a", "saved")]);
+    site.catch_up(&late, &[]);
+    let backup = site.fleet.dir().join("all.jsonl");
+    site.fleet.run_ok(&["backup", backup.to_str().unwrap()]);
+    site.apply([put("b", "unsaved")]);
+    site.catch_up(&first, &[]);
+
+    let restored = Fleet::founded(1);
+    restored.run_ok(&["restore", backup.to_str().unwrap()]);
+    let run = |url: &str, more: &[&str], code| {
+        let mut sink = site.sink(url, &["--once", "--server", &restored.addresses[0]]);
+        let output = sink.args(more).output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
+        stderr(&output)
+    };
+    let id = named_cluster(&run(&first, &[], 2));
+    run(&first, &["--adopt-cluster", "1"], 2);
+    assert_eq!(named_cluster(&run(&new, &["--fill-from", &first], 2)), id);
+
+    run(&first, &["--adopt-cluster", &id], 0);
+    run(&late, &["--adopt-cluster", &id, "--fill-from", &first], 0);
+    run(&new, &["--fill-from", &first], 0);
+    restored.run_ok(&["write", "sensors/c", "after"]);
+    for (url, schema) in [(&first, "first"), (&late, "late"), (&new, "added")] {
+        run(url, &[], 0);
+        assert_eq!(story(&site, schema), "saved, unsaved, new history, saved, after", "{schema}");
+        let keys = format!("SELECT value_text FROM {schema}.current ORDER BY key");
+        assert_eq!(site.postgres.query(&keys), "saved\nafter");
+    }
+}
