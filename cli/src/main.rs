@@ -40,7 +40,10 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{Certs, Cli, Command, ConnectArgs, Format, SinkCommand, UpgradeCommand, invocation};
+use args::{
+    Certs, Cli, Command, ConnectArgs, Format, LedgerCommand, SinkCommand, UpgradeCommand,
+    invocation,
+};
 use common::exit::{Code, Failure};
 use common::process::block_on;
 use common::{logging, output};
@@ -86,6 +89,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Down { data } => {
             block_on(supervisor::control::down(&data.unwrap_or_else(connect::data_dir)))
         }
+        Command::Ledger(LedgerCommand::Up(args)) => up::ledger::up(&args),
+        Command::Ledger(LedgerCommand::Serve(args)) => daemon::serve_ledger(args),
+        Command::Ledger(command) => block_on(admin::ledger::ledger(command)),
         Command::Serve(args) => daemon::serve(&args),
         Command::Server(args) => daemon::server(args),
         Command::Node(args) => daemon::node(args),

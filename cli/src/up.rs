@@ -1,17 +1,19 @@
 //! `quorate up`: a whole cluster on this machine, as real processes. [`crate::supervisor`] keeps track of them.
 
 mod shards;
+pub(crate) mod ledger;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use quorate_client::{Client, ClusterStatus, Credentials};
+use quorate_client::{Client, ClusterStatus};
 use rustix::process::Signal;
 
 use crate::args::{Control, LocalCluster, Start, Tracing, Up};
 use crate::common::address::ETCD_PORT;
 use crate::common::exit::{Code, Failure};
+use crate::common::ledger_files::LOCAL_FILE;
 use crate::common::logging;
 use crate::common::output::{ask, print_message};
 use crate::common::process::block_on;
@@ -22,8 +24,7 @@ use crate::shell;
 use crate::shell::session::Session;
 use crate::supervisor::cluster::{self, Cluster};
 use crate::supervisor::control::{self, kill, restart};
-use crate::supervisor::process::Process;
-use crate::supervisor::runtime::{FORMAT, Lock, ObserverEntry, RuntimeFile};
+use crate::supervisor::runtime::{Lock, ObserverEntry, RuntimeFile};
 use crate::supervisor::{data_flag, existing_nodes, existing_observers, ports, shard_dir};
 use shards::Shards;
 
@@ -51,6 +52,12 @@ fn dir_of(cluster: LocalCluster) -> PathBuf {
 
 fn run(args: &Start) -> Result<Code, Failure> {
     logging::parse_filter(&args.log)?;
+    if args.data.join(LOCAL_FILE).exists() {
+        let (shown, flag) = (args.data.display(), data_flag(&args.data));
+        return Err(Failure::usage(format!(
+            "{shown} has a ledger; start it with `quorate ledger up{flag}`, or name another directory with --data"
+        )));
+    }
     let lock = Lock::take(&args.data)?;
     if args.alphanumeric && !args.temporary {
         daemon::warn_existing_cluster(&args.data.join("node-1/server"));
@@ -84,15 +91,18 @@ fn run(args: &Start) -> Result<Code, Failure> {
         lock.close_on_exec();
         print_addresses(&cluster, &client.status(cluster::ASK_TIMEOUT).await);
         shards.print(&cluster, &client).await;
-        print_next_step(args);
+        print_next_step(args.detach, &args.data);
         if args.detach {
             return Ok(Code::Done);
         }
         let (request, consistency, up) = (args.request, args.consistency, Some(dir.clone()));
-        let (addresses, hint) = (cluster.runtime.addresses(), "see the logs of the cluster");
-        let target = Target { addresses, hint, credentials: Credentials::default() };
+        let target = Target::plain(cluster.runtime.addresses(), "see the logs of the cluster");
         let session = Session { client, target, request, consistency, up };
-        let code = serve(&mut cluster, &mut shards, &session, &mut signals).await;
+        let reap = || {
+            cluster.reap();
+            shards.reap();
+        };
+        let code = serve(reap, &session, &mut signals).await;
         control::stop(&dir).await?;
         // If the directory was deleted, `stop` has found no processes: stop those that we started.
         let processes = cluster.runtime.processes().chain(shards.processes());
@@ -108,7 +118,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
 fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
     let cannot = |error| Failure::usage(format!("cannot use {}: {error}", args.data.display()));
     let dir = std::path::absolute(&args.data).map_err(cannot)?;
-    let trace = args.trace.as_ref().map(std::path::absolute).transpose().map_err(cannot)?;
+    let runtime = RuntimeFile::new(&args.log, args.trace.as_deref())?;
     let nodes = match args.temporary {
         true => args.nodes.unwrap_or(NODES_DEFAULT),
         false => choose_nodes(args.nodes, existing_nodes(&dir), ask_at_terminal)?,
@@ -124,18 +134,7 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
         }
         false => None,
     };
-    let runtime = RuntimeFile {
-        format: FORMAT,
-        supervisor: Some(Process::current()),
-        scratch,
-        log: args.log.clone(),
-        trace,
-        servers: Vec::new(),
-        nodes: Vec::new(),
-        observers: Vec::new(),
-        shard: None,
-    };
-    Ok((Cluster::new(dir, runtime, args.detach), nodes))
+    Ok((Cluster::new(dir, RuntimeFile { scratch, ..runtime }, args.detach), nodes))
 }
 
 /// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
@@ -229,9 +228,9 @@ fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
     print_message(&describe_dashboards(cluster, status));
 }
 
-fn print_next_step(args: &Start) {
-    if args.detach {
-        let flag = data_flag(&args.data);
+fn print_next_step(is_detached: bool, dir: &Path) {
+    if is_detached {
+        let flag = data_flag(dir);
         print_message(&format!("it runs in the background; stop it with: quorate down{flag}"));
     } else if shell::is_interactive() {
         print_message("type 'help' for the commands, 'quit' to stop everything");
@@ -258,12 +257,7 @@ fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
 }
 
 /// Runs the shell or the script, and reports child processes that end.
-async fn serve(
-    cluster: &mut Cluster,
-    shards: &mut Shards,
-    session: &Session,
-    signals: &mut Signals,
-) -> Code {
+async fn serve(mut reap: impl FnMut(), session: &Session, signals: &mut Signals) -> Code {
     let interactive = shell::is_interactive();
     let mut shell = pin!(shell::run_lines(session, shell::input(session), interactive));
     let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
@@ -279,10 +273,7 @@ async fn serve(
                 // An interrupted script has failed.
                 return if interactive { Code::Done } else { Code::Unavailable };
             }
-            _ = ticks.tick() => {
-                cluster.reap();
-                shards.reap();
-            }
+            _ = ticks.tick() => reap(),
         }
     }
 }

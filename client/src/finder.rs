@@ -26,6 +26,7 @@ use quorate_transport::{CallError, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::backend::Backend;
 use crate::calls::{Links, explain, is_final, is_other_role};
 use crate::error::ConnectError;
 use crate::preferences::{PROBE_TIMEOUT, Preferences};
@@ -81,6 +82,8 @@ pub(crate) struct Finder {
     /// The addresses from the user, of servers and nodes. The first call shows which is which.
     pub(crate) given: Vec<String>,
     pub(crate) links: Links,
+    /// If there is one, it takes all requests, and there is nothing to find.
+    pub(crate) backend: Option<Arc<dyn Backend>>,
     pub(crate) preferences: Preferences,
     known: watch::Sender<Known>,
     wake: Notify,
@@ -90,10 +93,11 @@ pub(crate) struct Finder {
 
 impl Finder {
     /// Starts from these addresses.
-    pub(crate) fn new(given: Vec<String>, links: Links) -> Self {
+    pub(crate) fn new(given: Vec<String>, links: Links, backend: Option<Arc<dyn Backend>>) -> Self {
         Self {
             given,
             links,
+            backend,
             preferences: Preferences::default(),
             known: watch::Sender::new(Known::default()),
             wake: Notify::new(),

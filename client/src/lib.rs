@@ -45,6 +45,7 @@
 //! * [`device_time`]: the header with the time at which a device took a reading.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
+//! * `backend`: another store behind the same calls.
 //! * `route`: whether the coordinator or any node answers a request.
 //! * [`shards`]: requests to several shards; `router`: the map, and a client for each shard.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
@@ -74,6 +75,7 @@ mod results;
 mod error;
 mod address;
 mod tokens;
+mod backend;
 mod route;
 mod router;
 mod coordinator_call;
@@ -85,6 +87,7 @@ mod calls;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
+pub use backend::Backend;
 pub use backup::{
     AsOf, Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
     put_from_json, take_bytes,

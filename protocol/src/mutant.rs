@@ -130,6 +130,18 @@ mutants! {
     MqttKeepOldRights,
     /// An MQTT gateway leaves the record of a CONNECT that it has given up.
     MqttKeepOrphans,
+    /// A machine of a ledger remembers its votes after a restart, but not its lock.
+    LedgerForgetsLock,
+    /// Precommits and repeated proposals come without their prevotes.
+    LedgerNoPolka,
+    /// A machine that catches up takes blocks without checking their certificates.
+    LedgerTrustsCertificates,
+    /// A block may have a request that an earlier one had.
+    LedgerReplays,
+    /// A client takes `f + 1` equal answers for a strong one.
+    LedgerWeakForStrong,
+    /// A client takes equal results of different revisions for a strong read.
+    LedgerUnequalRevisions,
 }
 
 thread_local! {

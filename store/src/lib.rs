@@ -287,6 +287,12 @@ impl Store {
         self.cost.get()
     }
 
+    /// How much all conditions and reads so far have scanned. Unlike the cost, what an entry adds is the same on all nodes.
+    #[must_use]
+    pub fn scanned(&self) -> u64 {
+        self.scanned.get()
+    }
+
     /// What the last entry has cost, with sending its answer.
     #[must_use]
     pub fn entry_cost(&self) -> u64 {

@@ -65,6 +65,7 @@
 //! * [`service`]: what a connection is for.
 //! * [`hello`]: the handshake before the first frame.
 //! * [`tls`]: certificates, and the identities in them; [`password`]: the other way to log in.
+//! * `pinned`: TLS with bare keys, for a ledger.
 //! * `record_stream`: the socket below TLS.
 //! * [`cluster`]: the process's cluster and its credentials.
 //! * [`frame`]: bounded frames.
@@ -110,6 +111,7 @@
 pub mod service;
 pub mod hello;
 pub mod tls;
+mod pinned;
 pub mod password;
 mod record_stream;
 pub mod cluster;

@@ -24,11 +24,13 @@ pub enum Service {
     Seat = 7,
     /// [`rpc::source`](quorate_protocol::rpc::source), from observers to nodes.
     Source = 8,
+    /// All calls to a machine of a ledger.
+    Ledger = 9,
 }
 
 impl Service {
     /// Every known service.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Registry,
         Self::Appoint,
         Self::Replica,
@@ -37,6 +39,7 @@ impl Service {
         Self::Kv,
         Self::Seat,
         Self::Source,
+        Self::Ledger,
     ];
 
     /// The services of the server.
@@ -54,7 +57,12 @@ impl Service {
     pub fn is_for_peers(self) -> bool {
         match self {
             Self::Appoint | Self::Replica | Self::Bulk | Self::Heartbeat => true,
-            Self::Unknown | Self::Registry | Self::Kv | Self::Seat | Self::Source => false,
+            Self::Unknown
+            | Self::Registry
+            | Self::Kv
+            | Self::Seat
+            | Self::Source
+            | Self::Ledger => false,
         }
     }
 
@@ -75,6 +83,7 @@ impl fmt::Display for Service {
             Self::Kv => "kv",
             Self::Seat => "seat",
             Self::Source => "observers",
+            Self::Ledger => "ledger",
         })
     }
 }

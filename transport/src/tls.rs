@@ -36,6 +36,7 @@ use tokio_rustls::rustls::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use tokio_util::either::Either;
 
+use crate::pinned;
 use crate::record_stream::RecordStream;
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
@@ -92,9 +93,18 @@ pub enum TlsError {
     },
 }
 
-/// The certificates in one directory.
+/// Says who owns a bare key.
+pub type KeyOwners = Box<dyn Fn(&[u8; 32]) -> Principal + Send + Sync>;
+
+/// Where identities come from.
+enum Source {
+    Directory(PathBuf),
+    BareKeys(KeyOwners),
+}
+
+/// The certificates in one directory, or a bare key.
 pub struct Tls {
-    directory: PathBuf,
+    source: Source,
     loaded: Mutex<Arc<Loaded>>,
     revocations: Mutex<Revocations>,
 }
@@ -142,10 +152,33 @@ impl Tls {
     pub fn open(directory: &Path) -> Result<Arc<Self>, TlsError> {
         let loaded = Mutex::new(Arc::new(Loaded::read(directory)?));
         Ok(Arc::new(Self {
-            directory: directory.to_owned(),
+            source: Source::Directory(directory.to_owned()),
             loaded,
             revocations: Mutex::default(),
         }))
+    }
+
+    /// Shows the Ed25519 key of this seed in place of a certificate. It dials only the owner of `expected`. It accepts any
+    /// key, and `owners` says whose that is.
+    #[must_use]
+    pub fn with_bare_key(
+        seed: &[u8; 32],
+        expected: Option<[u8; 32]>,
+        owners: KeyOwners,
+    ) -> Arc<Self> {
+        let (client, server) = pinned::configs(provider(), seed, expected)
+            .expect("the provider has Ed25519 and TLS 1.3");
+        let acceptor = TlsAcceptor::from(Arc::new(server));
+        let loaded = Loaded {
+            modified: SystemTime::UNIX_EPOCH,
+            connector: TlsConnector::from(Arc::new(client)),
+            acceptors: Some(Acceptors { programs: acceptor.clone(), devices: acceptor }),
+            owner: Principal::Stranger,
+            serial: None,
+            expires: None,
+        };
+        let loaded = Mutex::new(Arc::new(loaded));
+        Arc::new(Self { source: Source::BareKeys(owners), loaded, revocations: Mutex::default() })
     }
 
     /// The owner of the certificate.
@@ -199,6 +232,10 @@ impl Tls {
         peer: &CommonState,
     ) -> io::Result<Option<Principal>> {
         let theirs = peer.peer_certificates().and_then(<[_]>::first);
+        if let Source::BareKeys(owners) = &self.source {
+            let key = theirs.and_then(pinned::key_of);
+            return Ok(Some(key.map_or(Principal::Stranger, |key| owners(&key))));
+        }
         let Some((owner, serial)) = theirs.and_then(identify) else {
             return Ok(Some(Principal::Stranger));
         };
@@ -225,9 +262,11 @@ impl Tls {
     /// The current files. If new ones are invalid, the old ones stay in use.
     fn current(&self) -> Arc<Loaded> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if last_modified(&self.directory) != Some(loaded.modified) {
+        if let Source::Directory(directory) = &self.source
+            && last_modified(directory) != Some(loaded.modified)
+        {
             // They may be only half written. The next connection tries again.
-            if let Ok(read) = Loaded::read(&self.directory) {
+            if let Ok(read) = Loaded::read(directory) {
                 *loaded = Arc::new(read);
             }
         }
@@ -274,7 +313,7 @@ impl Tls {
 
 impl fmt::Debug for Tls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Tls").field("directory", &self.directory).finish_non_exhaustive()
+        f.debug_struct("Tls").finish_non_exhaustive()
     }
 }
 
@@ -454,6 +493,9 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
             CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. } => {
                 "its certificate is not that of a machine"
             }
+            CertificateError::ApplicationVerificationFailure => {
+                "its key is not the one that the ledger's file names for this address"
+            }
             _ => return Some(format!("its certificate is not valid: {error}")),
         },
         rustls::Error::AlertReceived(alert) => match alert {
@@ -462,6 +504,9 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
             }
             AlertDescription::UnknownCA | AlertDescription::DecryptError => {
                 "our certificate is from another authority; both ends need the same ca.pem"
+            }
+            AlertDescription::HandshakeFailure => {
+                "the two ends have no way in common; only one of them may be of a ledger"
             }
             _ => return Some(format!("the other end refused: {error}")),
         },

@@ -15,11 +15,12 @@ use quorate_protocol::view::View;
 use serde_json::{Value as Json, json};
 use tokio::task::JoinSet;
 
+use super::ledger;
 use super::machine_table::{self, Row};
 use super::{observers, shard_table, upgrade};
 use crate::args::{Format, Status};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, table};
+use crate::common::output::{print_data, print_message, size, table};
 use crate::connect::Target;
 
 /// How often `status --watch` refreshes.
@@ -30,25 +31,22 @@ const RESTART: &str =
     "start the machines that are down; if they are lost for good, run `quorate doctor`";
 
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
-    let target = Target::with_login(&args.connect)?;
-    let client = target.client_of(&target.addresses)?;
+    let target = Target::of_any_kind(&args.connect, None)?;
     let format = args.output.format();
+    let client = match &target.ledger {
+        Some(ledger) => ledger.client(),
+        None => target.client_of(&target.addresses)?,
+    };
     loop {
-        let health = Health::take(&client, args.timeout).await;
-        let costliest = costliest(&client, &health, args.timeout).await;
-        let shards = ShardsHealth::take(&client, &health, args.timeout).await;
-        print(&health, shards.as_ref(), &costliest, format)?;
-        if args.verbose && format == Format::Text && health.reached() {
-            let (cluster, state) = (cluster_details(&health), state_details(&health, &costliest));
-            print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
-        }
-        let mut verdict = judge(&health, shards.as_ref());
-        if !health.reached() {
-            verdict = verdict.map_err(|failure| failure.hint_if(Code::Unavailable, target.hint));
-        }
+        let verdict = match &target.ledger {
+            Some(ledger) => ledger::status::show(ledger, args.timeout, format).await,
+            None => show(&client, &target, &args).await,
+        };
         match verdict {
             Ok(()) if !args.watch => return Ok(Code::Done),
-            Err(failure) if !args.watch => return Err(failure),
+            Err(failure) if !args.watch || matches!(failure, Failure::StdoutClosed) => {
+                return Err(failure);
+            }
             Ok(()) => {}
             Err(failure) => print_message(&failure.to_string()),
         }
@@ -60,6 +58,23 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
             _ = tokio::signal::ctrl_c() => return Ok(Code::Done),
         }
     }
+}
+
+/// Prints the status of a cluster. Returns an error unless all is well.
+async fn show(client: &Client, target: &Target, args: &Status) -> Result<(), Failure> {
+    let format = args.output.format();
+    let health = Health::take(client, args.timeout).await;
+    let costliest = costliest(client, &health, args.timeout).await;
+    let shards = ShardsHealth::take(client, &health, args.timeout).await;
+    print(&health, shards.as_ref(), &costliest, format)?;
+    if args.verbose && format == Format::Text && health.reached() {
+        let (cluster, state) = (cluster_details(&health), state_details(&health, &costliest));
+        print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
+    }
+    judge(&health, shards.as_ref()).map_err(|failure| match health.reached() {
+        true => failure,
+        false => failure.hint_if(Code::Unavailable, target.hint),
+    })
 }
 
 /// The users who cost most, each at the node where it does. Nodes tell that only to administrators.
@@ -254,14 +269,6 @@ fn state_details(health: &Health, costliest: &[UserCost]) -> String {
         lines.push(format!("costly  {}", users.collect::<Vec<_>>().join(", ")));
     }
     lines.join("\n") + "\n"
-}
-
-/// A size for people, rounded up.
-pub(super) fn size(bytes: u64) -> String {
-    match bytes < 10 << 20 {
-        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        false => format!("{} MiB", bytes.div_ceil(1 << 20)),
-    }
 }
 
 /// Each node with its own address, and its position in the log.

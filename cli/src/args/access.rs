@@ -16,7 +16,7 @@ pub(crate) enum Certs {
     /// Replace certificates with new ones of the same serial. Running processes reload them automatically
     Renew(Renew),
     /// Make the cluster refuse a certificate and all its renewals, for good. Its connections end
-    Revoke(Revoke),
+    Revoke(Box<Revoke>),
 }
 
 /// Where the certificate authority is.

@@ -12,8 +12,8 @@ use quorate_client::command::CursorName;
 use quorate_client::parse_address;
 
 use super::{
-    At, ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision,
-    parse_wait,
+    At, ConnectArgs, Consistency, LedgerChange, RequestArgs, parse_duration, parse_number,
+    parse_revision, parse_wait,
 };
 
 #[derive(Debug, Subcommand)]
@@ -114,6 +114,8 @@ impl Data {
             Self::Read(Read { consistency, .. })
             | Self::List(List { consistency, .. })
             | Self::Ls(Ls { consistency, .. })
+            | Self::History(History { consistency, .. })
+            | Self::Watch(Watch { consistency, .. })
             | Self::Backup(Backup { consistency, .. })
             | Self::Export(Backup { consistency, .. }) => Some(consistency),
             _ => None,
@@ -151,6 +153,9 @@ pub(crate) struct Read {
     #[arg(long, env = "QUORATE_RAW", value_parser = FalseyValueParser::new())]
     #[arg(conflicts_with = "output")]
     pub(crate) raw: bool,
+    /// With a ledger: save the machines' signed answer in this file, for `quorate ledger verify`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) receipt: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
@@ -190,6 +195,8 @@ pub(crate) struct Write {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
+    pub(crate) ledger: LedgerChange,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -214,6 +221,8 @@ pub(crate) struct Delete {
     pub(crate) if_value: Option<String>,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -287,6 +296,8 @@ pub(crate) struct History {
     #[arg(long)]
     pub(crate) prefix: Option<String>,
     #[command(flatten)]
+    pub(crate) consistency: Consistency,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -351,6 +362,8 @@ pub(crate) struct Txn {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
+    pub(crate) ledger: LedgerChange,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -366,6 +379,8 @@ pub(crate) struct Add {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -408,6 +423,8 @@ pub(crate) struct Watch {
     #[arg(requires = "cursor")]
     pub(crate) ttl: Duration,
     #[command(flatten)]
+    pub(crate) consistency: Consistency,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -420,6 +437,8 @@ pub(crate) struct Publish {
     pub(crate) value: String,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }

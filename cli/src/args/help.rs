@@ -7,7 +7,7 @@ use clap::{Command, CommandFactory};
 use super::Cli;
 
 /// Each heading, with its commands.
-const GROUPS: [(&str, &str); 8] = [
+const GROUPS: [(&str, &str); 9] = [
     ("Try it out", "demo up down shell"),
     (
         "Keys",
@@ -17,6 +17,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("Backups and history", "backup verify restore export import sink"),
     ("Run a cluster", "serve server node observe status doctor settings machine shard upgrade"),
     ("Recover from a disaster", "rebuild abandon-data"),
+    ("Machines that may lie", "ledger"),
     ("Access", "context certs auth user role device"),
     ("Tools", "run sleep trace bench completions manual help"),
 ];
@@ -25,7 +26,8 @@ const GROUPS: [(&str, &str); 8] = [
 const UNGROUPED: &str = "Other commands";
 
 /// The long names of the options that most commands have.
-const SHARED: &str = "server tls user context trace trace-name timeout output json verbose holding";
+const SHARED: &str =
+    "server tls user context ledger identity trace trace-name timeout output json verbose holding";
 
 /// The command line, laid out for help. That takes time, so commands are parsed without it.
 pub(super) fn command() -> Command {

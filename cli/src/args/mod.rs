@@ -10,6 +10,7 @@ mod at;
 mod cluster;
 mod access;
 mod shard;
+mod ledger;
 mod device;
 mod spool;
 mod sink;
@@ -21,7 +22,9 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::builder::{ArgPredicate, FalseyValueParser, PossibleValuesParser, TypedValueParser as _};
+use clap::builder::{
+    ArgPredicate, FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser,
+};
 use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
 use quorate_client::Level;
 use quorate_protocol::ids::NodeId;
@@ -46,6 +49,10 @@ pub(crate) use data::{
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
+pub(crate) use ledger::{
+    LEDGER_PORT, LedgerArgs, LedgerAudit, LedgerChange, LedgerCommand, LedgerOptions, LedgerServe,
+    LedgerUp,
+};
 pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
 pub(crate) use sink::{PostgresSink, SinkCommand};
 pub(crate) use spool::{Spool, WhenFull};
@@ -81,7 +88,7 @@ pub(crate) enum Command {
     Demo,
     /// Start a whole cluster on this machine, with a shell
     Up(Up),
-    /// Stop a cluster that `quorate up` started
+    /// Stop a cluster or a ledger that `quorate up` or `quorate ledger up` started
     #[command(alias = "stop")]
     Down {
         /// The directory of the cluster [default: .quorate, here or in a parent directory]
@@ -148,6 +155,9 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
+    /// A store on machines that may lie: run it, manage its writers, check receipts, audit it
+    #[command(subcommand, after_help = ledger::EXAMPLES)]
+    Ledger(LedgerCommand),
     /// Finish an upgrade, once every machine runs the new release
     Upgrade {
         #[command(subcommand)]
@@ -252,6 +262,8 @@ pub(crate) struct ConnectArgs {
     #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
     pub(crate) context: Option<String>,
     #[command(flatten)]
+    pub(crate) ledger: LedgerArgs,
+    #[command(flatten)]
     pub(crate) tracing: Tracing,
 }
 
@@ -296,7 +308,7 @@ pub(crate) struct Consistency {
     /// node; `weak` may be stale
     #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
     #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
-    #[arg(value_parser = PossibleValuesParser::new(LEVELS).map(|name| parse_level(&name)))]
+    #[arg(value_parser = level_parser())]
     pub(crate) level: Level,
     /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s. With another --level, no
     /// answer is old
@@ -304,14 +316,13 @@ pub(crate) struct Consistency {
     pub(crate) max_age: Option<Duration>,
 }
 
-const LEVELS: [&str; 3] = ["majority", "nearby", "weak"];
-
-fn parse_level(name: &str) -> Level {
-    match name {
+fn level_parser() -> impl TypedValueParser<Value = Level> {
+    let names = [PossibleValue::new("majority").alias("strong"), "nearby".into(), "weak".into()];
+    PossibleValuesParser::new(names).map(|name| match name.as_str() {
         "nearby" => Level::Nearby,
         "weak" => Level::Weak,
         _ => Level::Majority,
-    }
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -570,7 +581,8 @@ mod tests {
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via checkpoint observer shard into replaces";
+                            status position-key via checkpoint observer shard into replaces receipt lie \
+                    name quota";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -4,7 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_client::{ChangeOptions, Client, DEFAULT_TIMEOUT, Error, ReadOptions, Transaction};
+use quorate_client::command::{Operation, Put, Txn};
+use quorate_client::{
+    ChangeOptions, Client, DEFAULT_TIMEOUT, Error, ReadOptions, Transaction, Value,
+};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinSet;
 
@@ -74,7 +77,11 @@ impl Load {
     ) -> Result<(), Error> {
         let value = self.text[offset as usize..][..self.plan.value_bytes as usize].to_vec();
         let options = ChangeOptions::default().timeout(timeout);
-        client.write_with(key_name(key), value, options).await.map(drop)
+        let keys = (0..self.plan.batch).map(|at| key_name((key + at) % self.plan.keys));
+        let value = Value::from(value);
+        let puts: Vec<_> =
+            keys.map(|key| Operation::Put(Put::of(key.into(), value.clone()))).collect();
+        client.txn_with(Txn::of(puts), options).await.map(drop)
     }
 
     async fn read(&self, client: &Client, key: u32) -> Result<(), Error> {
@@ -164,7 +171,8 @@ impl Run {
         while let Some(start) = self.next_start().await {
             let reads = below(&mut random, 100) < u32::from(load.plan.reads_percent());
             let key = choose_key(&mut random, load.plan.workload, load.plan.keys);
-            self.tally().unanswered += 1;
+            let count = if reads { 1 } else { load.plan.batch };
+            self.tally().unanswered += u64::from(count);
             let outcome = match reads {
                 true => load.read(client, key).await,
                 false if load.plan.workload == Workload::Transfer => {
@@ -175,7 +183,8 @@ impl Run {
                     load.write(client, key, offset, load.plan.timeout).await
                 }
             };
-            self.tally().count(reads, start, Instant::now(), outcome.err().as_ref());
+            let (ended, mut tally) = (Instant::now(), self.tally());
+            (0..count).for_each(|_| tally.count(reads, start, ended, outcome.as_ref().err()));
         }
     }
 }

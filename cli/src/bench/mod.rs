@@ -15,7 +15,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::command::{Delete, Operation, Range, Txn};
-use quorate_client::{ChangeOptions, Error};
+use quorate_client::{ChangeOptions, Error, Level};
+use quorate_ledger::Ledger;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -37,7 +38,10 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Runs a benchmark and prints its report.
 pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
     check(&plan)?;
-    let target = Target::with_login(&plan.connect)?;
+    let mut target = Target::of_any_kind(&plan.connect, None)?;
+    if plan.consistency.level == Level::Weak {
+        target.ledger = target.ledger.as_ref().map(Ledger::with_weak_writes);
+    }
     if plan.clean {
         return clean(&target, plan.timeout).await;
     }
@@ -71,6 +75,9 @@ fn check(plan: &Bench) -> Result<(), Failure> {
             "--reads is for mixed and zipf; leave it out, or say --workload mixed",
         ));
     }
+    if plan.batch > 1 && (plan.workload == Workload::Transfer || plan.batch > plan.keys) {
+        return Err(Failure::usage("--batch is for plain writes, and can be at most --keys"));
+    }
     let connections = plan.connections();
     if connections > plan.clients {
         return Err(Failure::usage(format!(
@@ -91,7 +98,11 @@ async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
 }
 
 /// Connects, tries one write, and writes all keys if the workload reads.
-async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
+async fn prepare(mut plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
+    if target.ledger.is_some() {
+        // The clients of a ledger share their connections, and the signatures that they have checked.
+        plan.connections = Some(1);
+    }
     let (timeout, connections) = (plan.timeout, plan.connections());
     let mut load = Load::new(plan, target.connect(timeout).await?);
     load.write_first(0).await.map_err(explain)?;
@@ -113,7 +124,7 @@ async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
 fn explain(error: Error) -> Failure {
     let hint = match &error {
         Error::Refused(quorate_client::Refused::Invalid { .. }) => {
-            "the keys of a bench begin with bench/; use a cluster whose key_pattern takes them, and \
+            "the keys of a bench begin with bench/; it needs a key_pattern and rights that take them, and \
              no more --value-bytes than it allows"
         }
         _ => {

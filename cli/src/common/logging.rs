@@ -159,10 +159,10 @@ fn file_name(name: &str) -> String {
 /// Parses `--log`.
 pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
     // tarpc's channels would log every call, and every missed deadline as an error. h2 would log each odd frame of a
-    // stranger.
+    // stranger, and the voting library each lie of a machine.
     let filter = match level {
         "error" | "warn" | "info" | "debug" | "trace" | "off" => {
-            format!("{level},tarpc=off,h2=off")
+            format!("{level},tarpc=off,h2=off,arc_malachitebft=off")
         }
         filter => filter.to_owned(),
     };

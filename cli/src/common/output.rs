@@ -163,6 +163,14 @@ pub(crate) fn ask(question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
+/// A size for people, rounded up.
+pub(crate) fn size(bytes: u64) -> String {
+    match bytes < 10 << 20 {
+        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        false => format!("{} MiB", bytes.div_ceil(1 << 20)),
+    }
+}
+
 /// Aligns the columns, with two spaces in between.
 pub(crate) fn table(rows: &[impl AsRef<[String]>]) -> String {
     let mut widths = Vec::new();

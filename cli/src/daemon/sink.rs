@@ -1,6 +1,7 @@
 //! `quorate sink postgres`.
 
-use quorate_postgres::{Config, Error, METRICS_PORT, Sink, serve_metrics};
+use quorate_postgres::{Config, Error, METRICS_PORT, Sink};
+use quorate_web::{Gauges, serve_gauges};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 
@@ -23,7 +24,12 @@ pub(crate) fn sink(args: &PostgresSink) -> Result<Code, Failure> {
         if let Some(address) = &args.http {
             let (listener, _) = listen(&with_port(address, METRICS_PORT), "--http")?;
             let listener = TcpListener::from_std(listener).map_err(Failure::cannot("listen"))?;
-            tokio::spawn(serve_metrics(listener, sink.metrics()));
+            let metrics = sink.metrics();
+            tokio::spawn(serve_gauges(listener, move || Gauges {
+                prefix: "quorate_sink",
+                values: metrics.values(),
+                waits: (!metrics.is_up()).then_some("the sink waits; see its log"),
+            }));
         }
         let ended = tokio::select! {
             ended = sink.run() => ended,

@@ -162,7 +162,7 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let (opened, file) = open(path)?;
     let Source::Backup(mut reader) = Source::new(&opened, file)? else {
         let why = format!("{} is not a backup, so it has no checksum to verify", file.display());
-        return Err(Failure::usage(why));
+        return Err(Failure::usage(why).hint("for a receipt, use `quorate ledger verify`"));
     };
     while reader.next_key().map_err(|why| bad(file, &why))?.is_some() {}
     let (keys, as_of) = (reader.keys(), reader.as_of());
@@ -240,7 +240,7 @@ pub(super) async fn check_empty(client: &Client, args: &args::Restore) -> Result
     if found.result.item().is_some() && !args.merge {
         return Err(Failure::refused(
             "this cluster has keys already, so nothing was written\nadd --merge to overwrite those of \
-             the same name and keep the others, or name an empty cluster with --server",
+             the same name and keep the others, or use an empty store",
         ));
     }
     Ok(())

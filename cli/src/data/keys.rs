@@ -55,7 +55,8 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
         return Ok(CommandOutput::missing(&key, json)
             .with_origin(origin(&found, &format!("nothing there; {newest}"))));
     };
-    let written = format!("revision {}, written {}", item.modified, time::local(item.time));
+    let when = time::utc(item.time).map(|_| format!(", written {}", time::local(item.time)));
+    let written = format!("revision {}{}", item.modified, when.unwrap_or_default());
     let origin = origin(&found, &format!("{written}; {newest}"));
     let mut json = item_json(item, Some(&item.value));
     if common.request.verbose {

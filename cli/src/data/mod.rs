@@ -7,6 +7,7 @@
 //! * `origin`: which node answered a read, and which agreed.
 //! * `setup`: what a restore writes besides keys.
 //! * [`shards`]: what differs if the cluster has shards.
+//! * `ledger`: what differs if the store is a ledger.
 //! * `time`, [`value`], [`words`]: how times, values and lines are written.
 
 mod keys;
@@ -22,6 +23,7 @@ mod backup_file;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
+mod ledger;
 pub(crate) mod shards;
 pub(crate) mod time;
 pub(crate) mod value;
@@ -32,6 +34,7 @@ use std::path::Path;
 use quorate_client::Client;
 
 use self::hints::DirectoryHint;
+use self::ledger::LedgerCall;
 use self::value::take_value;
 use crate::args::{ConnectArgs, Data};
 use crate::common::exit::{Code, Failure};
@@ -90,7 +93,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     if let Some(done) = checkpoint::backup_if_named(&command) {
         return done.map(|()| Code::Done);
     }
-    let target = Target::with_login_via(connect, command.via())?;
+    let target = Target::of_any_kind(connect, command.via())?;
     let client = via(&target.connect(request.timeout).await?, &command)?;
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;
@@ -117,15 +120,21 @@ pub(crate) async fn answer(
         return done.map(|()| None);
     }
     let is_verbose = command.common().request.verbose;
-    match run(&via(client, &command)?, command, input).await {
+    let at_ledger = LedgerCall::begin(client, &mut command)?;
+    let chosen = at_ledger.as_ref().map_or_else(|| via(client, &command), |it| Ok(it.client()))?;
+    match run(&chosen, command, input).await {
         Ok(reply) => {
+            at_ledger.map(LedgerCall::finish).transpose()?;
             let origin = reply.as_ref().map_or("", |reply| reply.origin.as_str());
             if is_verbose && !origin.is_empty() {
                 print_message(origin);
             }
             Ok(reply)
         }
-        Err(failure) => Err(explain_outage(client, failure).await),
+        Err(failure) => Err(match at_ledger {
+            Some(call) => call.fail(failure),
+            None => explain_outage(client, failure).await,
+        }),
     }
 }
 

@@ -43,6 +43,10 @@ pub(crate) async fn revision(
 
 /// For people: in the local time zone, and in a form that `--at` takes.
 pub(crate) fn local(time: Timestamp) -> String {
+    // A ledger has no times.
+    if time == Timestamp(0) {
+        return "-".to_owned();
+    }
     exact(time).to_zoned(TimeZone::system()).strftime("%Y-%m-%dT%H:%M:%S%.3f%:z").to_string()
 }
 
@@ -62,8 +66,8 @@ pub(crate) fn span(ms: u64) -> String {
 }
 
 /// For JSON.
-pub(crate) fn utc(time: Timestamp) -> String {
-    format!("{:.3}", exact(time))
+pub(crate) fn utc(time: Timestamp) -> Option<String> {
+    (time != Timestamp(0)).then(|| format!("{:.3}", exact(time)))
 }
 
 /// For JSON: a device's own time.

@@ -260,7 +260,7 @@ fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static 
 }
 
 pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
-    let args::Add { key: name, number, ttl, holding, common } = args;
+    let args::Add { key: name, number, ttl, holding, common, .. } = args;
     let key = Key::from(name.as_str());
     let mut then = Branch::default();
     then.add(key.clone(), number, ttl);

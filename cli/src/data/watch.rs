@@ -8,20 +8,20 @@ use futures::FutureExt;
 use quorate_client::command::{self, Get, Item, KeyChange, Range, Txn};
 use quorate_client::shards::Part;
 use quorate_client::shards::core::one_revision;
-use quorate_client::{Client, Error, Listing, ReadOptions, Revision, device_time, put_bytes};
+use quorate_client::{Client, Error, Listing, Revision, device_time, put_bytes};
 use quorate_protocol::access::Name;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::keys::prefix_range;
+use super::keys::{prefix_range, read_options};
 use super::time;
 use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
 use crate::common::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
-    let args::History { key, prefix, common: args::Common { request, .. } } = args;
-    let options = ReadOptions::default().timeout(request.timeout);
+    let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;
+    let options = read_options(request, consistency);
     let report_dropped = |oldest: Option<Revision>| {
         if let Some(oldest) = oldest {
             let dropped = command::CommandError::Compacted { oldest };
@@ -80,10 +80,10 @@ pub(super) fn watched_range(args: &args::Watch) -> Range {
 
 pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
     let range = watched_range(&args);
-    let args::Watch { after, limit, initial, exec, events, common, .. } = args;
+    let args::Watch { after, limit, initial, exec, events, consistency, common, .. } = args;
     let request = common.request;
     let get = Get { limit: (!initial).then_some(0), ..Get::of(range.clone()) };
-    let mut listing = client.list(get, ReadOptions::default().timeout(request.timeout));
+    let mut listing = client.list(get, read_options(request, consistency));
     let first_page = listing.next().await?.unwrap_or_default();
     let newest = listing.first().expect("a page was read").result.revision;
     let mut changes = match after {

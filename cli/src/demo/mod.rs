@@ -29,8 +29,8 @@ use crate::common::output::print_data;
 use crate::common::process::block_on;
 use crate::common::signals::{self, Signals};
 use crate::supervisor::cluster::{ASK_TIMEOUT, Cluster};
-use crate::supervisor::process::{Process, wait_gone};
-use crate::supervisor::runtime::{FORMAT, RuntimeFile};
+use crate::supervisor::process::wait_gone;
+use crate::supervisor::runtime::RuntimeFile;
 use crate::supervisor::{control, ports};
 
 const NODES: u32 = 4;
@@ -82,17 +82,7 @@ pub(crate) fn demo() -> Result<Code, Failure> {
 async fn run(dir: &Path, trace: &Path) -> Result<Outcome, Failure> {
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
     let data = tempfile::tempdir_in(dir).map_err(Failure::cannot("make a directory for data"))?;
-    let runtime = RuntimeFile {
-        format: FORMAT,
-        supervisor: Some(Process::current()),
-        scratch: None,
-        log: "info".to_owned(),
-        trace: Some(trace.to_owned()),
-        servers: Vec::new(),
-        nodes: Vec::new(),
-        observers: Vec::new(),
-        shard: None,
-    };
+    let runtime = RuntimeFile::new("info", Some(trace))?;
     let mut cluster = Cluster::new(data.path().to_owned(), runtime, false);
     let outcome = tokio::select! {
         toured = tour(&mut cluster, trace) => toured.map(|()| Outcome::Finished),

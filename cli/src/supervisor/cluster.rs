@@ -269,13 +269,21 @@ impl Cluster {
         let log = files.join(format!("{name}.log"));
         let (node, address) = child::start("node", slot, command, log, self.detached)?;
         let process = Process::of(node.child.id());
-        // The earlier process of this directory has ended, because the directory is locked while it runs.
-        self.started.retain(|started| started.slot != slot);
-        self.started.push(node);
         self.dashboards.extend(dashboard.map(|port| (slot, port)));
-        self.runtime.nodes.retain(|node| node.slot != slot);
-        let server = server.to_owned();
-        self.runtime.nodes.push(MachineEntry { slot, id, address, server, process });
+        self.adopt(node, MachineEntry { slot, id, address, server: server.to_owned(), process })
+    }
+
+    /// Notes a machine that was started.
+    pub(super) fn adopt(
+        &mut self,
+        started: ChildProcess,
+        entry: MachineEntry,
+    ) -> Result<(), Failure> {
+        // The earlier process of this directory has ended, because the directory is locked while it runs.
+        self.started.retain(|earlier| earlier.slot != entry.slot);
+        self.started.push(started);
+        self.runtime.nodes.retain(|node| node.slot != entry.slot);
+        self.runtime.nodes.push(entry);
         self.runtime.nodes.sort_by_key(|node| node.slot);
         self.runtime.write(&self.dir)
     }

@@ -8,15 +8,17 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_client::{Client, Credentials, Health};
+use quorate_ledger::format::Seat;
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
 use super::process::{Process, lock_file, processes_using, wait_gone};
 use super::runtime::{ObserverEntry, RuntimeFile};
-use super::{further_shards, ports, shard_dir};
+use super::{further_shards, ledger, ports, shard_dir};
 use crate::args::{DATA_DEFAULT, NODES_MAX, Victim};
 use crate::common::exit::{Code, Failure};
+use crate::common::ledger_files::{LOCAL_FILE, read_file};
 use crate::common::output::print_message;
 
 /// The file that [`lock`] locks.
@@ -42,6 +44,11 @@ pub(crate) async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Fa
     let (cluster, _lock) = open(dir).await?;
     let (node, title) = match victim.into() {
         Victim::Node(node) => (node, ""),
+        Victim::Coordinator if dir.join(LOCAL_FILE).exists() => {
+            return Err(Failure::usage(
+                "a ledger has no coordinator; give the number of a machine",
+            ));
+        }
         Victim::Coordinator => (coordinator(&cluster).await?, "coordinator "),
     };
     let process = cluster.entry(node)?.process;
@@ -91,6 +98,19 @@ pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Resu
     }
     // So that no other cluster takes their ports in between.
     let port_lock = ports::lock().await;
+    if dir.join(LOCAL_FILE).exists() {
+        for entry in &entries {
+            let seat = Seat(entry.slot as u8);
+            if let Some(why) = ledger::replaced(&read_file(&dir.join(LOCAL_FILE))?, seat) {
+                print_message(&why);
+                continue;
+            }
+            kill_process(entry.process).await?;
+            let pid = cluster.start_ledger_machine(seat)?.pid;
+            print_message(&format!("{seat} started again (process {pid}) and is catching up"));
+        }
+        return Ok(());
+    }
     // Start all before waiting for any: registering takes a majority.
     for entry in &entries {
         kill_process(entry.process).await?;
@@ -136,8 +156,9 @@ pub(crate) async fn restart_all(dir: &Path) -> Result<(), Failure> {
 async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
     let (runtime, lock) = read_locked(dir).await?.ok_or_else(|| {
         Failure::usage(format!(
-            "no cluster runs in {}; start one with `quorate up`, or name its directory with --data",
-            dir.display()
+            "no cluster runs in {}; start one with `quorate {}up`, or name its directory with --data",
+            dir.display(),
+            if dir.join(LOCAL_FILE).exists() { "ledger " } else { "" }
         ))
     })?;
     Ok((Cluster::new(dir.to_owned(), runtime, true), lock))
@@ -182,7 +203,13 @@ pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
     }
     stop(dir).await?;
     // Processes that are not in the runtime file, because the command that started them was killed.
-    let locks_of = |slot| [format!("node-{slot}/node/lock"), format!("observer-{slot}/lock")];
+    let locks_of = |slot| {
+        [
+            format!("node-{slot}/node/lock"),
+            format!("observer-{slot}/lock"),
+            format!("machine-{slot}/lock"),
+        ]
+    };
     let mut locks = Vec::new();
     for shard in [1].into_iter().chain(further_shards(dir)) {
         let dir = shard_dir(dir, shard);

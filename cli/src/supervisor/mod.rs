@@ -14,11 +14,13 @@
 //! * `runtime`: the runtime file, and the lock on the directory.
 //! * `cluster`: supervises all processes; `child`: starts one; `process`: checks and signals one.
 //! * `observers`: starts the observers, and waits for them.
+//! * `ledger`: the same for a ledger.
 //! * `ports`: chooses the ports; `control`: kills, restarts and stops.
 
 pub(crate) mod runtime;
 pub(crate) mod cluster;
 mod observers;
+pub(crate) mod ledger;
 mod child;
 pub(crate) mod process;
 pub(crate) mod ports;

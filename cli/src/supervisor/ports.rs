@@ -1,12 +1,13 @@
 //! Chooses the ports of a local cluster: each machine needs one for its server, and the next for its node.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::TcpListener;
 
 use super::process::lock_file;
 use quorate_protocol::view::node_beside;
 
+use crate::args::LEDGER_PORT;
 use crate::common::address::OBSERVER_PORT;
 use crate::common::exit::Failure;
 
@@ -65,6 +66,23 @@ pub(crate) fn for_observer(
     let is_free = |at: &String| !machines.contains(at) && TcpListener::bind(at).is_ok();
     let found = before.into_iter().chain(default).chain(others).find(is_free);
     found.ok_or_else(|| Failure::unavailable("no port is free here"))
+}
+
+/// Chooses the addresses of a new ledger: the default ports if all are free, else random ones. They are in its file for good.
+pub(crate) fn for_ledger(machines: u32) -> Result<Vec<String>, Failure> {
+    let is_free = |at: &String| TcpListener::bind(at).is_ok();
+    let defaults: Vec<_> = (LEDGER_PORT + 1..).take(machines as usize).map(at).collect();
+    if defaults.iter().all(is_free) {
+        return Ok(defaults);
+    }
+    let mut chosen = BTreeSet::new();
+    for address in std::iter::repeat_with(random).take(ATTEMPTS_MAX).map(at).filter(is_free) {
+        chosen.insert(address);
+        if chosen.len() == machines as usize {
+            return Ok(chosen.into_iter().collect());
+        }
+    }
+    Err(Failure::unavailable("too few ports are free here"))
 }
 
 fn at(port: u16) -> String {

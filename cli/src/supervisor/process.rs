@@ -92,7 +92,7 @@ pub(crate) fn processes_using(files: &[PathBuf]) -> Vec<Process> {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         matches!(
             line.split(|byte| *byte == 0).nth(1),
-            Some(b"serve" | b"server" | b"node" | b"observe")
+            Some(b"serve" | b"server" | b"node" | b"observe" | b"ledger")
         )
     };
     let holds = |pid: &u32| {

@@ -6,6 +6,7 @@
 //! The directory itself is locked. The machines inherit the lock, so the directory stays locked until the last one
 //! ends, even if `quorate up` was killed or has detached.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -21,7 +22,7 @@ use crate::common::exit::Failure;
 const FILE: &str = "cluster.json";
 
 /// Incremented when the meaning of a field changes.
-pub(crate) const FORMAT: u32 = 2;
+const FORMAT: u32 = 2;
 
 /// A running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +43,9 @@ pub(crate) struct RuntimeFile {
     /// The number of its directory, if it is a shard other than the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) shard: Option<u32>,
+    /// The lies of a ledger's machines, by slot.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lies: BTreeMap<u32, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +71,23 @@ pub(crate) struct MachineEntry {
 }
 
 impl RuntimeFile {
+    /// That of a cluster that this process is about to start.
+    pub(crate) fn new(log: &str, trace: Option<&Path>) -> Result<Self, Failure> {
+        let trace = trace.map(std::path::absolute).transpose();
+        Ok(Self {
+            format: FORMAT,
+            supervisor: Some(Process::current()),
+            scratch: None,
+            log: log.to_owned(),
+            trace: trace.map_err(|error| Failure::usage(format!("cannot use --trace: {error}")))?,
+            servers: Vec::new(),
+            nodes: Vec::new(),
+            observers: Vec::new(),
+            shard: None,
+            lies: BTreeMap::new(),
+        })
+    }
+
     /// Reads the runtime file in `dir`; `None` if there is none.
     pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(FILE);

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Credentials, ShardId};
+use quorate_client::{Client, ShardId};
 use quorate_protocol::shard::ShardMap;
 
 use crate::admin::shard;
@@ -68,11 +68,7 @@ impl Shards {
         for (cluster, client) in &mut self.started {
             cluster.wait_serving(client).await?;
         }
-        let target = Target {
-            addresses: first.runtime.addresses(),
-            hint: "see the logs of the cluster",
-            credentials: Credentials::default(),
-        };
+        let target = Target::plain(first.runtime.addresses(), "see the logs of the cluster");
         update_addresses(&target, first).await?;
         for (cluster, client) in &self.started {
             let status = client.status(ASK_TIMEOUT).await;

@@ -38,6 +38,6 @@ mod position;
 mod error;
 
 pub use error::Error;
-pub use metrics::{METRICS_PORT, Metrics, serve_metrics};
+pub use metrics::{METRICS_PORT, Metrics};
 pub use sink::{Config, Sink};
 pub use target::Target;

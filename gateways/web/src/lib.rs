@@ -6,12 +6,14 @@
 //! * `metrics`: the metrics for Prometheus.
 //! * `page`: the files of the dashboard; `api`: the data of its sections.
 //! * `events`, `charts`: what this machine remembers for the dashboard, also while no page is open.
+//! * `plain`: metrics and health checks for a process without a dashboard.
 
 mod metrics;
 mod page;
 mod api;
 mod events;
 mod charts;
+mod plain;
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -46,6 +48,7 @@ use tokio::time::timeout;
 use self::api::{EDIT_BYTES_MAX, Edit, Outcome};
 use self::charts::{Charts, Sample};
 use self::events::Events;
+pub use self::plain::{Gauges, serve_gauges};
 
 /// The default port.
 pub const PORT: u16 = 4_780;

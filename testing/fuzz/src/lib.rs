@@ -5,11 +5,13 @@
 //!
 //! * [`checksums`]: corrects the checksums in an input, so that it gets past them.
 //! * [`directory`]: the directory of a log as an input.
+//! * [`ledger`]: a ledger with known keys.
 //!
 //! `examples/seeds/` writes the first inputs, with the encoders of the product.
 
 pub mod directory;
 pub mod checksums;
+pub mod ledger;
 
 use quorate_store::Store;
 

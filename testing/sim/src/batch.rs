@@ -9,7 +9,7 @@ use quorate_protocol::mutant::{self, Mutant};
 
 use crate::check::Violation;
 use crate::figures::Figures;
-use crate::{mqtt, shards, world};
+use crate::{ledger, mqtt, shards, world};
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub enum Subject {
     Mqtt,
     /// Shards, their stewards and their clients.
     Shards,
+    /// A ledger with its liars and its clients.
+    Ledger,
 }
 
 impl Subject {
@@ -29,6 +31,7 @@ impl Subject {
         match format!("{bug:?}") {
             name if name.starts_with("Mqtt") => Self::Mqtt,
             name if name.starts_with("Shard") => Self::Shards,
+            name if name.starts_with("Ledger") => Self::Ledger,
             _ => Self::Cluster,
         }
     }
@@ -40,6 +43,7 @@ impl Subject {
             Self::Cluster => "",
             Self::Mqtt => " --mqtt",
             Self::Shards => " --shards",
+            Self::Ledger => " --ledger",
         };
         format!("cargo run --release -p quorate-sim --{flag} --seed {seed} --trace -")
     }
@@ -74,6 +78,7 @@ pub fn run_one(
         Subject::Cluster => world::run(seed, is_traced),
         Subject::Mqtt => mqtt::run(seed, is_traced),
         Subject::Shards => shards::run(seed, is_traced),
+        Subject::Ledger => ledger::run(seed, is_traced),
     }));
     match run {
         Ok(outcome) => (outcome.figures, outcome.violation, outcome.trace),

@@ -23,9 +23,11 @@
 //! * `check`: what must hold.
 //! * `mqtt`: a simulation of its own, of MQTT brokers and devices over one store.
 //! * `shards`: another one, of shards and their clients.
+//! * `ledger`: another one, of a ledger with its liars.
 //! * `trace`, `figures`: the trace and the statistics of a run.
 //!
-//! Not simulated: threads, sockets and real files, which the tests with real processes cover; malicious nodes.
+//! Not simulated: threads, sockets and real files, which the tests with real processes cover; malicious nodes of a
+//! cluster.
 
 mod address;
 mod batch;
@@ -35,6 +37,7 @@ mod client;
 mod fault;
 mod figures;
 mod host;
+mod ledger;
 mod message;
 mod mqtt;
 mod observer;

@@ -20,6 +20,9 @@ struct Args {
     /// Simulate two to four shards and their clients instead of a cluster.
     #[arg(long, conflicts_with = "mqtt")]
     shards: bool,
+    /// Simulate a ledger with machines that lie instead of a cluster.
+    #[arg(long, conflicts_with_all = ["mqtt", "shards"])]
+    ledger: bool,
     /// With --shards: run so many shards once, and count the messages and bytes of common work.
     #[arg(long, value_name = "SHARDS", num_args = 1.., requires = "shards", value_parser = clap::value_parser!(u32).range(3..=256))]
     costs: Vec<u32>,
@@ -42,7 +45,7 @@ struct Args {
     #[arg(long)]
     keep_going: bool,
     /// Turn on deliberate bugs one at a time, all or those named, and look for a seed that finds each.
-    /// With --mqtt or --shards, only those of that simulation. Needs a build with the feature `mutants`.
+    /// With --mqtt, --shards or --ledger, only those of that simulation. Needs a build with the feature `mutants`.
     #[arg(long, value_name = "NAME", num_args = 0..)]
     mutants: Option<Vec<String>>,
 }
@@ -66,6 +69,7 @@ impl Args {
         match self {
             Self { mqtt: true, .. } => Subject::Mqtt,
             Self { shards: true, .. } => Subject::Shards,
+            Self { ledger: true, .. } => Subject::Ledger,
             _ => Subject::Cluster,
         }
     }

@@ -101,3 +101,23 @@ fn a_change_in_one_shard_or_two_costs_the_same_with_more_shards() {
     assert_eq!(messages(3), [2, 8, 12]);
     assert_eq!(messages(12), [2, 8, 48]);
 }
+
+#[test]
+fn the_same_seed_of_a_ledger_gives_the_same_trace() {
+    let (_, _, trace) = run_one(Subject::Ledger, 3, true);
+    assert!(trace.as_ref().is_some_and(|it| it.len() > 10_000), "the seed is almost empty");
+    assert_eq!(trace, run_one(Subject::Ledger, 3, true).2);
+}
+
+#[test]
+fn a_few_seeds_of_a_ledger_run_without_a_violation() {
+    let batch = run_seeds(Subject::Ledger, 1..101, 2, None, false);
+    if let Some(failed) = batch.failed.first() {
+        panic!("{:?}; replay: {}", failed.violation, Subject::Ledger.replay(failed.seed));
+    }
+    let figures = &batch.figures;
+    assert!(figures.acknowledged > 1_000 && figures.reads > 1_000, "{figures}");
+    for event in ["evidence", "false answer noticed", "fork named", "read ordered", "replacement"] {
+        assert!(figures.events.contains_key(event), "{event}: {figures}");
+    }
+}

@@ -39,6 +39,9 @@ const CORES: &[&str] = &[
     "store/src",
     "gateways/mqtt/src/core",
     "client/src/shards/core",
+    "ledger/src/state",
+    "ledger/src/core",
+    "ledger/src/caller",
 ];
 
 /// Room for one concept with its types, impls and unit tests. Most files are half as long.

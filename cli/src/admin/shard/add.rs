@@ -66,7 +66,7 @@ pub(crate) async fn enter(
     let own = site(&shards.first().client).await?;
     // It has no users yet, so it would refuse a login.
     let credentials = Credentials { login: None, ..target.credentials.clone() };
-    let other = Target { addresses, hint: UNREACHABLE, credentials };
+    let other = Target { credentials, ..Target::plain(addresses, UNREACHABLE) };
     let client =
         other.connect(timeout).await.map_err(|it| it.hint_if(Code::Refused, UNREACHABLE))?;
     let new = site(&client).await?;

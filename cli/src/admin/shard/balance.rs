@@ -13,10 +13,9 @@ use serde_json::json;
 use super::measure::{self, Size};
 use super::shards::{Report, Shards, Survey};
 use super::{moves, ranges};
-use crate::admin::status::size;
 use crate::args::{Format, Measure};
 use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, ask, print_data, print_message, progress, table};
+use crate::common::output::{CommandOutput, ask, print_data, print_message, progress, size, table};
 
 /// For how long the load is measured.
 const LOAD_WINDOW: Duration = Duration::from_secs(2);

@@ -11,9 +11,8 @@ use serde_json::{Value as Json, json};
 use super::measure::{self, Load};
 use super::ranges;
 use super::shards::{Report, Shard, Shards, Survey};
-use crate::admin::status::size;
 use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, table};
+use crate::common::output::{CommandOutput, size, table};
 
 /// For how long the load is measured.
 const LOAD_WINDOW: Duration = Duration::from_millis(200);

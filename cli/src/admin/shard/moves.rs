@@ -8,9 +8,8 @@ use serde_json::json;
 
 use super::shards::{POLL_INTERVAL, Report, Shard, Shards, Survey};
 use super::{measure, ranges};
-use crate::admin::status::size;
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_message, progress, progress_bar};
+use crate::common::output::{CommandOutput, print_message, progress, progress_bar, size};
 use crate::common::signals::Signals;
 
 /// A move that has passed the checks.

@@ -90,7 +90,7 @@ pub(super) async fn recall_shards(shards: &Shards) -> Result<(), Failure> {
         first.send(ShardCommand::Add { own: own.map.shards[&own.id].clone(), new }).await?;
         match known {
             Some(_) => {
-                print_message(&format!("shard 1 had forgotten {id}; it is in the map again"))
+                print_message(&format!("shard 1 had forgotten {id}; it is in the map again"));
             }
             None => drop(first.send(ShardCommand::Remove { shard: id }).await?),
         }

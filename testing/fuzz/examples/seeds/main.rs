@@ -1,6 +1,7 @@
 //! Writes the first inputs of every target to `testing/fuzz/seeds/TARGET/`. They come from the encoders of the product, so they
 //! always have the current formats. `testing/fuzz/run` calls this.
 
+mod ledger;
 mod messages;
 mod mqtt;
 
@@ -59,6 +60,7 @@ fn main() {
     identities(&seeds);
     mqtt::connections(&seeds);
     mqtt::websockets(&seeds);
+    ledger::all(&seeds);
 }
 
 fn entry_id(index: u64) -> EntryId {

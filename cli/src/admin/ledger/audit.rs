@@ -1,0 +1,143 @@
+//! `ledger audit`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
+
+use quorate_ledger::audit::Audit;
+use quorate_ledger::client::{AuditReport, Finding};
+use quorate_ledger::format::{Hash, Height};
+use quorate_ledger::{LedgerFile, PublicKey};
+use serde_json::json;
+
+use super::verify;
+use crate::args::LedgerAudit;
+use crate::common::exit::{Code, Failure};
+use crate::common::ledger_files::NewFile;
+use crate::common::output::{CommandOutput, progress, progress_bar};
+use crate::connect::FoundLedger;
+
+pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> {
+    let found = FoundLedger::require(&args.options.which)?;
+    let ledger = found.connect()?;
+    let path = args.audit_state.clone().unwrap_or_else(|| found.path.with_added_extension("audit"));
+    let (earlier, next) = (read_state(&path, &found.file)?, NewFile::public(&path));
+    let next = next.map_err(|it| {
+        it.hint("--audit-state says where the audit remembers how far it has come")
+    })?;
+    let receipts =
+        args.receipt.iter().map(|it| Ok(verify::read(it, &found.file).map_err(Failure::usage)?.0));
+    let receipts = receipts.collect::<Result<Vec<_>, Failure>>()?;
+    let show = |done: Height, all: Height| {
+        progress_bar(done.0, all.0.max(done.0), "blocks");
+    };
+    let report = ledger.audit(earlier, &receipts, args.options.timeout, show).await;
+    progress("");
+    let report = report?;
+    let is_broken = report.is_broken();
+    let AuditReport { mut audit, from, findings } = report;
+    if !is_broken {
+        let state = audit.save();
+        next.save([&Hash::of(&[&state]).0[..], &state].concat())?;
+    }
+    let (state, file) = (audit.state(), ledger.file());
+    let (height, requests) = (state.tip().height, state.head().size);
+    let mut lines = vec![match from.0 {
+        0 => format!("checked all {height} blocks, with {requests} requests"),
+        _ => format!(
+            "checked {} blocks since the last audit; there are {height}, with {requests} requests",
+            height.0 - from.0
+        ),
+    }];
+    let found: Vec<_> = findings.iter().map(|finding| describe(finding, &file)).collect();
+    lines.extend(found.iter().cloned());
+    if !findings.iter().any(|it| matches!(it, Finding::LacksReceipt(_))) {
+        lines.extend(
+            args.receipt.iter().map(|it| format!("the ledger has what {} says", it.display())),
+        );
+    }
+    let (code, verdict, words) = match (is_broken, findings.is_empty()) {
+        (true, _) => (
+            Code::Refused,
+            "broken",
+            "the ledger is broken; keep the audit's state and all receipts, as they are the proof",
+        ),
+        (false, false) => (
+            Code::Degraded,
+            "held",
+            "the ledger has held; replace any present machine that is named here with `quorate ledger replace`",
+        ),
+        (false, true) => (Code::Done, "sound", "every signature, answer and root is right"),
+    };
+    lines.push(words.to_owned());
+    let liars = findings.iter().filter_map(|finding| match finding {
+        Finding::BothHistories(key) => Some(key),
+        Finding::Evidence(evidence) => Some(&evidence.key),
+        _ => None,
+    });
+    let json = json!({
+        "verdict": verdict, "from": from.0, "blocks": height.0, "requests": requests, "root": state.head().root.to_string(),
+        "findings": found, "proven_liars": liars.collect::<BTreeSet<_>>(),
+    });
+    Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
+}
+
+/// A damaged state is an error: starting over in silence would forget what the ledger has promised.
+fn read_state(path: &Path, file: &LedgerFile) -> Result<Option<Audit>, Failure> {
+    let wrong = |why: &str| {
+        Failure::usage(format!(
+            "cannot use {}: {why}; remove it to start over, or name another with --audit-state",
+            path.display()
+        ))
+    };
+    let bytes = match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        read => read.map_err(|error| wrong(&error.to_string()))?,
+    };
+    let whole =
+        bytes.split_first_chunk().filter(|(hash, state)| Hash(**hash) == Hash::of(&[state]));
+    let audit = whole
+        .and_then(|(_, state)| Audit::load(state))
+        .ok_or_else(|| wrong("it is damaged, or not of an audit"))?;
+    if audit.state().file().id() == file.id() {
+        Ok(Some(audit))
+    } else {
+        Err(wrong("it is of another ledger"))
+    }
+}
+
+fn describe(finding: &Finding, file: &LedgerFile) -> String {
+    let name = |key: &PublicKey| match file.seat_ever_of(key) {
+        Some(seat) if file.seat_of(key).is_none() => format!("the former {seat} ({key:.16})"),
+        Some(seat) => format!("{seat} ({key:.16})"),
+        None => format!("{key:.16}"),
+    };
+    match finding {
+        Finding::FalseBlock(seat, height) => {
+            format!("{seat} has sent a block {height} that was never decided")
+        }
+        Finding::OtherHistory(key) => {
+            format!("{} has signed a history that these blocks contradict", name(key))
+        }
+        Finding::BothHistories(key) => format!(
+            "proof against {}: it has signed two histories that contradict each other",
+            name(key)
+        ),
+        Finding::Evidence(evidence) => {
+            format!("proof against {}: it has {evidence}", name(&evidence.key))
+        }
+        Finding::LacksReceipt(height) => {
+            format!("these blocks do not have what the receipt for block {height} says")
+        }
+        Finding::BrokenBlock(height, flaw) => format!("a block {height} was decided, but {flaw}"),
+        Finding::Fork => format!(
+            "the ledger has forked: more than {} of its machines have signed two histories",
+            file.liars_max()
+        ),
+        Finding::RolledBack(height) => {
+            format!(
+                "most machines lack block {height}, which an earlier audit or a receipt has; they were rolled back"
+            )
+        }
+    }
+}

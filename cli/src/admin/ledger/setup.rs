@@ -1,0 +1,142 @@
+//! `ledger keygen`, `init`, `replace` and `update`.
+
+use std::path::Path;
+
+use quorate_ledger::format::{Action, Member, Seat};
+use quorate_ledger::shell::make_key;
+use quorate_ledger::{Ledger, LedgerFile, SecretKey};
+use serde_json::json;
+
+use super::{SURVEY_TIMEOUT, administer};
+use crate::args::LedgerOptions;
+use crate::common::exit::Failure;
+use crate::common::ledger_files::{LOCAL_FILE, NewFile, read_identity};
+use crate::common::output::CommandOutput;
+use crate::connect::FoundLedger;
+
+/// A new machine counts as caught up if it lacks at most so many blocks.
+const LAG_BLOCKS_MAX: u64 = 2_000;
+
+pub(super) fn keygen(file: Option<&Path>, data: Option<&Path>) -> Result<CommandOutput, Failure> {
+    let key = match (file, data) {
+        (Some(file), _) if file.exists() => read_identity(file)?.public(),
+        (Some(file), _) => {
+            let key = SecretKey::generate();
+            NewFile::secret(file)?.save(key.to_text())?;
+            key.public()
+        }
+        (None, dir) => {
+            make_key(dir.expect("one of the two is required")).map_err(Failure::usage)?
+        }
+    };
+    Ok(CommandOutput::text(key.to_string(), json!({ "key": key })))
+}
+
+pub(super) fn init(
+    name: &str,
+    machines: &[Member],
+    options: &LedgerOptions,
+) -> Result<CommandOutput, Failure> {
+    let path = options.which.ledger.as_deref().unwrap_or(Path::new(LOCAL_FILE));
+    let identity = options.which.identity.as_deref().ok_or_else(|| {
+        Failure::usage(
+            "name the administrator's key with --identity; `quorate ledger keygen FILE` makes one",
+        )
+    })?;
+    if path.exists() {
+        return Err(Failure::usage(format!(
+            "{} exists; name another file with --ledger",
+            path.display()
+        )));
+    }
+    let file = LedgerFile::found(name, &read_identity(identity)?, machines.to_vec())
+        .map_err(Failure::usage)?;
+    NewFile::public(path)?.save(file.to_json())?;
+    let note = format!(
+        "wrote {}: {} machines, of which {} may lie",
+        path.display(),
+        file.machines(),
+        file.liars_max()
+    );
+    Ok(describe(&note, &file))
+}
+
+fn describe(note: &str, file: &LedgerFile) -> CommandOutput {
+    let fingerprint = file.fingerprint();
+    let json =
+        json!({ "id": file.id().to_string(), "file": file.number(), "fingerprint": fingerprint });
+    CommandOutput::done(
+        format!(
+            "{note}\nits fingerprint is {fingerprint}; each party should compare that with its copy's"
+        ),
+        json,
+    )
+}
+
+pub(super) async fn update(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
+    let found = FoundLedger::require(&options.which)?;
+    let (ledger, shown) = (found.connect()?, found.path.display());
+    if ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await.vouched().is_none() {
+        let why = format!(
+            "too few machines of {shown} answer; if they were replaced, get a newer file from the administrator"
+        );
+        return Err(Failure::unavailable(why));
+    }
+    let file = ledger.file();
+    if file == found.file {
+        return Ok(describe(&format!("{shown} is up to date"), &file));
+    }
+    NewFile::public(&found.path)?.save(file.to_json())?;
+    Ok(describe(&format!("{shown} is now file {}", file.number()), &file))
+}
+
+pub(super) async fn replace(
+    seat: Seat,
+    member: &Member,
+    force: bool,
+    options: &LedgerOptions,
+) -> Result<CommandOutput, Failure> {
+    let found = FoundLedger::require(&options.which)?;
+    let (ledger, new_file) = (found.connect()?, NewFile::public(&found.path)?);
+    let administrator = found.identity()?.filter(|key| key.public() == *found.file.administrator());
+    let administrator = administrator
+        .ok_or_else(|| Failure::refused(quorate_ledger::format::Failure::NotAdministrator))?;
+    let survey = ledger.survey(SURVEY_TIMEOUT.min(options.timeout)).await;
+    let mut file = survey.file.clone();
+    // It may be in place already, if an earlier attempt got no answer.
+    if file.member(seat) != Some(member) {
+        let replacement = file.replacement(seat, member.clone(), &administrator);
+        file = file.with(replacement.clone()).map_err(Failure::usage)?;
+        if !force {
+            let height = survey.vouched().map_or(0, |(height, _)| height.0);
+            check_ready(&file, seat, height)
+                .await
+                .map_err(|it| it.hint("nothing was changed; --force does it anyway"))?;
+        }
+        let replaced = administer(&ledger, Action::Replace(replacement), options).await;
+        replaced.map_err(|it| it.hint("it is safe to repeat this command"))?;
+    }
+    new_file.save(file.to_json())?;
+    let note = format!(
+        "{seat} is now at {}, and {} is file {}\nothers get it with `quorate ledger update`",
+        member.address,
+        found.path.display(),
+        file.number()
+    );
+    Ok(describe(&note, &file))
+}
+
+/// A machine that cannot vote would use up a failure that the ledger survives.
+async fn check_ready(next: &LedgerFile, seat: Seat, height: u64) -> Result<(), Failure> {
+    let survey = Ledger::new(next.clone(), None).survey(SURVEY_TIMEOUT).await;
+    match &survey.machines[usize::from(seat.0) - 1].status {
+        Ok(status) if status.height.0.saturating_add(LAG_BLOCKS_MAX) >= height => Ok(()),
+        Ok(status) => Err(Failure::refused(format!(
+            "the new machine is at block {} of {height}; wait for it",
+            status.height
+        ))),
+        Err(why) => Err(Failure::refused(format!(
+            "the new machine does not answer: {why}\nstart it first, with `quorate ledger serve` and the present file"
+        ))),
+    }
+}

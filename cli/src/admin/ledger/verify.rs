@@ -1,0 +1,285 @@
+//! `ledger verify`: checks a receipt, and says in words what it proves.
+
+use std::path::Path;
+
+use quorate_client::command::{
+    Compare, Get, GetResult, Operation, OperationResult, Range, Relation, Target, Txn,
+};
+use quorate_client::{Revision, put_bytes};
+use quorate_ledger::format::{Action, Outcome, Seat};
+use quorate_ledger::{LedgerFile, Receipt};
+use serde_json::{Value as Json, json};
+
+use crate::args::LedgerOptions;
+use crate::common::exit::{Code, Failure};
+use crate::common::output::CommandOutput;
+use crate::connect::FoundLedger;
+
+/// A longer value is shown in full only with `--json`.
+const SHOWN_BYTES_MAX: usize = 200;
+
+/// Reads a receipt and checks it. Also returns the machines whose signatures count.
+pub(super) fn read(path: &Path, trusted: &LedgerFile) -> Result<(Receipt, Vec<Seat>), Failure> {
+    let bytes = std::fs::read(path)
+        .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))?;
+    let checked = Receipt::verify(&String::from_utf8_lossy(&bytes))
+        .and_then(|it| Ok((it.signers(trusted)?, it)));
+    let (signers, receipt) = checked
+        .map_err(|why| Failure::refused(format!("{} proves nothing: {why}", path.display())))?;
+    Ok((receipt, signers))
+}
+
+pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutput, Failure> {
+    let found = FoundLedger::require(&options.which);
+    let file = found
+        .map_err(|it| it.hint("a receipt alone proves nothing: anybody can make a ledger"))?
+        .file;
+    let (receipt, signers) = read(path, &file)?;
+    let is_strong = signers.len() >= file.strong_quorum();
+    let mut facts = Facts::default();
+    let (actions, outcomes) =
+        (receipt.request.decode_actions().unwrap_or_default(), receipt.decode_outcomes());
+    for (action, outcome) in actions.iter().zip(&outcomes) {
+        facts.action(action, outcome);
+    }
+    let names = |seats: &[Seat]| seats.iter().map(Seat::to_string).collect::<Vec<_>>();
+    let (writer, retired) = (receipt.request.writer, names(&receipt.retired(&file)));
+    let role = if writer == *file.administrator() { " (the administrator)" } else { "" };
+    let (liars, stands_alone) = (file.liars_max(), receipt.stands_alone(&file));
+    let mut text = format!(
+        "{}: signed by {} of the {} machines of the ledger '{}', file {} ({})\n\
+         block {} has a request of the key {writer}{role}:\n{}",
+        if stands_alone { "valid" } else { "doubtful" },
+        names(&signers).join(", "),
+        file.machines(),
+        file.name(),
+        file.number(),
+        file.fingerprint(),
+        receipt.height,
+        facts.text,
+    );
+    if !retired.is_empty() {
+        text += &format!(
+            "Of those, {} signed with a key that has been retired since.\n",
+            retired.join(", ")
+        );
+    }
+    text += &match is_strong {
+        _ if !stands_alone => "If retired keys have leaked, this may be forged. `quorate ledger audit --receipt` finds out.".to_owned(),
+        true => format!(
+            "This holds for good unless more than {liars} of the machines lied. Even then, a second strong receipt that contradicts it names the liars."
+        ),
+        false => format!(
+            "This is a weak receipt. It holds for good unless more than {liars} of the machines lied."
+        ),
+    };
+    text += "\nIt says nothing of the time, or of later changes.";
+    if !file.extends(&receipt.file) {
+        text += "\nIt names a newer file than yours, so only the machines in both count; run `quorate ledger update`.";
+    }
+    let json = json!({
+        "valid": stands_alone, "strong": is_strong, "retired": retired, "fingerprint": file.fingerprint(), "ledger": file.id().to_string(), "block": receipt.height.0,
+        "index": receipt.index, "writer": writer, "signers": names(&signers), "facts": facts.json,
+    });
+    let code = if stands_alone { Code::Done } else { Code::Degraded };
+    Ok(CommandOutput { code, ..CommandOutput::text(text, json) })
+}
+
+/// What a request has done, one line each.
+#[derive(Default)]
+struct Facts {
+    text: String,
+    json: Vec<Json>,
+    /// The revision after the transaction.
+    revision: u64,
+    /// The revision that its reads see. `None` once it has changed something: they see no revision then.
+    read_at: Option<u64>,
+}
+
+impl Facts {
+    fn add(&mut self, line: &str, json: Json) {
+        self.text += &format!("  {line}\n");
+        self.json.push(json);
+    }
+
+    fn action(&mut self, action: &Action, outcome: &Outcome) {
+        match (action, outcome) {
+            (_, Outcome::Failed(why)) => {
+                self.add(
+                    &format!(
+                        "it was refused, and changed nothing: {}",
+                        why.to_string().escape_debug()
+                    ),
+                    json!({ "fact": "failed", "why": why.to_string() }),
+                );
+            }
+            (Action::Txn(txn), Outcome::Txn(result)) => {
+                self.revision = result.revision.0;
+                self.read_at = self.revision.checked_sub(result.results.iter().any(changes).into());
+                self.txn(txn, result.succeeded, &result.results);
+            }
+            (Action::Txn(_), Outcome::Done) => {}
+            (Action::Allow(key, _), _) => self.add(
+                &format!("it set the rights of {key}"),
+                json!({ "fact": "allowed", "writer": key }),
+            ),
+            (Action::Revoke(key), _) => {
+                self.add(&format!("it revoked {key}"), json!({ "fact": "revoked", "writer": key }));
+            }
+            (Action::Replace(it), _) => {
+                self.add(
+                    &format!("it replaced {}", it.seat),
+                    json!({ "fact": "replaced", "machine": it.seat.to_string() }),
+                );
+            }
+        }
+    }
+
+    fn txn(&mut self, txn: &Txn, succeeded: bool, results: &[OperationResult]) {
+        if !txn.compares.is_empty() {
+            let conditions: Vec<_> = txn.compares.iter().map(condition).collect();
+            let verdict = if succeeded { "held" } else { "did not hold" };
+            let line = format!("this condition {verdict}: {}", conditions.join(", and "));
+            self.add(
+                &line,
+                json!({ "fact": "conditions", "held": succeeded, "conditions": conditions }),
+            );
+        }
+        let operations = if succeeded { &txn.then } else { &txn.otherwise };
+        for pair in operations.iter().zip(results) {
+            match pair {
+                (Operation::Txn(inner), OperationResult::Txn { succeeded, results }) => {
+                    self.txn(inner, *succeeded, results);
+                }
+                (Operation::Put(put), _) => {
+                    self.key(
+                        ("written", "was set"),
+                        self.revision,
+                        put.key.as_bytes(),
+                        put.value.as_ref().map(|it| ("to", it.as_bytes())),
+                    );
+                }
+                (Operation::Publish(event), _) => {
+                    self.key(
+                        ("published", "had an event"),
+                        self.revision,
+                        event.key.as_bytes(),
+                        Some(("with", event.value.as_bytes())),
+                    );
+                }
+                (Operation::Delete(delete), OperationResult::Delete { count, .. }) => {
+                    let (range, revision) = (keys(&delete.range), self.revision);
+                    let line =
+                        format!("at revision {revision}, it deleted {count} key(s): {range}");
+                    self.add(&line, json!({ "fact": "deleted", "revision": revision, "range": range, "count": count }));
+                }
+                (Operation::Get(get), OperationResult::Get(got)) => self.read(get, got),
+                _ => {}
+            }
+            self.read_at = self.read_at.filter(|_| !changes(pair.1));
+        }
+    }
+
+    fn read(&mut self, get: &Get, got: &GetResult) {
+        let Some(at) = get.at.map(|at| at.0).or(self.read_at) else {
+            let line = format!("it read {} between its own changes", keys(&get.range));
+            return self
+                .add(&line, json!({ "fact": "read_between_changes", "range": keys(&get.range) }));
+        };
+        for item in &got.items {
+            let value = (!get.keys_only).then(|| ("with the value", item.value.as_bytes()));
+            self.key(("read", "existed"), at, item.key.as_bytes(), value);
+        }
+        match &get.range {
+            _ if got.more || got.next.is_some() => {}
+            Range::Key(key) if got.items.is_empty() => {
+                self.key(("absent", "did not exist"), at, key.as_bytes(), None);
+            }
+            Range::Key(_) => {}
+            range => {
+                let (range, count) = (keys(range), got.items.len());
+                let line = format!("at revision {at}, a list of {range} had {count} key(s)");
+                self.add(
+                    &line,
+                    json!({ "fact": "listed", "revision": at, "range": range, "count": count }),
+                );
+            }
+        }
+    }
+
+    fn key(
+        &mut self,
+        (fact, verb): (&str, &str),
+        at: u64,
+        key: &[u8],
+        value: Option<(&str, &[u8])>,
+    ) {
+        let mut json = json!({ "fact": fact, "revision": at });
+        put_bytes(&mut json, "key", key);
+        let mut line = format!("at revision {at}, {} {verb}", quoted(key));
+        if let Some((word, value)) = value {
+            put_bytes(&mut json, "value", value);
+            line += &format!(" {word} {}", shortened(value));
+        }
+        self.add(&line, json);
+    }
+}
+
+/// Whether an operation has taken a revision.
+fn changes(result: &OperationResult) -> bool {
+    match result {
+        OperationResult::Put { .. } | OperationResult::Publish => true,
+        OperationResult::Delete { count, .. } => *count > 0,
+        OperationResult::Txn { results, .. } => results.iter().any(changes),
+        OperationResult::Get(_) | OperationResult::Cursor(_) => false,
+    }
+}
+
+fn condition(Compare { range, relation, target }: &Compare) -> String {
+    let sign = match relation {
+        Relation::Equal => "=",
+        Relation::NotEqual => "!=",
+        Relation::Less => "<",
+        Relation::Greater => ">",
+    };
+    let keys = keys(range);
+    match target {
+        Target::Created(Revision(0)) if *relation == Relation::Equal => format!("{keys} is absent"),
+        Target::Created(at) => format!("the revision that created {keys} {sign} {at}"),
+        Target::Modified(at) => format!("the revision of {keys} {sign} {at}"),
+        Target::Changes(count) => format!("the number of changes of {keys} {sign} {count}"),
+        Target::Lease(lease) => format!("the lease of {keys} {sign} {lease}"),
+        Target::Value(value) => format!("{keys} {sign} {}", shortened(value.as_bytes())),
+        Target::Unchanged(after) => format!("{keys} is unchanged since revision {after}"),
+    }
+}
+
+fn keys(range: &Range) -> String {
+    let first = quoted(range.first().as_bytes());
+    match range {
+        Range::Key(_) => first,
+        _ if *range == Range::all() => "every key".to_owned(),
+        _ if *range == Range::prefix(range.first()) => format!("every key below {first}"),
+        Range::Span(_, None) => format!("every key from {first} on"),
+        Range::Span(_, Some(end)) => {
+            format!("every key from {first} to before {}", quoted(end.as_bytes()))
+        }
+    }
+}
+
+fn shortened(value: &[u8]) -> String {
+    match value.split_at_checked(SHOWN_BYTES_MAX) {
+        Some((start, rest)) if !rest.is_empty() => {
+            format!("{} and {} more bytes", quoted(start), rest.len())
+        }
+        _ => quoted(value),
+    }
+}
+
+/// A key must not be able to pass for the rest of the sentence.
+fn quoted(bytes: &[u8]) -> String {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => format!("{text:?}"),
+        Err(_) => format!("\"{}\"", bytes.escape_ascii()),
+    }
+}

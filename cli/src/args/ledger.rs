@@ -1,0 +1,272 @@
+//! Arguments of `quorate ledger`, and those that other commands have for a ledger.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::FalseyValueParser;
+use clap::{Args, Subcommand};
+use quorate_client::Level;
+use quorate_ledger::format::{Member, PublicKey, Seat};
+use quorate_ledger::lies::Lie;
+use quorate_protocol::access::Name;
+use quorate_protocol::units::{self, SIZES};
+
+use super::{
+    Add, Child, Consistency, DATA_DEFAULT, Data, Delete, Format, OutputArgs, Publish, RequestArgs,
+    Tracing, Txn, Write, level_parser, parse_timeout,
+};
+
+/// The default port of a ledger's machine.
+pub(crate) const LEDGER_PORT: u16 = 4_800;
+
+pub(super) const EXAMPLES: &str = "Examples:
+  quorate ledger up --detach --lie 2=false-answers
+  quorate write releases/1.0 sha256:9f86d0 --receipt 1.0.receipt
+  quorate ledger verify 1.0.receipt
+  quorate ledger audit
+
+The ordinary read, write, delete, list, txn, add, history, watch, status and bench speak to a ledger in the directory of \
+`ledger up`, and elsewhere with --ledger FILE --identity FILE.";
+
+/// Which ledger to connect to, and as whom.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct LedgerArgs {
+    /// Use the ledger of this file [default: that of `quorate ledger up`, if this is its directory]
+    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE", global = true)]
+    pub(crate) ledger: Option<PathBuf>,
+    /// Sign requests to a ledger with the secret key in this file. Reads need none
+    #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE", global = true)]
+    pub(crate) identity: Option<PathBuf>,
+}
+
+/// What a change can have at a ledger.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct LedgerChange {
+    /// With a ledger: save the machines' signed answer in this file, for `quorate ledger verify`
+    #[arg(long, value_name = "FILE")]
+    pub(crate) receipt: Option<PathBuf>,
+    /// With a ledger: `weak` returns once the change is committed for good; a read may not see it yet
+    #[arg(long, env = "QUORATE_LEVEL", value_parser = level_parser())]
+    pub(crate) level: Option<Level>,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LedgerCommand {
+    /// Start a whole ledger on this machine, with a shell. `quorate down` stops it
+    #[command(after_help = lies())]
+    Up(LedgerUp),
+    /// Make a secret key, and print its public key
+    #[command(
+        after_help = "Examples:\n  quorate ledger keygen alice.key\n  quorate ledger keygen --data /var/lib/quorate-ledger"
+    )]
+    Keygen {
+        /// For a writer or the administrator: the file for the secret key. If it exists, its public key is printed
+        #[arg(required_unless_present = "data")]
+        file: Option<PathBuf>,
+        /// For a machine: its data directory. The key stays there
+        #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
+        data: Option<PathBuf>,
+        #[command(flatten)]
+        output: OutputArgs,
+    },
+    /// Write the file of a new ledger, as its administrator. It has no secrets; give a copy to everybody
+    #[command(
+        after_help = "Example:\n  quorate ledger init releases KEY1@a.example KEY2@b.example KEY3@c.example KEY4@d.example \\\n    --identity administrator.key --ledger ledger.json"
+    )]
+    Init {
+        /// A name for people
+        name: String,
+        /// 4, 7, 10, 13 or 16 machines: the public key of each, and its address. The default port is 4800
+        #[arg(value_name = "KEY@ADDR", required = true, value_parser = parse_member)]
+        machines: Vec<Member>,
+        #[command(flatten)]
+        options: LedgerOptions,
+    },
+    /// Run one machine of a ledger
+    Serve(LedgerServe),
+    /// Let a key write below some prefixes, besides those that it has. With none, it can only have reads ordered
+    Allow {
+        /// The public key, as `ledger keygen` has printed it
+        key: PublicKey,
+        /// '' is all keys
+        #[arg(value_name = "PREFIX")]
+        prefixes: Vec<String>,
+        /// What the history calls this writer [default: the start of the key]
+        #[arg(long)]
+        name: Option<Name>,
+        /// How much its requests may add to the blocks, for ever [default: as before, else 1GiB]
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        quota: Option<u64>,
+        #[command(flatten)]
+        options: LedgerOptions,
+    },
+    /// Take some prefixes from a writer, or with none, all its rights
+    Revoke {
+        /// Its public key, or its name
+        writer: String,
+        #[arg(value_name = "PREFIX")]
+        prefixes: Vec<String>,
+        #[command(flatten)]
+        options: LedgerOptions,
+    },
+    /// List the keys that may write, with their prefixes and quotas
+    Writers(LedgerOptions),
+    /// Give the place of a machine to a new one, or give it a new address
+    ///
+    /// First start the new one with `ledger serve` and the present file: it fetches all blocks, and waits for its turn. The
+    /// file in --ledger is replaced by the new one.
+    Replace {
+        /// Its number, such as 2 or n2
+        #[arg(value_name = "MACHINE")]
+        seat: Seat,
+        /// The public key and the address of the new machine
+        #[arg(value_name = "KEY@ADDR", value_parser = parse_member)]
+        member: Member,
+        /// Do it even if the new machine does not answer, or has not caught up
+        #[arg(long)]
+        force: bool,
+        #[command(flatten)]
+        options: LedgerOptions,
+    },
+    /// Bring the ledger's file up to date, after a machine was replaced
+    Update(LedgerOptions),
+    /// Check a receipt without a network, and say what it proves. Exits with 3 if it is false, and with 7 if too many of
+    /// its signers have been replaced since
+    Verify {
+        receipt: PathBuf,
+        #[command(flatten)]
+        options: LedgerOptions,
+    },
+    /// Replay all blocks, and check every signature and answer
+    ///
+    /// It continues where it was the last time, and so notices a ledger that has changed its past. Exits with 0 if all is
+    /// well, 7 if a machine has lied but the ledger has held, 3 if the ledger is broken, and 5 if too few machines answer.
+    Audit(LedgerAudit),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LedgerOptions {
+    #[command(flatten)]
+    pub(crate) which: LedgerArgs,
+    /// How long to try, such as 500ms, 10s or 1m
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LedgerUp {
+    /// How many machines: 4, 7 or 10 [default: as many as there were, else 4]
+    #[arg(long, env = "QUORATE_MACHINES", value_name = "N", value_parser = ["4", "7", "10"])]
+    pub(crate) machines: Option<String>,
+    /// Make a machine lie, such as 2=equivocate. May be repeated
+    #[arg(long, value_name = "N=HOW", value_parser = parse_lie)]
+    pub(crate) lie: Vec<(Seat, Lie)>,
+    /// The directory of the ledger
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub(crate) data: PathBuf,
+    /// Return once the ledger serves; `quorate down` stops it
+    #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
+    pub(crate) detach: bool,
+    /// What the processes log, to files in the data directory
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub(crate) log: String,
+    /// Record traces of all processes in this directory, for `quorate trace`
+    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
+    pub(crate) trace: Option<PathBuf>,
+    #[command(flatten)]
+    pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) request: RequestArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LedgerServe {
+    /// The ledger's file
+    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE")]
+    pub(crate) ledger: PathBuf,
+    /// The machine's directory, with the key of `ledger keygen --data`
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
+    pub(crate) data: PathBuf,
+    /// Where to listen, such as 0.0.0.0. Anybody who reaches it can read all keys [default: its address in the file, if that
+    /// is of this machine only]
+    #[arg(long, env = "QUORATE_LISTEN", value_name = "ADDR")]
+    pub(crate) listen: Option<String>,
+    /// Serve health checks and metrics for Prometheus here, such as 127.0.0.1:4780
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
+    pub(crate) http: Option<String>,
+    /// How long the first round waits for a block. Raise it if blocks take longer to arrive
+    #[arg(long, env = "QUORATE_ROUND_TIMEOUT", value_name = "TIME", default_value = "500ms")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) round_timeout: Duration,
+    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub(crate) log: String,
+    /// The format of the log
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    pub(crate) log_format: Format,
+    /// For `ledger up --lie`
+    #[arg(long, hide = true, value_name = "HOW")]
+    pub(crate) lie: Option<Lie>,
+    #[command(flatten)]
+    pub(crate) tracing: Tracing,
+    #[command(flatten)]
+    pub(crate) child: Child,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LedgerAudit {
+    /// Where it remembers how far it has come [default: the ledger's file, with .audit at its end]
+    #[arg(long, env = "QUORATE_AUDIT_STATE", value_name = "FILE")]
+    pub(crate) audit_state: Option<PathBuf>,
+    /// Also check that the ledger has what this receipt says. May be repeated
+    #[arg(long, value_name = "FILE")]
+    pub(crate) receipt: Vec<PathBuf>,
+    #[command(flatten)]
+    pub(crate) options: LedgerOptions,
+}
+
+fn lies() -> String {
+    let lines = Lie::ALL.map(|(_, name, what)| format!("\n  {name:14} {what}"));
+    format!("A machine that lies with:{}", lines.concat())
+}
+
+fn parse_lie(text: &str) -> Result<(Seat, Lie), String> {
+    let (seat, lie) =
+        text.split_once('=').ok_or("write a machine and its lie, such as 2=equivocate")?;
+    Ok((seat.parse()?, lie.parse()?))
+}
+
+fn parse_member(text: &str) -> Result<Member, String> {
+    let (key, address) =
+        text.split_once('@').ok_or("write the public key, an @, and the address")?;
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
+    let address = if has_port { address.to_owned() } else { format!("{address}:{LEDGER_PORT}") };
+    let address = quorate_client::parse_address(&address).map_err(|why| why.to_string())?;
+    if address.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified()) {
+        return Err("give the address at which others reach the machine".to_owned());
+    }
+    Ok(Member { key: key.parse()?, address })
+}
+
+fn parse_size(text: &str) -> Result<u64, &'static str> {
+    units::parse(text, SIZES).ok_or("write a size such as 64MiB or 2GiB")
+}
+
+impl Data {
+    /// The file of `--receipt`, and the `--level` of a change.
+    pub(crate) fn for_ledger(&self) -> (Option<&Path>, Option<Level>) {
+        match self {
+            Self::Read(read) => (read.receipt.as_deref(), None),
+            Self::Write(Write { ledger, .. })
+            | Self::Delete(Delete { ledger, .. })
+            | Self::Txn(Txn { ledger, .. })
+            | Self::Add(Add { ledger, .. })
+            | Self::Publish(Publish { ledger, .. }) => (ledger.receipt.as_deref(), ledger.level),
+            _ => (None, None),
+        }
+    }
+}

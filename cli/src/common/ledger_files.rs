@@ -1,0 +1,99 @@
+//! The files of a ledger's users: the ledger's file, secret keys, and receipts.
+
+use std::fs;
+use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+use quorate_ledger::{CallError, LedgerFile, SecretKey};
+use tempfile::NamedTempFile;
+
+use super::exit::{Code, Failure};
+
+/// The names in the directory of `quorate ledger up`.
+pub(crate) const LOCAL_FILE: &str = "ledger.json";
+pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
+
+pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
+    let shown = path.display();
+    let text = fs::read_to_string(path).map_err(|error| {
+        Failure::usage(format!(
+            "cannot read {shown}: {error}; `quorate ledger init` makes a ledger's file"
+        ))
+    })?;
+    LedgerFile::from_json(&text)
+        .map_err(|why| Failure::usage(format!("{shown} is not a ledger's file: {why}")))
+}
+
+pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
+    let wrong =
+        |why: String| Failure::usage(format!("cannot use the key in {}: {why}", path.display()));
+    let unreadable =
+        |error: io::Error| wrong(format!("{error}; `quorate ledger keygen FILE` makes one"));
+    let key = SecretKey::from_text(&fs::read_to_string(path).map_err(unreadable)?);
+    let key =
+        key.ok_or_else(|| wrong("it is not a secret key of `quorate ledger keygen`".to_owned()))?;
+    match fs::metadata(path).map_err(unreadable)?.permissions().mode() & 0o077 {
+        0 => Ok(key),
+        _ => Err(wrong("other users can read it; run `chmod 600` on it".to_owned())),
+    }
+}
+
+/// A file that appears whole or not at all. Make it before the request, so that no answer is lost for want of a place.
+#[derive(Debug)]
+pub(crate) struct NewFile {
+    temporary: NamedTempFile,
+    path: PathBuf,
+}
+
+impl NewFile {
+    pub(crate) fn public(path: &Path) -> Result<Self, Failure> {
+        Self::with_mode(path, 0o644)
+    }
+
+    pub(crate) fn secret(path: &Path) -> Result<Self, Failure> {
+        Self::with_mode(path, 0o600)
+    }
+
+    fn with_mode(path: &Path, mode: u32) -> Result<Self, Failure> {
+        let wrong = |why| {
+            Failure::usage(format!("cannot write {}: {why}; name another file", path.display()))
+        };
+        if path.metadata().is_ok_and(|found| !found.is_file()) {
+            return Err(wrong(io::Error::other("it is not a regular file")));
+        }
+        let mut builder = tempfile::Builder::new();
+        let temporary = builder
+            .permissions(fs::Permissions::from_mode(mode))
+            .tempfile_in(quorate_disk::parent(path));
+        Ok(Self {
+            temporary: temporary.map_err(|error| wrong(error.kind().into()))?,
+            path: path.to_owned(),
+        })
+    }
+
+    pub(crate) fn save(self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
+        let Self { mut temporary, path } = self;
+        let save = || {
+            temporary.write_all(bytes.as_ref())?;
+            temporary.as_file().sync_all()?;
+            temporary.persist(&path)?;
+            quorate_disk::sync(quorate_disk::parent(&path))
+        };
+        save().map_err(Failure::cannot(format!("write {}", path.display())))
+    }
+}
+
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Self {
+        match error {
+            CallError::NoIdentity => Self::usage(error),
+            CallError::Unavailable(_) => Self::unavailable(format!("unavailable: {error}")),
+            CallError::Unknown(_) | CallError::Forgotten(_) => Self::new(
+                Code::Unknown,
+                format!("outcome unknown, it may or may not have been applied: {error}"),
+            ),
+            _ => Self::refused(error),
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! `quorate ledger serve`: one machine of a ledger.
+
+use std::net::ToSocketAddrs;
+
+use quorate_ledger::format::Member;
+use quorate_ledger::shell::{Report, Server};
+use quorate_protocol::time::Millis;
+use quorate_web::{Gauges, serve_gauges};
+use tokio::net::TcpListener;
+
+use super::lifecycle::{announce, prepare_child, stop};
+use super::listen::listen;
+use crate::args::{LEDGER_PORT, LedgerServe, ProcessArgs};
+use crate::common::address::with_port;
+use crate::common::exit::{Code, Failure};
+use crate::common::ledger_files::read_file;
+use crate::common::logging;
+use crate::common::output::print_message;
+use crate::common::process::block_on;
+
+pub(crate) fn serve_ledger(args: LedgerServe) -> Result<Code, Failure> {
+    let LedgerServe { log, log_format, tracing, child, .. } = args;
+    prepare_child(child)?;
+    let file = read_file(&args.ledger)?;
+    let round_timeout = Millis(args.round_timeout.as_millis() as u64);
+    let server = Server::open(&args.data, file, round_timeout).map_err(Failure::usage)?;
+    let file = server.file().clone();
+    let member = file.seat_of(&server.key()).and_then(|seat| file.member(seat));
+    if file.seat_ever_of(&server.key()).is_none() {
+        print_message(
+            "this key is not in the ledger's file; it follows the ledger, and votes once a replacement names it",
+        );
+    }
+    let address = address(args.listen.as_deref(), member)?;
+    block_on(async {
+        let bind = |address: &str, flag| {
+            let (listener, bound) = listen(address, flag)?;
+            Ok::<_, Failure>((
+                TcpListener::from_std(listener).map_err(Failure::cannot("listen"))?,
+                bound,
+            ))
+        };
+        let (port, bound) = bind(&address, "--listen")?;
+        let process =
+            ProcessArgs { advertise: None, log, log_format, insecure: false, tracing, child };
+        let shown = member.map_or_else(|| bound.to_string(), |member| member.address.clone());
+        let _trace = logging::start("ledger", &shown, &process)?;
+        if let Some(address) = &args.http {
+            let (listener, _) = bind(&with_port(address, quorate_web::PORT), "--http")?;
+            let report = server.reporter();
+            tokio::spawn(serve_gauges(listener, move || gauges(&report())));
+        }
+        if let Some(lie) = args.lie {
+            tracing::warn!(%lie, "this machine lies on purpose");
+        }
+        let stop = stop(child)?;
+        announce("ledger machine", bound, child)?;
+        let ended = server.run(port, args.lie, stop).await;
+        ended.map_err(|why| {
+            Failure::unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+        })?;
+        Ok(Code::Done)
+    })
+}
+
+fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failure> {
+    let port =
+        member.and_then(|it| it.address.rsplit_once(':')?.1.parse().ok()).unwrap_or(LEDGER_PORT);
+    let is_loopback = |address: &str| {
+        address.to_socket_addrs().is_ok_and(|mut found| found.all(|at| at.ip().is_loopback()))
+    };
+    match (given, member) {
+        (Some(given), _) => Ok(with_port(given, port)),
+        (None, Some(Member { address, .. })) if is_loopback(address) => Ok(address.clone()),
+        _ => Err(Failure::usage(
+            "say where to listen, such as --listen 0.0.0.0; anybody who reaches the port can read all keys",
+        )),
+    }
+}
+
+fn gauges(Report { status, failed_rounds, replays }: &Report) -> Gauges {
+    let waits = match status {
+        None => Some("it replays its blocks"),
+        Some(status) if status.has_seen_fork => Some("the ledger has forked"),
+        Some(status) if status.round.is_none() => {
+            Some("it has no seat, or has lost blocks and is fetching them")
+        }
+        Some(status) if status.is_behind => Some("it is catching up"),
+        Some(status) if usize::from(status.hears) + 1 < status.file.strong_quorum() => {
+            Some("it hears too few machines to decide a block")
+        }
+        Some(status) if status.is_stalled => Some("requests wait, and no block is decided"),
+        Some(_) => None,
+    };
+    let mut values = vec![
+        (
+            "ready",
+            "Whether it takes part in deciding blocks. If not, /readyz says why.",
+            u64::from(waits.is_none()),
+        ),
+        ("failed_rounds_total", "Rounds that have ended without a block.", *failed_rounds),
+        ("replays_total", "How often it has found its own files false.", *replays),
+    ];
+    if let Some(status) = status {
+        values.extend([
+            ("height", "Its last block.", status.height.0),
+            ("requests_total", "The requests in all blocks.", status.head.size),
+            ("chain_bytes", "The size of those requests. It never shrinks.", status.chain_bytes),
+            ("revision", "The revision of its keys.", status.revision.0),
+            ("keys", "How many keys there are.", status.keys),
+            ("state_bytes", "The memory of the keys. The limit is 1 GiB.", status.state_bytes),
+            (
+                "round",
+                "Its round of the next block. It grows while none is decided.",
+                status.round.unwrap_or(0).into(),
+            ),
+            ("waiting_requests", "Requests that wait for a block.", status.waiting),
+            ("machines_heard", "The other machines that it hears.", status.hears.into()),
+            (
+                "file_number",
+                "The number of the ledger's file: one more than its replacements.",
+                status.file.number().into(),
+            ),
+            ("proven_liars", "The keys against which it has proof.", status.evidence.len() as u64),
+        ]);
+    }
+    Gauges { prefix: "quorate_ledger", values, waits }
+}

@@ -1,0 +1,145 @@
+//! `quorate ledger up`: a whole ledger on this machine, as real processes.
+
+use std::time::Duration;
+
+use quorate_ledger::client::Sighting;
+use quorate_ledger::format::Status;
+use quorate_ledger::{Ledger, LedgerFile};
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use super::{print_next_step, serve};
+use crate::args::{LedgerUp, Tracing};
+use crate::common::exit::{Code, Failure};
+use crate::common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
+use crate::common::logging;
+use crate::common::output::print_message;
+use crate::common::process::block_on;
+use crate::common::signals::{self, Signals};
+use crate::connect::Target;
+use crate::shell::session::Session;
+use crate::supervisor::cluster::{ASK_TIMEOUT, Cluster};
+use crate::supervisor::process::POLL_INTERVAL;
+use crate::supervisor::runtime::{Lock, RuntimeFile};
+use crate::supervisor::{self, control, existing_nodes, ports};
+
+/// How long the machines may take to replay their blocks.
+const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
+    logging::parse_filter(&args.log)?;
+    if existing_nodes(&args.data) > 0 {
+        let why =
+            format!("{} has a cluster; name another directory with --data", args.data.display());
+        return Err(Failure::usage(why));
+    }
+    let lock = Lock::take(&args.data)?;
+    let dir = std::path::absolute(&args.data).map_err(Failure::cannot("find the directory"))?;
+    let mut runtime = RuntimeFile::new(&args.log, args.trace.as_deref())?;
+    runtime.lies = args.lie.iter().map(|(seat, lie)| (seat.0.into(), lie.to_string())).collect();
+    let _trace =
+        logging::trace_only("up", &Tracing { trace: runtime.trace.clone(), trace_name: None });
+    let mut cluster = Cluster::new(dir.clone(), runtime, args.detach);
+    block_on(async {
+        let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
+        let started = tokio::select! {
+            started = start(&mut cluster, args) => started,
+            signal = signals.next() => {
+                Err(Failure::unavailable(format!("{} before the ledger served", signals::name(signal))))
+            }
+        };
+        let outcome = match started {
+            Ok(ledger) => {
+                lock.close_on_exec();
+                print_next_step(args.detach, &args.data);
+                if args.detach {
+                    return Ok(Code::Done);
+                }
+                let (client, target) = (ledger.client(), Target::of_ledger(ledger));
+                let (request, consistency, up) =
+                    (args.request, args.consistency, Some(dir.clone()));
+                let session = Session { client, target, request, consistency, up };
+                Ok(serve(|| cluster.reap(), &session, &mut signals).await)
+            }
+            Err(failure) => Err(failure),
+        };
+        control::stop(&dir).await?;
+        control::stop_processes(&cluster.runtime.processes().copied().collect::<Vec<_>>()).await;
+        control::sweep(&dir, None);
+        outcome
+    })
+}
+
+/// Starts all machines, and waits until they answer.
+async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<Ledger, Failure> {
+    let _lock = control::lock(&cluster.dir).await?;
+    let port_lock = ports::lock().await;
+    let file = open_file(cluster, args)?;
+    for (seat, member) in file.members() {
+        if let Some(why) = supervisor::ledger::replaced(&file, seat) {
+            print_message(&why);
+            continue;
+        }
+        let lie = args.lie.iter().rfind(|(liar, _)| *liar == seat);
+        let lie = lie.map(|(_, lie)| format!("  lies: {lie}")).unwrap_or_default();
+        match cluster.start_ledger_machine(seat) {
+            Ok(process) => {
+                print_message(&format!("{seat}  {}  process {}{lie}", member.address, process.pid));
+            }
+            // The others may be enough.
+            Err(failure) => print_message(&failure.to_string()),
+        }
+    }
+    drop(port_lock);
+    if cluster.runtime.nodes.len() < file.weak_quorum() {
+        return Err(Failure::unavailable("too few machines have started"));
+    }
+    if cluster.runtime.lies.len() > file.liars_max() {
+        print_message(&format!(
+            "warning: this ledger holds only against {} liar(s)",
+            file.liars_max()
+        ));
+    }
+    let identity = cluster.dir.join(LOCAL_IDENTITY);
+    let ledger = Ledger::new(file, Some(read_identity(&identity)?));
+    let honest = cluster.runtime.nodes.len().saturating_sub(cluster.runtime.lies.len());
+    let deadline = Instant::now() + SERVE_TIMEOUT;
+    let is_ready = |(_, status): &(&Sighting, &Status)| usize::from(status.hears) + 1 >= honest;
+    while ledger.survey(ASK_TIMEOUT).await.statuses().filter(is_ready).count() < honest {
+        if Instant::now() >= deadline {
+            return Err(Failure::unavailable(format!(
+                "the machines do not answer; see the logs in {}",
+                cluster.dir.display()
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    if args.detach {
+        cluster.runtime.supervisor = None;
+        cluster.runtime.write(&cluster.dir)?;
+    }
+    let (file, identity) = (cluster.dir.join(LOCAL_FILE), identity.display());
+    print_message(&format!(
+        "in other directories: export QUORATE_LEDGER={} QUORATE_IDENTITY={identity}",
+        file.display()
+    ));
+    Ok(ledger)
+}
+
+fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> {
+    let path = cluster.dir.join(LOCAL_FILE);
+    let existing = path.exists().then(|| read_file(&path)).transpose()?;
+    let wanted = args.machines.as_deref().and_then(|count| count.parse().ok());
+    let count = existing.as_ref().map_or(wanted.unwrap_or(4), LedgerFile::machines);
+    if wanted.is_some_and(|wanted| wanted != count) {
+        return Err(Failure::usage(format!(
+            "the ledger here has {count} machines, and that never changes; name another directory with --data"
+        )));
+    }
+    if let Some((seat, _)) = args.lie.iter().find(|(seat, _)| usize::from(seat.0) > count) {
+        return Err(Failure::usage(format!(
+            "--lie names {seat}, and the machines are 1 to {count}"
+        )));
+    }
+    existing.map_or_else(|| supervisor::ledger::found(&cluster.dir, count as u32), Ok)
+}

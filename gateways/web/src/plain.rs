@@ -1,0 +1,78 @@
+//! Metrics and health checks over plain HTTP, for a process without a dashboard: a sink, or a machine of a ledger.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::{Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+
+/// A further connection takes the place of an old one.
+const CONNECTIONS_MAX: usize = 32;
+
+/// A connection serves one request, within this time.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+
+const HEAD_BYTES_MAX: usize = 16 << 10;
+
+/// What a process says of itself. It has counts only, and no key or value.
+#[derive(Debug)]
+pub struct Gauges {
+    /// The start of all names.
+    pub prefix: &'static str,
+    /// The name, help and value of each. Those of counters end with `_total`.
+    pub values: Vec<(&'static str, &'static str, u64)>,
+    /// Why it is not ready, if it is not.
+    pub waits: Option<&'static str>,
+}
+
+impl Gauges {
+    fn render(&self) -> String {
+        let mut text = String::new();
+        for (name, help, value) in &self.values {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+            let name = format!("{}_{name}", self.prefix);
+            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+        }
+        text
+    }
+
+    fn answer(&self, path: &str) -> Response<Full<Bytes>> {
+        let (status, text) = match (path, self.waits) {
+            ("/metrics", _) => (StatusCode::OK, self.render()),
+            ("/readyz", Some(why)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
+            ("/healthz" | "/readyz", _) => (StatusCode::OK, "ok\n".to_owned()),
+            _ => (StatusCode::NOT_FOUND, "there is /healthz, /readyz and /metrics\n".to_owned()),
+        };
+        let mut response = Response::new(Full::from(text));
+        *response.status_mut() = status;
+        let kind = HeaderValue::from_static("text/plain; version=0.0.4");
+        response.headers_mut().insert(CONTENT_TYPE, kind);
+        response
+    }
+}
+
+/// Serves `/metrics`, `/healthz` and `/readyz`.
+pub async fn serve_gauges(
+    listener: TcpListener,
+    gauges: impl Fn() -> Gauges + Clone + Send + 'static,
+) -> Infallible {
+    quorate_transport::port::serve_each(listener, None, CONNECTIONS_MAX, move |stream, _| {
+        let gauges = gauges.clone();
+        let service = hyper::service::service_fn(move |request| {
+            std::future::ready(Ok::<_, Infallible>(gauges().answer(request.uri().path())))
+        });
+        async move {
+            let mut server = http1::Builder::new();
+            server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
+            let serving = server.serve_connection(TokioIo::new(stream), service);
+            let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
+        }
+    })
+    .await
+}

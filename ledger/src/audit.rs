@@ -1,0 +1,161 @@
+//! The audit: replays blocks, and trusts nothing. It is pure.
+//!
+//! It checks every certificate, every writer's signature and every root. It also compares the tree heads that machines
+//! have signed with the tree that it builds. A machine that has signed two that cannot both be true has lied, and that
+//! holds however many lie.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::exact;
+use serde::{Deserialize, Serialize};
+
+use crate::format::{
+    Decided, Frontier, Hash, LedgerFile, PublicKey, Receipt, Signature, Statement, TreeHead, encode,
+};
+use crate::state::{BlockFlaw, Limits, State};
+
+/// A tree head with a machine's true signature.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Claim {
+    pub head: TreeHead,
+    pub key: PublicKey,
+    signature: Signature,
+}
+
+impl Claim {
+    /// `None` if the signature is false.
+    #[must_use]
+    pub fn new(
+        ledger: &Hash,
+        key: PublicKey,
+        head: TreeHead,
+        signature: Signature,
+    ) -> Option<Self> {
+        let is_signed = Statement::TreeHead(head).is_signed(ledger, &key, &signature);
+        is_signed.then_some(Self { head, key, signature })
+    }
+
+    /// Those of a receipt that was verified.
+    #[must_use]
+    pub fn of(receipt: &Receipt) -> Vec<Self> {
+        let claim =
+            |&(seat, signature)| Self { head: receipt.head, key: receipt.key(seat), signature };
+        receipt.signatures.iter().map(claim).collect()
+    }
+}
+
+#[derive(Debug)]
+pub struct Audit {
+    state: State,
+    /// Claims that the blocks have not reached.
+    open: BTreeSet<Claim>,
+    /// For each machine, the largest claim that the blocks agree with.
+    confirmed: BTreeMap<PublicKey, Claim>,
+    /// All tree heads of claims that the blocks agree with.
+    heads: BTreeSet<TreeHead>,
+    /// For each machine, the smallest claim that the blocks contradict.
+    contradicted: BTreeMap<PublicKey, Claim>,
+}
+
+impl Audit {
+    /// An audit from block 0 on.
+    #[must_use]
+    pub fn new(file: &LedgerFile, limits: Limits) -> Self {
+        Self::from_state(State::new(file, limits), Vec::new())
+    }
+
+    fn from_state(state: State, confirmed: Vec<Claim>) -> Self {
+        let confirmed = confirmed.into_iter().map(|claim| (claim.key, claim)).collect();
+        Self {
+            state,
+            open: BTreeSet::new(),
+            confirmed,
+            heads: BTreeSet::new(),
+            contradicted: BTreeMap::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Compares a claim with the blocks, now or when they reach it. One from before the last block cannot be compared.
+    pub fn compare(&mut self, claim: Claim) {
+        let head = self.state.head();
+        if claim.head.size == head.size {
+            self.judge(claim, head.root);
+        } else if claim.head.size == 0 {
+            self.judge(claim, Frontier::default().head().root);
+        } else if claim.head.size > head.size {
+            self.open.insert(claim);
+        }
+    }
+
+    /// Checks and applies the next block.
+    pub fn take(&mut self, decided: &Decided) -> Result<(), BlockFlaw> {
+        self.state.check_decided(decided)?;
+        self.state.check(&decided.block, |_| false)?;
+        let growth = &self.state.apply(&decided.block).growth;
+        let reached = self.open.extract_if(.., |claim| claim.head.size <= growth.head.size);
+        let roots = reached.filter_map(|claim| Some((claim, growth.root_at(claim.head.size)?)));
+        for (claim, root) in roots.collect::<Vec<_>>() {
+            self.judge(claim, root);
+        }
+        Ok(())
+    }
+
+    fn judge(&mut self, claim: Claim, root: Hash) {
+        if claim.head.root == root {
+            self.heads.insert(claim.head);
+            let largest = self.confirmed.entry(claim.key).or_insert(claim);
+            *largest = claim.max(*largest);
+        } else {
+            let smallest = self.contradicted.entry(claim.key).or_insert(claim);
+            *smallest = claim.min(*smallest);
+        }
+    }
+
+    /// Whether a claim with this head was compared, and the blocks agree with it.
+    #[must_use]
+    pub fn has_confirmed(&self, head: &TreeHead) -> bool {
+        self.heads.contains(head)
+    }
+
+    /// The claims beyond the last block.
+    pub fn open(&self) -> impl Iterator<Item = &Claim> {
+        self.open.iter()
+    }
+
+    pub fn confirmed(&self) -> impl Iterator<Item = &Claim> {
+        self.confirmed.values()
+    }
+
+    /// The machines that have signed another history. If they are more than `f`, the ledger has forked, and some of them
+    /// may be honest.
+    pub fn contradicted(&self) -> impl ExactSizeIterator<Item = &Claim> {
+        self.contradicted.values()
+    }
+
+    /// The machines that have signed another history, and also this one up to the same place or further.
+    #[must_use]
+    pub fn liars(&self) -> Vec<PublicKey> {
+        let has_signed_both = |other: &&Claim| {
+            self.confirmed.get(&other.key).is_some_and(|this| this.head.size >= other.head.size)
+        };
+        self.contradicted().filter(has_signed_both).map(|claim| claim.key).collect()
+    }
+
+    /// Where it is, for the next audit.
+    pub fn save(&mut self) -> Vec<u8> {
+        let state = self.state.save();
+        encode(&(self.confirmed().collect::<Vec<_>>(), bytes::Bytes::from(state)))
+    }
+
+    /// `None` if the bytes are malformed.
+    #[must_use]
+    pub fn load(bytes: &[u8]) -> Option<Self> {
+        let (confirmed, state): (Vec<Claim>, &[u8]) = exact::decode(bytes)?;
+        Some(Self::from_state(State::load(state)?, confirmed))
+    }
+}

@@ -1,0 +1,117 @@
+//! What a client remembers between calls.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use quorate_protocol::ids::Revision;
+use quorate_protocol::time::{Millis, Moment};
+
+use crate::format::{
+    Anchor, Height, LedgerFile, PublicKey, Seat, SecretKey, Signature, Statement, TreeHead,
+};
+
+/// Terms are used for so long. The window of a request takes far longer to pass.
+const TERMS_AGE_MAX: Millis = Millis(1_000);
+
+/// How many checked signatures are kept for each machine. All requests of a block share one.
+const CHECKED_MAX: usize = 4;
+
+#[derive(Debug)]
+pub struct Session {
+    file: LedgerFile,
+    identity: Option<SecretKey>,
+    terms: Option<(Moment, Anchor, Height)>,
+    /// The newest revision in any answer.
+    revision: Revision,
+    /// What each machine has said that the file is now.
+    newer_files: BTreeMap<Seat, LedgerFile>,
+    checked: BTreeMap<PublicKey, VecDeque<(TreeHead, Signature)>>,
+    differed: BTreeSet<Seat>,
+}
+
+impl Session {
+    /// Without an identity, it can only read.
+    #[must_use]
+    pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
+        Self {
+            file,
+            identity,
+            terms: None,
+            revision: Revision(0),
+            newer_files: BTreeMap::new(),
+            checked: BTreeMap::new(),
+            differed: BTreeSet::new(),
+        }
+    }
+
+    #[must_use]
+    pub fn file(&self) -> &LedgerFile {
+        &self.file
+    }
+
+    #[must_use]
+    pub fn identity(&self) -> Option<&SecretKey> {
+        self.identity.as_ref()
+    }
+
+    /// The machines whose answers were found false since this was last called.
+    pub fn take_differed(&mut self) -> BTreeSet<Seat> {
+        std::mem::take(&mut self.differed)
+    }
+
+    /// Adopts the newest file that `f + 1` machines have reached. The administrator's signature alone does not show that
+    /// a replacement was ordered.
+    pub fn hear_of_file(&mut self, from: Seat, file: LedgerFile) {
+        if !file.extends(&self.file) {
+            return;
+        }
+        self.newer_files.insert(from, file);
+        let heard = || self.newer_files.values();
+        let is_vouched_for = |file: &&LedgerFile| {
+            heard().filter(|other| other.extends(file)).count() >= self.file.weak_quorum()
+        };
+        let newest = heard().filter(is_vouched_for).max_by_key(|file| file.number());
+        if let Some(newest) = newest.filter(|it| it.number() > self.file.number()) {
+            self.file = newest.clone();
+            self.newer_files.clear();
+        }
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    pub(super) fn see(&mut self, revision: Revision) {
+        self.revision = self.revision.max(revision);
+    }
+
+    pub(super) fn terms(&self, now: Moment) -> Option<(Anchor, Height)> {
+        let (at, anchor, since) = self.terms?;
+        (now.since(at) < TERMS_AGE_MAX).then_some((anchor, since))
+    }
+
+    pub(super) fn set_terms(&mut self, now: Moment, anchor: Anchor, since: Height) {
+        self.terms = Some((now, anchor, since));
+    }
+
+    pub(super) fn forget_terms(&mut self) {
+        self.terms = None;
+    }
+
+    pub(super) fn suspect(&mut self, seats: impl IntoIterator<Item = Seat>) {
+        self.differed.extend(seats);
+    }
+
+    pub(super) fn is_signed(&mut self, seat: Seat, head: TreeHead, signature: Signature) -> bool {
+        let Some(key) = self.file.member(seat).map(|member| member.key) else { return false };
+        let checked = self.checked.entry(key).or_default();
+        if checked.contains(&(head, signature)) {
+            return true;
+        }
+        let is_signed = Statement::TreeHead(head).is_signed(self.file.id(), &key, &signature);
+        if is_signed {
+            checked.push_front((head, signature));
+            checked.truncate(CHECKED_MAX);
+        }
+        is_signed
+    }
+}

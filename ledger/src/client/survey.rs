@@ -1,0 +1,149 @@
+//! What all machines say of themselves, and which of them are caught lying.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_protocol::command::{Get, Operation, Range, Txn};
+use quorate_protocol::ids::Revision;
+
+use super::Ledger;
+use crate::audit::Claim;
+use crate::format::{
+    Ask, Evidence, Found, Height, LedgerFile, Member, PublicKey, Query, Reply, Seat, Status,
+};
+
+/// All machines are asked for so many of the first keys, and the answers compared.
+const PROBED_KEYS: u32 = 8;
+
+#[derive(Clone, Debug)]
+pub struct Survey {
+    pub file: LedgerFile,
+    pub machines: Vec<Sighting>,
+    /// Checked, and at most one for each key. It may be against a machine that was replaced.
+    pub evidence: BTreeMap<PublicKey, Evidence>,
+}
+
+/// One machine.
+#[derive(Clone, Debug)]
+pub struct Sighting {
+    pub seat: Seat,
+    pub member: Member,
+    /// Or why there is none.
+    pub status: Result<Status, String>,
+    /// Where it has contradicted `f + 1` others, or itself.
+    pub differs: Option<&'static str>,
+}
+
+impl Survey {
+    pub fn statuses(&self) -> impl Iterator<Item = (&Sighting, &Status)> {
+        self.machines.iter().filter_map(|it| Some((it, it.status.as_ref().ok()?)))
+    }
+
+    /// The highest figure that `f + 1` machines have reached. So an honest one has.
+    pub fn vouched_by<T: Ord>(&self, figure: impl Fn(&Status) -> T) -> Option<T> {
+        let mut all: Vec<_> = self.statuses().map(|(_, status)| figure(status)).collect();
+        all.sort_unstable();
+        all.into_iter().rev().nth(self.file.liars_max())
+    }
+
+    /// The same for the last block and the revision.
+    #[must_use]
+    pub fn vouched(&self) -> Option<(Height, Revision)> {
+        self.vouched_by(|it| it.height).zip(self.vouched_by(|it| it.revision))
+    }
+
+    /// The tree heads with true signatures.
+    pub fn claims(&self) -> impl Iterator<Item = Claim> {
+        let claim = |(it, status): (&Sighting, &Status)| {
+            Claim::new(self.file.id(), it.member.key, status.head, status.signature)
+        };
+        self.statuses().filter_map(claim)
+    }
+
+    fn compare_heads(&mut self) {
+        let claims: Vec<_> = self.claims().collect();
+        let is_vouched_for = |claim: &&Claim| {
+            claims.iter().filter(|it| it.head == claim.head).count() >= self.file.weak_quorum()
+        };
+        let vouched: Vec<_> = claims.iter().filter(is_vouched_for).map(|it| it.head).collect();
+        for machine in self.machines.iter_mut().filter(|it| it.status.is_ok()) {
+            machine.differs = match claims.iter().find(|claim| claim.key == machine.member.key) {
+                None => Some("its signature is false"),
+                Some(Claim { head, .. }) => {
+                    let is_other = vouched.iter().any(|it| it.size == head.size && it != head);
+                    is_other.then_some("it signs another history")
+                }
+            };
+        }
+    }
+}
+
+impl Ledger {
+    /// Asks all machines, and waits for each at most so long, a few times.
+    pub async fn survey(&self, timeout: Duration) -> Survey {
+        let mut survey = self.statuses(timeout).await;
+        while survey.file != self.file() {
+            survey = self.statuses(timeout).await;
+        }
+        survey.compare_heads();
+        self.probe(&mut survey, timeout).await;
+        survey
+    }
+
+    async fn statuses(&self, timeout: Duration) -> Survey {
+        let file = self.file();
+        let ask = async |(seat, member): (Seat, &Member)| {
+            let status = match self.shared.links.call(member, Ask::Status, timeout).await {
+                Ok(Reply::Status(status)) => Ok(*status),
+                Ok(_) => Err("it answers, but not with its status".to_owned()),
+                Err(why) => Err(why),
+            };
+            Sighting { seat, member: member.clone(), status, differs: None }
+        };
+        let machines = join_all(file.members().map(ask)).await;
+        let mut evidence = BTreeMap::new();
+        for Sighting { seat, status, .. } in &machines {
+            let Ok(status) = status else { continue };
+            let holds =
+                |it: &&Evidence| file.seat_ever_of(&it.key).is_some() && it.holds(file.id());
+            evidence.extend(status.evidence.iter().filter(holds).map(|it| (it.key, it.clone())));
+            let mut session = self.session();
+            // Seats are those of one file.
+            if *session.file() == file {
+                session.hear_of_file(*seat, status.file.clone());
+            }
+        }
+        Survey { file, machines, evidence }
+    }
+
+    /// Asks all machines for the same keys at the same revision.
+    async fn probe(&self, survey: &mut Survey, timeout: Duration) {
+        let Some((_, at)) = survey.vouched() else { return };
+        let get =
+            Get { limit: Some(PROBED_KEYS), bytes_max: Some(64 << 10), ..Get::of(Range::all()) };
+        let query = Query::WeakRead(Txn::of([Operation::Get(get)]), Some(at));
+        let ask = Ask::Query { file: survey.file.number(), query };
+        let probe = async |machine: &Sighting| {
+            machine.status.as_ref().ok()?;
+            match self.shared.links.call(&machine.member, ask.clone(), timeout).await {
+                Ok(Reply::Found { found, .. }) => Some(found),
+                _ => None,
+            }
+        };
+        let answers: Vec<Option<Found>> = join_all(survey.machines.iter().map(probe)).await;
+        let count = |found: &Found| answers.iter().flatten().filter(|it| *it == found).count();
+        let Some(agreed) =
+            answers.iter().flatten().find(|it| count(it) >= survey.file.weak_quorum())
+        else {
+            return;
+        };
+        for (machine, answer) in survey.machines.iter_mut().zip(&answers) {
+            // One whose history no longer reaches so far back answers at its newest revision.
+            let is_newer = matches!(answer, Some(Found::Read(revision, _)) if *revision > at);
+            if answer.as_ref().is_some_and(|it| it != agreed) && !is_newer {
+                machine.differs.get_or_insert("it answers a read differently");
+            }
+        }
+    }
+}

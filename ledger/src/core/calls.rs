@@ -1,0 +1,228 @@
+//! What clients ask, and what they are told.
+
+use quorate_protocol::time::{Millis, Moment};
+
+use super::Machine;
+use super::event::{CallId, Effect};
+use crate::format::{
+    Action, Ask, Block, Executed, Found, Height, Query, Refusal, Reply, Request, Signature,
+    Statement, Status, TreeHead, WatchQuery,
+};
+use crate::state::Standing;
+
+/// The most watches that wait. A further one ends the oldest early.
+const WATCHERS_MAX: usize = 1_024;
+const WATCH_WAIT_MAX: Millis = Millis(30_000);
+
+/// After so many timeouts without a block, the status says so.
+const STALL_TIMEOUTS: u64 = 8;
+
+/// A watch that waits for a change. Its position moves on over the changes of other keys.
+#[derive(Debug)]
+pub(super) struct Watcher {
+    call: CallId,
+    query: WatchQuery,
+    until: Moment,
+}
+
+impl Machine {
+    pub(super) fn answer(&mut self, call: CallId, ask: Ask) {
+        let reply = match ask {
+            Ask::Submit { file, .. } | Ask::Query { file, .. }
+                if let Some(reply) = self.refuse_file(file) =>
+            {
+                Some(reply)
+            }
+            Ask::Submit { request, .. } => self.submit(call, &request),
+            Ask::Query { query, .. } => self.query(call, query),
+            Ask::Status => Some(Reply::Status(Box::new(self.status()))),
+            // The shell has other events for these, unless a stranger plays a machine.
+            Ask::Tell(_) | Ask::Blocks(_) => Some(Reply::Later),
+        };
+        self.effects.extend(reply.map(|reply| Effect::Reply { call, reply }));
+    }
+
+    pub(super) fn reply(&mut self, call: CallId, reply: Reply) {
+        self.effects.push(Effect::Reply { call, reply });
+    }
+
+    /// Only the members of one file answer under it, and only while it holds. So two quorums are of the same machines.
+    fn refuse_file(&self, theirs: u32) -> Option<Reply> {
+        let ours = self.state.file();
+        if theirs < ours.number() {
+            return Some(Reply::NewerFile(ours.clone()));
+        }
+        let is_member = ours.seat_of(&self.config.key.public()).is_some();
+        (theirs > ours.number() || !is_member).then_some(Reply::Later)
+    }
+
+    fn submit(&mut self, call: CallId, request: &Request) -> Option<Reply> {
+        if let Err(reply) = self.admit(request) {
+            return Some(*reply);
+        }
+        if let Some(displaced) = self.pool.attach(request.id(), call) {
+            self.reply(displaced, Reply::Later);
+        }
+        None
+    }
+
+    /// Puts a request into the pool, or says why not.
+    pub(super) fn admit(&mut self, request: &Request) -> Result<(), Box<Reply>> {
+        if let Some(reply) = self.settled(request) {
+            return Err(reply.into());
+        }
+        if self.pool.has(request) {
+            return Ok(());
+        }
+        if !self.pool.has_room_for(request) {
+            return Err(Reply::Later.into());
+        }
+        if !request.is_signed(self.state.file().id()) {
+            return Err(Reply::Refused(Refusal::Invalid).into());
+        }
+        self.pool.insert(self.now, request);
+        Ok(())
+    }
+
+    /// The reply to a request that the next block cannot have.
+    fn settled(&mut self, request: &Request) -> Option<Reply> {
+        match self.state.standing(request) {
+            Standing::Open { .. } => None,
+            Standing::Early => Some(Reply::Later),
+            Standing::Refused(why) => Some(Reply::Refused(why)),
+            Standing::Applied(height) => {
+                let mut answers = self.state.applied(height).into_iter().flat_map(|it| &it.answers);
+                Some(match answers.position(|(id, _)| id == request.id()) {
+                    Some(at) => self.executed(height, at),
+                    None => Reply::Refused(Refusal::Forgotten(height)),
+                })
+            }
+        }
+    }
+
+    fn executed(&mut self, height: Height, at: usize) -> Reply {
+        let applied = self.state.applied(height).expect("its answers are kept");
+        let (index, head) = (applied.growth.first + at as u64, applied.growth.head);
+        let (outcomes, proof) = (applied.answers[at].1.clone(), applied.growth.prove(index));
+        let signature = self.sign_head(head);
+        Reply::Executed(Executed { height, outcomes, index, proof, head, signature })
+    }
+
+    fn sign_head(&mut self, head: TreeHead) -> Signature {
+        self.signed_head.take_if(|(signed, _)| *signed != head);
+        let sign =
+            || (head, Statement::TreeHead(head).sign(self.state.file().id(), &self.config.key));
+        self.signed_head.get_or_insert_with(sign).1
+    }
+
+    /// Answers the calls that have waited for this block, which is applied.
+    pub(super) fn settle_calls(&mut self, block: &Block, is_new_file: bool) {
+        if is_new_file {
+            let watchers = std::mem::take(&mut self.watchers).into_iter().map(|it| it.call);
+            for call in self.pool.detach_all().into_iter().chain(watchers) {
+                self.reply(call, Reply::NewerFile(self.state.file().clone()));
+            }
+        }
+        for (at, request) in block.requests().iter().enumerate() {
+            for call in self.pool.remove(request.id()) {
+                let reply = self.executed(block.height, at);
+                self.reply(call, reply);
+            }
+        }
+        for request in self.pool.closed(&self.state) {
+            for call in self.pool.remove(request.id()) {
+                let reply = self.settled(&request).expect("it is closed");
+                self.reply(call, reply);
+            }
+        }
+        for watcher in std::mem::take(&mut self.watchers) {
+            self.watch(watcher);
+        }
+    }
+
+    fn query(&mut self, call: CallId, query: Query) -> Option<Reply> {
+        let revision = self.state.store().revision();
+        let found = match query {
+            Query::Terms(key) => Some(self.state.terms(&key)),
+            Query::Writers => {
+                Some(Found::Writers(self.state.writers().clone().into_iter().collect()))
+            }
+            Query::StrongRead(_) if self.may_be_replaced() => return Some(Reply::Later),
+            Query::StrongRead(txn) => self.state.read(&txn, None),
+            Query::WeakRead(_, Some(at)) | Query::Changes(_, Some(at)) if at > revision => {
+                return Some(Reply::Later);
+            }
+            Query::WeakRead(txn, at) => self.state.read(&txn, at),
+            Query::Changes(query, Some(until)) => Some(self.state.changes(&query, Some(until))),
+            Query::Changes(query, None) => {
+                let until = self.now + query.wait.min(WATCH_WAIT_MAX);
+                self.watch(Watcher { call, query, until });
+                return None;
+            }
+        };
+        Some(
+            found
+                .map_or(Reply::Refused(Refusal::Invalid), |found| Reply::Found { revision, found }),
+        )
+    }
+
+    /// Whether other machines may be going on under a newer file. Their quorums need not meet ours then (INV-20).
+    fn may_be_replaced(&self) -> bool {
+        let Some(voting) = &self.voting else { return true };
+        let requests = voting.precommitted().flat_map(Block::requests);
+        let own = requests.filter(|it| it.writer == *self.state.file().administrator());
+        own.filter_map(Request::decode_actions).flatten().any(|it| matches!(it, Action::Replace(_)))
+    }
+
+    /// Answers a watch if it has changes, or has waited long enough.
+    fn watch(&mut self, mut watcher: Watcher) {
+        let revision = self.state.store().revision();
+        match self.state.changes(&watcher.query, None) {
+            Found::Changes(changes, up_to)
+                if changes.is_empty() && up_to.revision >= revision && self.now < watcher.until =>
+            {
+                watcher.query.after = up_to;
+                self.watchers.push_back(watcher);
+            }
+            found => self.reply(watcher.call, Reply::Found { revision, found }),
+        }
+        if self.watchers.len() > WATCHERS_MAX
+            && let Some(oldest) = self.watchers.pop_front()
+        {
+            self.watch(Watcher { until: self.now, ..oldest });
+        }
+    }
+
+    pub(super) fn end_watches(&mut self) {
+        let (ended, waiting) =
+            std::mem::take(&mut self.watchers).into_iter().partition(|it| it.until <= self.now);
+        self.watchers = waiting;
+        ended.into_iter().for_each(|watcher| self.watch(watcher));
+    }
+
+    pub fn status(&mut self) -> Status {
+        let head = self.state.head();
+        let signature = self.sign_head(head);
+        let (state, store) = (&self.state, self.state.store());
+        let ahead = self.peers.beyond(self.now, state.next_height().next());
+        let is_long_ago =
+            |since| self.now.since(since) >= self.config.round_timeout.times(STALL_TIMEOUTS);
+        Status {
+            file: state.file().clone(),
+            height: state.tip().height,
+            head,
+            signature,
+            revision: store.revision(),
+            keys: store.keys() as u64,
+            state_bytes: store.live_bytes() as u64,
+            chain_bytes: state.chain_bytes(),
+            round: self.voting.as_ref().map(super::Voting::round),
+            waiting: self.pool.len() as u64,
+            hears: self.peers.beyond(self.now, Height(0)) as u8,
+            is_behind: ahead >= state.file().weak_quorum(),
+            is_stalled: !self.pool.is_empty() && self.busy_since.is_some_and(is_long_ago),
+            has_seen_fork: self.has_seen_fork,
+            evidence: self.evidence.values().cloned().collect(),
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! What other machines say about the current height, checked and bounded before the voting library sees it.
+//!
+//! The library verifies nothing and keeps everything. So it gets only votes with true signatures, proposals of the
+//! round's proposer, and nothing of a future round until `f + 1` machines are there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::voting::{Input, Voting};
+use crate::format::{Evidence, Polka, Proposal, Seat, Signed, Vote, VoteKind};
+
+/// What has come too early: one future round for each machine.
+#[derive(Debug, Default)]
+pub(super) struct Intake {
+    votes: BTreeMap<(Seat, VoteKind), Vote>,
+    proposals: BTreeMap<Seat, Proposal>,
+    /// Found since the caller last took it.
+    pub(super) evidence: Vec<Evidence>,
+}
+
+impl Intake {
+    /// The votes that the library may have now.
+    pub(super) fn votes(&mut self, voting: &Voting, votes: Vec<Vote>) -> Vec<Vote> {
+        let mut all: Vec<_> = votes.into_iter().filter(|it| self.is_new(voting, it)).collect();
+        all.extend(std::mem::take(&mut self.votes).into_values());
+        let mut present: BTreeMap<u32, BTreeSet<Seat>> = BTreeMap::new();
+        for vote in &all {
+            present.entry(vote.round).or_default().insert(vote.seat);
+        }
+        present.retain(|_, seats| seats.len() >= voting.file().weak_quorum());
+        let reached = present.into_keys().fold(voting.round(), u32::max);
+        // Rising, so that the newest vote of a machine is the one that stays.
+        all.sort_by_key(|vote| vote.round);
+        for vote in all.extract_if(.., |vote| vote.round > reached) {
+            self.votes.insert((vote.seat, vote.kind), vote);
+        }
+        all
+    }
+
+    fn is_new(&mut self, voting: &Voting, vote: &Vote) -> bool {
+        let early = self.votes.get(&(vote.seat, vote.kind)).filter(|it| it.round == vote.round);
+        let known = voting.vote(vote.round, vote.kind, vote.seat).or(early).copied();
+        let height = voting.height();
+        if known.is_some_and(|it| it.block == vote.block) || !vote.is_signed(height, voting.file())
+        {
+            return false;
+        }
+        if let Some(first) = known {
+            self.accuse(voting, vote.seat, [first.signed(height), vote.signed(height)]);
+        }
+        known.is_none()
+    }
+
+    pub(super) fn polka(&mut self, voting: &Voting, polka: Polka) -> Option<Input> {
+        let (round, height) = (polka.prevotes.round, voting.height());
+        if voting.polka(round, polka.block).is_some() || !polka.prevotes.has_quorum(voting.file()) {
+            return None;
+        }
+        for vote in polka.prevotes.votes(VoteKind::Prevote, polka.block) {
+            let known = voting.vote(round, vote.kind, vote.seat);
+            if known != Some(&vote) && !vote.is_signed(height, voting.file()) {
+                return None;
+            }
+            if let Some(first) = known.filter(|first| first.block != vote.block) {
+                self.accuse(voting, vote.seat, [first.signed(height), vote.signed(height)]);
+            }
+        }
+        Some(Input::Polka(polka))
+    }
+
+    /// The proposal, if the library may have it now. Its block is still to be checked.
+    pub(super) fn proposal(&mut self, voting: &Voting, proposal: Proposal) -> Option<Proposal> {
+        let (round, signed) = (proposal.round, proposal.signed());
+        let known = voting.proposals(round);
+        let is_known = known.iter().any(|it| it.block.hash() == proposal.block.hash());
+        let fits = proposal.block.height == voting.height()
+            && proposal.polka_round.is_none_or(|earlier| earlier < round);
+        let (seat, file) = (voting.proposer(round), voting.file());
+        let key = file.member(seat)?.key;
+        if is_known || !fits || !signed.statement.is_signed(file.id(), &key, &signed.signature) {
+            return None;
+        }
+        if round > voting.round() {
+            self.proposals.insert(seat, proposal);
+            return None;
+        }
+        let Some(first) = known.first() else { return Some(proposal) };
+        self.accuse(voting, seat, [first.signed(), signed]);
+        // There is one polka in a round, unless more than `f` lie.
+        let is_certified =
+            known.len() == 1 && voting.polka(round, *proposal.block.hash()).is_some();
+        is_certified.then_some(proposal)
+    }
+
+    /// An early proposal whose round has come.
+    pub(super) fn due_proposal(&mut self, voting: &Voting) -> Option<Proposal> {
+        let mut due = self.proposals.extract_if(.., |_, it| it.round <= voting.round());
+        due.next().map(|(_, proposal)| proposal)
+    }
+
+    fn accuse(&mut self, voting: &Voting, seat: Seat, signed: [Signed; 2]) {
+        let member = voting.file().member(seat);
+        self.evidence.extend(member.map(|member| Evidence { key: member.key, signed }));
+    }
+}

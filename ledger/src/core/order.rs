@@ -1,0 +1,230 @@
+//! A machine's part in ordering: the messages of the others, its timers, and its proposals.
+
+use quorate_protocol::time::Millis;
+
+use super::Machine;
+use super::event::Effect;
+use super::voting::{Input, Output, Timer, Voting};
+use crate::format::{
+    Block, Gossip, Hash, Height, MACHINES_MAX, Message, Polka, Proposal, PublicKey, Vote, VoteKind,
+};
+
+/// Votes and proposals are sent again once a height has taken this long.
+const RESEND_AFTER: Millis = Millis(100);
+
+impl Machine {
+    pub(super) fn receive(&mut self, from: &PublicKey, message: Message) {
+        let height = self.state.next_height();
+        match message.gossip {
+            _ if !self.peers.contains(from) => {}
+            Gossip::Requests(requests) => requests.iter().for_each(|it| drop(self.admit(it))),
+            Gossip::Heartbeat { round, proposals } if message.height == height => {
+                self.resend(from, round, &proposals);
+            }
+            Gossip::Heartbeat { .. } => {}
+            _ if message.height > height => self.peers.hold(from, message),
+            _ if message.height < height => {}
+            // Each step may decide the block. The next ones then find another height, and do nothing.
+            Gossip::Proposal(proposal, polka) => {
+                self.take_polka(height, polka);
+                self.take_proposal(height, proposal);
+            }
+            Gossip::Votes(votes, polka) => {
+                self.take_polka(height, polka);
+                self.take_votes(height, votes);
+            }
+        }
+    }
+
+    /// Takes what was early for its height or round, and is not now.
+    pub(super) fn take_due(&mut self) {
+        loop {
+            let height = self.state.next_height();
+            self.take_votes(height, Vec::new());
+            let voting = self.voting.as_ref();
+            if let Some(proposal) = voting.and_then(|voting| self.intake.due_proposal(voting)) {
+                self.take_proposal(height, proposal);
+            } else if let Some((from, message)) = self.peers.take_due(self.state.next_height()) {
+                self.receive(&from, message);
+            } else {
+                return;
+            }
+        }
+    }
+
+    fn take_polka(&mut self, height: Height, polka: Option<Polka>) {
+        let Some((voting, polka)) = at(&self.voting, height).zip(polka) else { return };
+        if let Some(input) = self.intake.polka(voting, polka) {
+            self.log_and_run(height, input);
+        }
+    }
+
+    fn take_votes(&mut self, height: Height, votes: Vec<Vote>) {
+        let Some(voting) = at(&self.voting, height) else { return };
+        let votes = self.intake.votes(voting, votes);
+        self.keep_evidence();
+        for vote in votes {
+            self.log_and_run(height, Input::Vote(vote));
+        }
+    }
+
+    fn take_proposal(&mut self, height: Height, proposal: Proposal) {
+        let Some(voting) = at(&self.voting, height) else { return };
+        let Some(proposal) = self.intake.proposal(voting, proposal) else { return };
+        // The round in the block decides who is passed over. A polka shows that honest machines have checked it before.
+        let names_its_round = match proposal.polka_round {
+            None => proposal.block.round == proposal.round,
+            Some(earlier) => proposal.block.round <= earlier,
+        };
+        let is_known = |request: &_| self.pool.has(request);
+        let is_valid = names_its_round && self.state.check(&proposal.block, is_known).is_ok();
+        self.log_and_run(height, Input::Proposal { proposal, is_valid });
+    }
+
+    fn keep_evidence(&mut self) {
+        for evidence in std::mem::take(&mut self.intake.evidence) {
+            if !self.evidence.contains_key(&evidence.key) && self.evidence.len() < 4 * MACHINES_MAX
+            {
+                self.effects.push(Effect::Accuse(evidence.clone()));
+                self.evidence.insert(evidence.key, evidence);
+            }
+        }
+    }
+
+    fn log_and_run(&mut self, height: Height, input: Input) {
+        self.keep_evidence();
+        if at(&self.voting, height).is_some() {
+            self.effects.push(Effect::Log(height, input.clone()));
+            self.run(height, input);
+        }
+    }
+
+    pub(super) fn run(&mut self, height: Height, input: Input) {
+        let Some(voting) = self.voting.as_mut().filter(|it| it.height() == height) else { return };
+        self.busy_since.get_or_insert(self.now);
+        let outputs = voting.take(input);
+        self.carry_out(outputs);
+    }
+
+    pub(super) fn carry_out(&mut self, outputs: Vec<Output>) {
+        for output in outputs {
+            match output {
+                Output::Broadcast(gossip) => {
+                    self.effects.push(Effect::Sync);
+                    self.broadcast(&gossip);
+                }
+                Output::Decided(decided) => self.commit(decided),
+            }
+        }
+    }
+
+    fn broadcast(&mut self, gossip: &Gossip) {
+        let own = self.config.key.public();
+        let others = self.state.file().members().map(|(_, it)| it.key).filter(|key| *key != own);
+        for to in others.collect::<Vec<_>>() {
+            self.send(to, gossip.clone());
+        }
+    }
+
+    fn send(&mut self, to: PublicKey, gossip: Gossip) {
+        let message = Message { height: self.state.next_height(), gossip };
+        self.effects.push(Effect::Send { to, message });
+    }
+
+    pub(super) fn heartbeat(&mut self) {
+        let Some(voting) = &self.voting else { return };
+        let round = voting.round();
+        let proposals = voting.proposals(round).iter().map(|it| *it.block.hash()).collect();
+        self.broadcast(&Gossip::Heartbeat { round, proposals });
+        let overdue = self.pool.overdue(self.now);
+        if !overdue.is_empty() {
+            self.broadcast(&Gossip::Requests(overdue));
+        }
+    }
+
+    /// Sends a machine at our height what it may have lost, or what a liar has told only us.
+    ///
+    /// The votes of this round and the one before show why we are in it, and so bring the other machine here.
+    fn resend(&mut self, to: &PublicKey, its_round: u32, its_proposals: &[Hash]) {
+        let is_slow = self.busy_since.is_some_and(|since| self.now.since(since) >= RESEND_AFTER);
+        let Some(voting) = self.voting.as_ref().filter(|_| is_slow) else { return };
+        let Some(()) = self.peers.take_resend_turn(self.now, to) else { return };
+        let round = voting.round();
+        let votes = (round.saturating_sub(1)..=round).flat_map(|it| voting.votes(it)).copied();
+        let mut all = vec![Gossip::Votes(votes.collect(), None)];
+        let is_ours =
+            voting.file().seat_of(&self.config.key.public()) == Some(voting.proposer(round));
+        for proposal in voting.proposals(round) {
+            let block = *proposal.block.hash();
+            let polka = voting.polka_to_send(round, block);
+            let is_wanted = its_round == round && !its_proposals.contains(&block);
+            let is_worth_it = is_ours || polka.is_some();
+            all.extend(polka.map(|polka| Gossip::Votes(Vec::new(), Some(polka))));
+            if is_wanted && is_worth_it {
+                let earlier = proposal.polka_round.and_then(|it| voting.polka_to_send(it, block));
+                all.push(Gossip::Proposal(proposal.clone(), earlier));
+            }
+        }
+        all.into_iter().for_each(|gossip| self.send(*to, gossip));
+    }
+
+    /// Proposes if it is our turn, and ends the timers that have run out.
+    pub(super) fn run_timers(&mut self) {
+        while let Some(input) = self.due_input() {
+            self.log_and_run(self.state.next_height(), input);
+            self.take_due();
+        }
+    }
+
+    fn due_input(&mut self) -> Option<Input> {
+        let voting = self.voting.as_ref()?;
+        let round = voting.round();
+        // A machine that is behind would vote for blocks that are decided. If its disk was rolled back, it has done so before.
+        let is_behind = self.peers.beyond(self.now, voting.height()) >= voting.file().weak_quorum();
+        let has_work = !self.pool.is_empty() && !is_behind;
+        if has_work && voting.wants_block() {
+            let block = Block::new(self.state.header(round), self.pool.pick(&self.state));
+            assert!(!block.requests().is_empty(), "the pool has only what a block may have");
+            return Some(Input::OwnBlock(block));
+        }
+        let running = voting.timers().filter(|timer| has_work || *timer != Timer::Propose);
+        let since = |timer| self.timers.get(&(round, timer)).copied().unwrap_or(self.now);
+        self.timers = running.map(|timer| ((round, timer), since(timer))).collect();
+        let mut timers = self.timers.iter();
+        let ((_, timer), _) =
+            timers.find(|(timer, since)| **since + self.timeout(**timer) <= self.now)?;
+        Some(Input::Timeout(*timer))
+    }
+
+    /// Timeouts grow with the round, so they outlast any delay in the end.
+    pub(super) fn timeout(&self, (round, timer): (u32, Timer)) -> Millis {
+        let full = self.config.round_timeout.times(u64::from(round) + 2);
+        match timer {
+            _ if self.is_hopeless(round, timer) => Millis(0),
+            Timer::Propose => Millis(full.0 / 2),
+            Timer::Prevote | Timer::Precommit => Millis(full.0 / 4),
+        }
+    }
+
+    /// Whether waiting is of no use: the proposer is down, or the round has failed for certain. An early timeout is always
+    /// safe. But liars could use it to hurry past what others have seen, so it is only for the rounds of `f` dead machines.
+    fn is_hopeless(&self, round: u32, timer: Timer) -> bool {
+        let voting = self.voting.as_ref().filter(|it| (round as usize) < it.file().liars_max());
+        voting.is_some_and(|voting| match timer {
+            Timer::Propose => {
+                let proposer = voting.file().member(voting.proposer(round));
+                proposer.is_some_and(|it| self.peers.is_silent(self.now, &it.key))
+            }
+            Timer::Prevote => false,
+            Timer::Precommit => {
+                let is_nil = |it: &&Vote| it.kind == VoteKind::Precommit && it.block.is_none();
+                voting.votes(round).filter(is_nil).count() >= voting.file().strong_quorum()
+            }
+        })
+    }
+}
+
+/// The voting, if it is still at this height.
+fn at(voting: &Option<Voting>, height: Height) -> Option<&Voting> {
+    voting.as_ref().filter(|voting| voting.height() == height)
+}

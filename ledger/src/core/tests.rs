@@ -1,0 +1,439 @@
+//! Runs the golden scripts in `testscripts`: four machines, a spare (`n5`) and clients, on a network without delay.
+//!
+//! ```text
+//! write KEY VALUE | read KEY | allow | revoke | replace SEAT     begins a call; by=alice, weak=, to="1,2"
+//! resend             sends the last signed request again, to n1
+//! run MS             lets time pass, and prints blocks, evidence and the ends of calls; votes= prints those too
+//! drop KIND          loses prevotes, precommits, proposals or all from now on; from="1,2" to=3. heal ends that
+//! kill N | start N   start takes blocks=COUNT to lose the later ones, and full= for a state that answers differently
+//! lie N HOW | status
+//! ```
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Write as _;
+
+use goldenscript::{Command, Context, Runner};
+use quorate_golden_scripts::{Args, ScriptResult, list, run_all};
+use quorate_protocol::command::{Txn, TxnResult};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::{CallId, Config, Effect, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
+use crate::caller::{Call, Done, Session, Strength, Task};
+use crate::format::{
+    Action, Ask, Decided, Found, Gossip, Height, LedgerFile, Member, Outcome, PublicKey, Reply,
+    Request, Rights, Seat, SecretKey, VoteKind,
+};
+use crate::lies::Liar;
+use crate::state::{Limits, State};
+
+const SPARE: u8 = 5;
+const ADMINISTRATOR: u8 = 8;
+const ALICE: u8 = 9;
+
+#[test]
+fn scripts() {
+    run_all(concat!(env!("CARGO_MANIFEST_DIR"), "/src/core/testscripts"), Stage::new);
+}
+
+fn key(number: u8) -> SecretKey {
+    SecretKey::from_seed([number; 32])
+}
+
+fn member(number: u8) -> Member {
+    Member { key: key(number).public(), address: format!("n{number}") }
+}
+
+#[derive(Default)]
+struct Host {
+    machine: Option<Machine>,
+    liar: Option<Liar>,
+    blocks: Vec<Decided>,
+    log: Vec<(Height, Input)>,
+}
+
+/// Who waits for a reply.
+enum Asker {
+    Client { call: usize, question: u32 },
+    Host(u8),
+    Script,
+}
+
+struct Client {
+    name: String,
+    by: u8,
+    call: Option<Call>,
+    only: Option<Vec<u8>>,
+}
+
+struct Loss {
+    kind: String,
+    from: Option<Vec<u8>>,
+    to: Option<Vec<u8>>,
+}
+
+struct Stage {
+    file: LedgerFile,
+    numbers: BTreeMap<PublicKey, u8>,
+    now: Moment,
+    hosts: BTreeMap<u8, Host>,
+    sessions: BTreeMap<u8, Session>,
+    clients: Vec<Client>,
+    askers: Vec<Option<Asker>>,
+    queue: VecDeque<(u8, Event)>,
+    losses: Vec<Loss>,
+    last_request: Option<Request>,
+    shows_votes: bool,
+    /// Each line is printed once in a `run`, with the machines that it is true of.
+    lines: Vec<(String, Vec<u8>)>,
+}
+
+impl Stage {
+    fn new() -> Self {
+        let file =
+            LedgerFile::found("test", &key(ADMINISTRATOR), (1..=4).map(member).collect()).unwrap();
+        let session = |by| (by, Session::new(file.clone(), Some(key(by))));
+        let mut stage = Self {
+            sessions: [ADMINISTRATOR, ALICE].map(session).into(),
+            file,
+            numbers: (1..=SPARE).map(|number| (key(number).public(), number)).collect(),
+            now: Moment(0),
+            hosts: (1..=SPARE).map(|number| (number, Host::default())).collect(),
+            clients: Vec::new(),
+            askers: Vec::new(),
+            queue: VecDeque::new(),
+            losses: Vec::new(),
+            last_request: None,
+            shows_votes: false,
+            lines: Vec::new(),
+        };
+        (1..=4).for_each(|number| stage.start(number, Limits::REAL));
+        stage
+    }
+
+    fn start(&mut self, number: u8, limits: Limits) {
+        let host = self.hosts.get_mut(&number).unwrap();
+        let mut state = State::new(&self.file, limits);
+        host.blocks.iter().for_each(|decided| _ = state.apply(&decided.block));
+        let config =
+            Config { key: key(number), file: self.file.clone(), round_timeout: ROUND_TIMEOUT };
+        let recovered = Recovered { state, log: host.log.clone(), evidence: Vec::new() };
+        host.machine = Some(Machine::new(self.now, config, recovered));
+    }
+
+    fn say(&mut self, number: Option<u8>, line: String) {
+        match self.lines.iter_mut().find(|(known, _)| *known == line) {
+            Some((_, numbers)) => numbers.extend(number.filter(|it| !numbers.contains(it))),
+            None => self.lines.push((line, number.into_iter().collect())),
+        }
+    }
+
+    fn is_lost(&self, kind: &str, from: u8, to: u8) -> bool {
+        let has = |numbers: &Option<Vec<u8>>, number| {
+            numbers.as_ref().is_none_or(|it| it.contains(&number))
+        };
+        self.losses
+            .iter()
+            .any(|it| [kind, "all"].contains(&&*it.kind) && has(&it.from, from) && has(&it.to, to))
+    }
+
+    fn ask(&mut self, to: u8, asker: Asker, ask: Ask) {
+        let call = CallId(self.askers.len() as u64);
+        self.askers.push(Some(asker));
+        match ask {
+            _ if self.hosts[&to].machine.is_none() => {
+                self.reply(to, call, Err("it is down".to_owned()));
+            }
+            Ask::Blocks(height) => {
+                let blocks =
+                    self.hosts[&to].blocks.iter().skip(height.0 as usize - 1).cloned().collect();
+                self.queue.push_back((to, Event::Loaded { call, blocks }));
+            }
+            ask => self.queue.push_back((to, Event::Ask { call, ask })),
+        }
+    }
+
+    fn reply(&mut self, from: u8, call: CallId, reply: Result<Reply, String>) {
+        match (self.askers[call.0 as usize].take().unwrap(), reply) {
+            (Asker::Host(to), reply) => {
+                let reply = reply.ok().filter(|_| !self.is_lost("blocks", from, to));
+                let blocks =
+                    if let Some(Reply::Blocks(blocks)) = reply { blocks } else { Vec::new() };
+                self.queue.push_back((to, Event::Fetched { from: key(from).public(), blocks }));
+            }
+            (Asker::Script, Ok(Reply::Executed(it))) => {
+                self.say(Some(from), format!("answers from block {}", it.height));
+            }
+            (Asker::Script, reply) => self.say(Some(from), format!("answers {:?}", reply.unwrap())),
+            (Asker::Client { call, question }, reply) => {
+                let client = &mut self.clients[call];
+                let session = self.sessions.get_mut(&client.by).unwrap();
+                let seat = session.file().seat_ever_of(&key(from).public()).unwrap();
+                let ended = client
+                    .call
+                    .as_mut()
+                    .and_then(|it| it.receive(session, self.now, (question, seat), reply));
+                if let Some(ended) = ended {
+                    client.call = None;
+                    let line = format!(
+                        "{}: {}",
+                        client.name,
+                        ended.map_or_else(|why| why.to_string(), |it| describe(&it))
+                    );
+                    self.say(None, line);
+                }
+            }
+        }
+    }
+
+    fn step(&mut self, number: u8, event: Option<Event>) {
+        let host = self.hosts.get_mut(&number).unwrap();
+        let Some(machine) = &mut host.machine else { return };
+        event.into_iter().for_each(|event| machine.handle(self.now, event));
+        let mut effects = machine.advance(self.now);
+        if let Some(liar) = &mut host.liar {
+            effects = liar.twist(machine.state(), effects);
+        }
+        effects.into_iter().for_each(|effect| self.carry_out(number, effect));
+    }
+
+    fn carry_out(&mut self, number: u8, effect: Effect) {
+        match effect {
+            Effect::Keep(decided) => {
+                let Decided { block, precommits } = &decided;
+                let (height, hash, count) = (block.height, block.hash(), block.requests().len());
+                let line = format!(
+                    "block {height} is {hash:.4}, with {count} request(s), from round {}",
+                    precommits.round
+                );
+                self.say(Some(number), line);
+                self.hosts.get_mut(&number).unwrap().blocks.push(decided);
+            }
+            Effect::Log(height, input) => {
+                self.hosts.get_mut(&number).unwrap().log.push((height, input));
+            }
+            Effect::Sync => {}
+            Effect::Accuse(evidence) => {
+                self.say(Some(number), format!("n{} has {evidence}", self.numbers[&evidence.key]));
+            }
+            Effect::Diverged => self.say(Some(number), "has diverged".to_owned()),
+            Effect::Reply { call, reply } => self.reply(number, call, Ok(reply)),
+            Effect::Fetch { from, height } => {
+                self.ask(self.numbers[&from], Asker::Host(number), Ask::Blocks(height));
+            }
+            Effect::Send { to, message } => {
+                let (kind, line) = name(&message.gossip);
+                let is_resent = matches!(&message.gossip, Gossip::Votes(votes, _) if votes.iter().any(|it| it.seat.0 != number));
+                if let Some(line) = line.filter(|_| self.shows_votes && !is_resent) {
+                    self.say(Some(number), line);
+                }
+                if !self.is_lost(kind, number, self.numbers[&to]) {
+                    self.queue.push_back((
+                        self.numbers[&to],
+                        Event::Message { from: key(number).public(), message },
+                    ));
+                }
+            }
+        }
+    }
+
+    fn drive_clients(&mut self) {
+        for at in 0..self.clients.len() {
+            let client = &mut self.clients[at];
+            let Some(call) = client.call.as_mut().filter(|call| call.wake_at() <= self.now) else {
+                continue;
+            };
+            let session = &self.sessions[&client.by];
+            let round = call.next_round(session, self.now).unwrap();
+            let mut to: Vec<_> =
+                session.file().members().map(|(_, it)| self.numbers[&it.key]).collect();
+            if let Ask::Submit { request, .. } = &round.ask {
+                self.last_request = Some(request.clone());
+                to = client.only.clone().unwrap_or(to);
+            }
+            for to in to {
+                self.ask(
+                    to,
+                    Asker::Client { call: at, question: round.question },
+                    round.ask.clone(),
+                );
+            }
+        }
+    }
+
+    fn run_for(&mut self, time: Millis) {
+        let end = self.now + time;
+        while self.now <= end {
+            (1..=SPARE).for_each(|number| self.step(number, None));
+            self.drive_clients();
+            while let Some((number, event)) = self.queue.pop_front() {
+                self.step(number, Some(event));
+            }
+            self.now = self.now + Millis(10);
+        }
+    }
+
+    fn begin(&mut self, command: &str, args: &mut Args<'_>) -> ScriptResult<()> {
+        let strength = if args.flag("weak") { Strength::Weak } else { Strength::Strong };
+        let by = if args.text("by").is_some() { ALICE } else { ADMINISTRATOR };
+        let only = args.key_as("to", list)?;
+        let words: Vec<String> = args.rest()?;
+        let submit = |action| Task::Submit(vec![action], strength);
+        let task = match (command, &words[..]) {
+            ("write", [key, value]) => submit(Action::Txn(Txn::put(key.as_str(), value.as_str()))),
+            ("read", [key]) => Task::Read(Txn::get(key.as_str()), strength),
+            ("allow", [prefix, quota]) => {
+                let rights = Rights {
+                    name: "alice".parse()?,
+                    prefixes: vec![prefix.as_str().into()],
+                    quota_bytes: quota.parse()?,
+                };
+                submit(Action::Allow(key(ALICE).public(), rights))
+            }
+            ("revoke", []) => submit(Action::Revoke(key(ALICE).public())),
+            ("replace", [seat]) => submit(Action::Replace(self.file.replacement(
+                seat.parse()?,
+                member(SPARE),
+                &key(ADMINISTRATOR),
+            ))),
+            _ => return Err(format!("there is no command {command} with these words").into()),
+        };
+        let call =
+            Call::new(&self.sessions[&by], task, (self.clients.len() as u128) << 8, Revision(0));
+        let name = format!("{command} {}", words.join(" ")).trim_end().to_owned();
+        self.clients.push(Client { name, by, call: Some(call), only });
+        Ok(())
+    }
+
+    fn status(&mut self) {
+        for number in 1..=SPARE {
+            let Some(machine) = &mut self.hosts.get_mut(&number).unwrap().machine else { continue };
+            let (status, proposers) = (machine.status(), machine.state().proposers());
+            let round =
+                status.round.map_or("does not vote".to_owned(), |round| format!("round {round}"));
+            let (height, file) = (status.height, status.file.number());
+            self.say(
+                Some(number),
+                format!("block {height}, file {file}, {round}, proposers {}", seats(proposers)),
+            );
+        }
+        for client in &self.clients {
+            let Some(call) = &client.call else { continue };
+            let why = call.give_up(&self.sessions[&client.by]).to_string().replace('\n', "; ");
+            self.lines.push((format!("{} waits: {why}", client.name), Vec::new()));
+        }
+    }
+}
+
+impl Runner for Stage {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &Context) -> ScriptResult<String> {
+        let mut args = Args::of(command);
+        match command.name.as_str() {
+            "run" => {
+                self.shows_votes = args.flag("votes");
+                self.run_for(Millis(args.take()?));
+            }
+            "drop" => {
+                let (from, to) = (args.key_as("from", list)?, args.key_as("to", list)?);
+                self.losses.push(Loss { kind: args.take()?, from, to });
+            }
+            "heal" => self.losses.clear(),
+            "kill" => self.hosts.get_mut(&args.take()?).unwrap().machine = None,
+            "start" => {
+                let (kept, is_full, number) =
+                    (args.key("blocks")?, args.flag("full"), args.take()?);
+                self.hosts.get_mut(&number).unwrap().blocks.truncate(kept.unwrap_or(usize::MAX));
+                self.start(
+                    number,
+                    if is_full { Limits { state_bytes: 0, ..Limits::REAL } } else { Limits::REAL },
+                );
+            }
+            "lie" => {
+                let (number, lie) = (args.take()?, args.take::<String>()?.parse()?);
+                self.hosts.get_mut(&number).unwrap().liar = Some(Liar::new(lie, key(number), 1));
+            }
+            "resend" => self.ask(
+                1,
+                Asker::Script,
+                Ask::Submit { file: 1, request: self.last_request.clone().unwrap() },
+            ),
+            "status" => self.status(),
+            call => self.begin(call, &mut args)?,
+        }
+        args.finish()?;
+        let mut text = String::new();
+        for (line, mut numbers) in self.lines.drain(..) {
+            numbers.sort_unstable();
+            let who = if numbers.is_empty() {
+                String::new()
+            } else {
+                seats(numbers.into_iter().map(Seat)) + ": "
+            };
+            writeln!(text, "{who}{line}")?;
+        }
+        Ok(text)
+    }
+}
+
+fn seats(seats: impl IntoIterator<Item = Seat>) -> String {
+    seats.into_iter().map(|seat| seat.to_string()).collect::<Vec<_>>().join(" ")
+}
+
+/// The kind of a message, and a line for a proposal or a single vote.
+fn name(gossip: &Gossip) -> (&'static str, Option<String>) {
+    match gossip {
+        Gossip::Proposal(it, polka) => {
+            let polka =
+                polka.as_ref().map(|it| format!(", with the polka of round {}", it.prevotes.round));
+            (
+                "proposals",
+                Some(format!(
+                    "round {}: propose {:.4}{}",
+                    it.round,
+                    it.block.hash(),
+                    polka.unwrap_or_default()
+                )),
+            )
+        }
+        Gossip::Votes(votes, polka) if let [vote] = votes[..] => {
+            let block = vote.block.map_or("nil".to_owned(), |hash| format!("{hash:.4}"));
+            let polka = if polka.is_some() { ", with its polka" } else { "" };
+            let kind = if vote.kind == VoteKind::Prevote { "prevotes" } else { "precommits" };
+            (
+                kind,
+                Some(format!(
+                    "round {}: {} {block}{polka}",
+                    vote.round,
+                    kind.trim_end_matches('s')
+                )),
+            )
+        }
+        Gossip::Votes(..) => ("resends", None),
+        Gossip::Heartbeat { .. } | Gossip::Requests(_) => ("other", None),
+    }
+}
+
+fn describe(done: &Done) -> String {
+    let result = |result: &TxnResult| {
+        let value = result.item().map(|item| format!("{} ", item.value)).unwrap_or_default();
+        format!("{value}at revision {}", result.revision)
+    };
+    match done {
+        Done::Ordered(receipt) => {
+            let outcome = match &receipt.decode_outcomes()[0] {
+                Outcome::Txn(txn) => result(txn),
+                Outcome::Done => "done".to_owned(),
+                Outcome::Failed(why) => why.to_string(),
+            };
+            let (signers, file) =
+                (seats(receipt.signatures.iter().map(|it| it.0)), receipt.file.number());
+            format!("{outcome}; in block {}, signed by {signers} of file {file}", receipt.height)
+        }
+        Done::Found(Found::Read(_, Ok(txn)), agreed) => {
+            format!("{}; not ordered, from {}", result(txn), seats(agreed.clone()))
+        }
+        Done::Found(found, _) => format!("{found:?}"),
+    }
+}

@@ -1,0 +1,57 @@
+//! What a request gets. The tree has the hash of these bytes, so they have no wording that could change.
+
+use quorate_protocol::command::{CommandError, Range, TxnResult};
+use quorate_protocol::list;
+use serde::{Deserialize, Serialize};
+
+use super::hash::Hash;
+use super::ids::Height;
+use super::request::{ACTIONS_MAX, PREFIXES_MAX, WRITERS_MAX};
+
+/// One outcome for each action. Malformed actions get a single failure.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Outcomes(
+    #[serde(deserialize_with = "list::at_most::<_, _, ACTIONS_MAX>")] pub Vec<Outcome>,
+);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Outcome {
+    Done,
+    Txn(TxnResult),
+    /// The action has changed nothing.
+    Failed(Failure),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum Failure {
+    #[error(transparent)]
+    Store(CommandError),
+    #[error("the request is malformed, or names an empty key or a system key")]
+    Malformed,
+    #[error("a ledger has no leases and no cursors: it trusts no machine's clock")]
+    NeedsClock,
+    #[error("this key may not change {0}; the administrator can run `quorate ledger allow`")]
+    Denied(Range),
+    #[error("only the administrator's key may do that; name it with --identity")]
+    NotAdministrator,
+    #[error("the ledger's keys and values have reached their limit; delete some")]
+    Full,
+    /// The writer's earlier requests have used up its share of this block.
+    #[error("this key has asked for too much at once; try again")]
+    Busy,
+    #[error("that key is not a writer; `quorate ledger writers` shows all")]
+    NoWriter,
+    #[error(
+        "a ledger has at most {WRITERS_MAX} writers, each with a name of its own and at most {PREFIXES_MAX} prefixes \
+         of 256 bytes; the administrator's key and the name root are taken"
+    )]
+    BadWriter,
+    #[error("the replacement does not fit the ledger's newest file; run `quorate ledger update`")]
+    BadReplacement,
+}
+
+/// The leaf of an ordered request.
+#[must_use]
+pub fn leaf(height: Height, request: &Hash, outcomes: &[u8]) -> Vec<u8> {
+    [&height.0.to_be_bytes()[..], &request.0, &Hash::of(&[outcomes]).0].concat()
+}

@@ -1,0 +1,45 @@
+//! Plain data: everything that is hashed, signed, stored or sent. `docs/ledger.md` describes the bytes, and the
+//! vectors in `ledger/tests/vectors` freeze them.
+//!
+//! * `hash`, `ids`: SHA-256; heights and seats.
+//! * `tree`: the Merkle tree of RFC 6962.
+//! * `keys`: Ed25519; `statement`: all that a key can sign, and the proof that it has lied.
+//! * `file`: the ledger's file, which names the machines.
+//! * `request`, `answer`: what a client signs, and what it gets.
+//! * `block`: blocks, votes and certificates.
+//! * `receipt`: an answer with its proof, as a file.
+//! * `message`: what is sent.
+
+mod hash;
+mod ids;
+mod tree;
+mod keys;
+mod statement;
+mod file;
+mod request;
+mod answer;
+mod block;
+mod receipt;
+mod message;
+
+pub use answer::{Failure, Outcome, Outcomes, leaf};
+pub use block::{
+    BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, Block, Certificate, Decided, Header, Polka, Proposal, Vote,
+};
+pub use file::{FileError, LedgerFile, MACHINES_MAX, Member, Replacement};
+pub use hash::{Hash, encode};
+pub use ids::{Height, Seat};
+#[cfg(feature = "simulation")]
+pub use keys::use_toy_signatures;
+pub use keys::{PublicKey, SecretKey, Signature};
+pub use message::{
+    Ask, BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Executed, FORWARDED_MAX, Found, Gossip, Message,
+    Query, Refusal, Reply, Status, WatchQuery,
+};
+pub use receipt::{BadReceipt, RECEIPT_MARK, Receipt};
+pub use request::{
+    ACTIONS_MAX, Action, Anchor, Body, PREFIXES_MAX, REQUEST_BYTES_MAX, Request, Rights,
+    WRITERS_MAX, Writer,
+};
+pub use statement::{Evidence, Signed, Statement, VoteKind};
+pub use tree::{Frontier, Growth, TreeHead};

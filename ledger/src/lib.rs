@@ -1,0 +1,53 @@
+//! A store on machines that may lie. Of `3f + 1` machines, any `f` may be in an attacker's hands. They can slow the
+//! ledger down. They cannot forge, change, roll back, hide or stop anything.
+//!
+//! ```no_run
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! use quorate_ledger::{Ledger, LedgerFile, Receipt, SecretKey};
+//!
+//! let file = LedgerFile::from_json(&std::fs::read_to_string("ledger.json")?)?;
+//! let identity = SecretKey::from_text(&std::fs::read_to_string("alice.key")?);
+//! let ledger = Ledger::new(file, identity).with_receipts();
+//! ledger.client().write("releases/1.0", "sha256:9f86d0").await?;
+//!
+//! let receipt = ledger.last_receipt().expect("a write has one").to_text();
+//! let signers = Receipt::verify(&receipt)?.signers(&ledger.file())?;
+//! assert!(signers.len() >= ledger.file().strong_quorum());
+//! # Ok(()) }
+//! ```
+//!
+//! A client signs its request, and sends it to all machines. They order it with Tendermint, apply it to the same store as a
+//! cluster's, and add it with its answer to a Merkle tree. Each signs the tree's root, and the client counts equal answers.
+//! `docs/ledger.md` has the promises and the formats.
+//!
+//! The pure modules, which the simulator runs, in reading order:
+//!
+//! * [`mod@format`]: all that is hashed, signed, stored or sent.
+//! * [`state`]: what the blocks add up to.
+//! * [`core`]: one machine.
+//! * [`caller`]: the client's rules.
+//! * [`audit`]: replays blocks, and names liars.
+//! * [`lies`]: wrappers that make an honest machine lie.
+//!
+//! And those with sockets and files:
+//!
+//! * `links`: connections, with the keys of the ledger's file pinned.
+//! * [`client`]: the client.
+//! * [`shell`]: a machine as a process.
+//!
+//! What is deliberately absent: leases and times, because no machine's clock can be trusted; secrecy, because every
+//! machine reads everything; and any way to take over another machine's state.
+
+pub mod format;
+pub mod state;
+pub mod core;
+pub mod caller;
+pub mod audit;
+pub mod lies;
+mod links;
+pub mod client;
+pub mod shell;
+
+pub use caller::CallError;
+pub use client::Ledger;
+pub use format::{LedgerFile, PublicKey, Receipt, SecretKey};

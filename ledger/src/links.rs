@@ -1,0 +1,119 @@
+//! Connections to machines, for clients and for other machines.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::ClusterId;
+use quorate_traces::{Fields, Level};
+use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
+
+use crate::format::{Ask, Gossip, Hash, Member, PublicKey, Query, Reply, SecretKey, VoteKind};
+
+/// The one service of a machine. The pure modules know only what is inside.
+#[tarpc::service]
+pub(crate) trait Ledger {
+    async fn ask(ask: Ask) -> Reply;
+}
+
+type LedgerLink = Link<LedgerRequest, LedgerResponse>;
+
+#[derive(Debug)]
+pub(crate) struct Links {
+    ledger: Hash,
+    key: SecretKey,
+    /// With the address that each dials.
+    links: Mutex<BTreeMap<PublicKey, (String, LedgerLink)>>,
+}
+
+impl Links {
+    pub(crate) fn new(ledger: Hash, key: SecretKey) -> Self {
+        Self { ledger, key, links: Mutex::default() }
+    }
+
+    /// Only the owner of the member's key can answer. An error says why there is no reply.
+    pub(crate) fn call(
+        &self,
+        member: &Member,
+        ask: Ask,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Reply, String>> + Send + use<> {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        if links.get(&member.key).is_none_or(|(address, _)| *address != member.address) {
+            let nobody = Box::new(|_: &_| Principal::Stranger);
+            let tls = Tls::with_bare_key(self.key.seed(), Some(member.key.0), nobody);
+            let link = Link::new(&member.address, Service::Ledger, known(&self.ledger, tls));
+            links.insert(member.key, (member.address.clone(), link));
+        }
+        let call = links[&member.key].1.call(LedgerRequest::Ask { ask }, timeout);
+        async {
+            call.await
+                .map(|LedgerResponse::Ask(reply)| reply)
+                .map_err(|error| printable(&error.to_string()))
+        }
+    }
+}
+
+/// An error may quote a machine.
+fn printable(text: &str) -> String {
+    text.chars().filter(|letter| !letter.is_control()).take(300).collect()
+}
+
+/// The hello names the ledger as it would a cluster.
+pub(crate) fn known(ledger: &Hash, tls: Arc<Tls>) -> KnownCluster {
+    let known =
+        KnownCluster::with_credentials(Credentials { tls: Some(tls), ..Credentials::default() });
+    known.set_id(ClusterId(ledger.short()));
+    known
+}
+
+impl Traced for LedgerRequest {
+    fn rpc(&self) -> &'static str {
+        let Self::Ask { ask } = self;
+        match ask {
+            Ask::Tell(message) => match &message.gossip {
+                Gossip::Heartbeat { .. } => "ledger.heartbeat",
+                Gossip::Proposal(..) => "ledger.propose",
+                Gossip::Requests(_) => "ledger.forward",
+                Gossip::Votes(votes, _) => match votes[..] {
+                    [vote] if vote.kind == VoteKind::Prevote => "ledger.prevote",
+                    [_] => "ledger.precommit",
+                    _ => "ledger.resend",
+                },
+            },
+            Ask::Submit { .. } => "ledger.submit",
+            Ask::Query { query: Query::StrongRead(_) | Query::WeakRead(..), .. } => "ledger.read",
+            Ask::Query { query: Query::Changes(..), .. } => "ledger.watch",
+            Ask::Query { query: Query::Terms(_) | Query::Writers, .. } => "ledger.writers",
+            Ask::Status => "ledger.status",
+            Ask::Blocks(_) => "ledger.blocks",
+        }
+    }
+
+    fn level(&self) -> Level {
+        let is_routine = matches!(self.rpc(), "ledger.heartbeat" | "ledger.status");
+        if is_routine { Level::Trace } else { Level::Debug }
+    }
+
+    fn overhead(&self) -> usize {
+        let Self::Ask { ask } = self;
+        match ask {
+            Ask::Query { query: Query::StrongRead(txn) | Query::WeakRead(txn, _), .. } => {
+                txn.overhead()
+            }
+            _ => 0,
+        }
+    }
+
+    fn write_fields<'a, 'b>(&self, out: &'a mut Fields<'b>) -> &'a mut Fields<'b> {
+        let Self::Ask { ask } = self;
+        match ask {
+            Ask::Tell(message) => out.field("block", message.height.0),
+            Ask::Blocks(height) => out.field("block", height.0),
+            _ => out,
+        }
+    }
+}
+
+impl Traced for LedgerResponse {}

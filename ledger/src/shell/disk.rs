@@ -1,0 +1,336 @@
+//! The directory of a machine.
+//!
+//! ```text
+//! key          its secret key; from the first start on, also its ledger
+//! blocks       every decided block with its certificate, for ever
+//! votes        the inputs of the newest heights: what it needs so as never to vote twice
+//! checkpoint   the state after some block; only for a fast start
+//! ledger.json  the newest file, if there was a replacement: after lost blocks it still says where the others are
+//! evidence     what it has caught other machines at
+//! ```
+//!
+//! Blocks that are lost or damaged come again from the other machines. `votes` cannot, so the key is of no use without it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+
+use quorate_disk::{DirError, Owner};
+use quorate_protocol::exact;
+use tracing::{info, warn};
+
+use super::records::{Read, Records};
+use crate::core::{Effect, Recovered};
+use crate::format::{
+    BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Decided, Hash, Height, LedgerFile, PublicKey,
+    SecretKey, encode,
+};
+use crate::state::{Limits, State};
+
+const OWNER: Owner = Owner { role: "ledger machine", file: KEY, lock: "lock" };
+const KEY: &str = "key";
+const BLOCKS: &str = "blocks";
+const VOTES: &str = "votes";
+const CHECKPOINT: &str = "checkpoint";
+const FILE: &str = "ledger.json";
+const EVIDENCE: &str = "evidence";
+
+/// The index has the offset of every so many blocks.
+const INDEX_STEP: u64 = 64;
+
+/// A longer log of votes is emptied when a height is over.
+const VOTES_BYTES: u64 = 4 << 20;
+
+/// A checkpoint is due after at least so many bytes of blocks, and at least its own size.
+const CHECKPOINT_AFTER_BYTES: u64 = 8 << 20;
+
+#[derive(Debug, thiserror::Error)]
+pub enum DiskError {
+    #[error(transparent)]
+    Dir(#[from] DirError),
+    #[error(
+        "{0} has no key; make one in an empty directory with `quorate ledger keygen --data DIR`"
+    )]
+    NoKey(PathBuf),
+    #[error(
+        "{0} is damaged; give the machine a new directory and key, and run `quorate ledger replace`"
+    )]
+    BadKey(PathBuf),
+    #[error(
+        "{0} belongs to another ledger; give its file with --ledger, or use a new directory and key"
+    )]
+    OtherLedger(PathBuf),
+    #[error(
+        "{0} is missing or not its own, so this key might vote twice; give the machine a new directory and key, and run \
+         `quorate ledger replace`"
+    )]
+    VotesLost(PathBuf),
+}
+
+/// Makes the key of a machine in its directory, unless there is one. Returns the public key.
+pub fn make_key(dir: &Path) -> Result<PublicKey, DiskError> {
+    if !dir.join(KEY).exists() {
+        let _lock = quorate_disk::claim(dir, OWNER)?;
+        let text = SecretKey::generate().to_text();
+        quorate_disk::replace(dir, KEY, text.as_bytes()).map_err(DirError::at(dir))?;
+    }
+    Ok(read_key(dir)?.0.public())
+}
+
+/// The key, and the rest of its file.
+fn read_key(dir: &Path) -> Result<(SecretKey, String), DiskError> {
+    let path = dir.join(KEY);
+    let bytes = fs::read(&path).map_err(|error| match error.kind() {
+        io::ErrorKind::NotFound => DiskError::NoKey(dir.to_owned()),
+        _ => DirError::at(&path)(error).into(),
+    })?;
+    let text = String::from_utf8_lossy(&bytes);
+    let key = SecretKey::from_text(&text).ok_or(DiskError::BadKey(path))?;
+    Ok((key, text.split_once('\n').unwrap_or_default().1.to_owned()))
+}
+
+#[derive(Debug)]
+pub(super) struct Disk {
+    dir: PathBuf,
+    _lock: File,
+    blocks: Records,
+    votes: Records,
+    /// Before this, `votes` names its ledger and its key. So it is never empty.
+    votes_start: u64,
+    evidence: Records,
+    index: Vec<u64>,
+    /// The last block.
+    height: Height,
+    /// The newest height in `votes`.
+    voted: Height,
+    /// The next checkpoint is due when `blocks` has this length.
+    checkpoint_at: u64,
+    saving: Option<JoinHandle<()>>,
+}
+
+impl Disk {
+    pub(super) fn open(dir: &Path, file: &LedgerFile) -> Result<(Self, SecretKey), DiskError> {
+        read_key(dir)?;
+        let lock = quorate_disk::claim(dir, OWNER)?;
+        let (key, bound_to) = read_key(dir)?;
+        let binding = format!("ledger {} {}\n", file.id(), key.public());
+        match bound_to.trim_end().rsplit_once(' ') {
+            _ if bound_to.is_empty() || bound_to == binding => {}
+            Some((_, public)) if public.parse() == Ok(key.public()) => {
+                return Err(DiskError::OtherLedger(dir.to_owned()));
+            }
+            _ => return Err(DiskError::BadKey(dir.join(KEY))),
+        }
+        let open = |name| Records::open(&dir.join(name)).map_err(DirError::at(&dir.join(name)));
+        let (blocks, mut votes, evidence) = (open(BLOCKS)?, open(VOTES)?, open(EVIDENCE)?);
+        if bound_to.is_empty() {
+            let mut bind = || {
+                votes.truncate(0)?;
+                votes.append(&binding);
+                votes.sync()?;
+                quorate_disk::sync(dir)?;
+                quorate_disk::replace(dir, KEY, (key.to_text() + &binding).as_bytes())
+            };
+            bind().map_err(DirError::at(dir))?;
+        }
+        quorate_disk::sync(dir).map_err(DirError::at(dir))?;
+        let votes_start = match votes.read::<String>(0).map_err(DirError::at(dir))? {
+            Read::Record(first, next) if first == binding => next,
+            _ => return Err(DiskError::VotesLost(dir.join(VOTES))),
+        };
+        let disk = Self {
+            dir: dir.to_owned(),
+            _lock: lock,
+            blocks,
+            votes,
+            votes_start,
+            evidence,
+            index: Vec::new(),
+            height: Height(0),
+            voted: Height(0),
+            checkpoint_at: 0,
+            saving: None,
+        };
+        Ok((disk, key))
+    }
+
+    /// The newer of the operator's file and the one that this machine has saved.
+    pub(super) fn newest_file(&self, given: LedgerFile) -> LedgerFile {
+        let saved = fs::read_to_string(self.dir.join(FILE)).ok();
+        let saved = saved.and_then(|text| LedgerFile::from_json(&text).ok());
+        saved.filter(|saved| saved.extends(&given)).unwrap_or(given)
+    }
+
+    pub(super) fn save_file(&self, file: &LedgerFile) -> io::Result<()> {
+        quorate_disk::replace(&self.dir, FILE, file.to_json().as_bytes())
+    }
+
+    /// Reads the checkpoint and the blocks after it. From the first block that is false, all are set aside.
+    pub(super) fn recover(&mut self, file: &LedgerFile) -> io::Result<Recovered> {
+        let (mut state, mut at) = self.read_checkpoint(file).unwrap_or_else(|| {
+            self.index.clear();
+            (State::new(file, Limits::REAL), 0)
+        });
+        self.checkpoint_at = at + CHECKPOINT_AFTER_BYTES;
+        self.height = state.tip().height;
+        while let Read::Record(decided, next) = self.blocks.read::<Decided>(at)? {
+            if state.check_decided(&decided).is_err() {
+                break;
+            }
+            state.apply(&decided.block);
+            self.note_block(at);
+            at = next;
+        }
+        if at < self.blocks.end() {
+            // A power cut can leave this too. But it may be the only copy of later blocks, so it is not dropped.
+            let aside = self.dir.join(format!("{BLOCKS}-from-{}.damaged", self.height.next()));
+            warn!(file = %aside.display(), "a block is incomplete or false; it and all after it are fetched again");
+            self.blocks.copy_tail(at, &aside)?;
+            self.blocks.truncate(at)?;
+        }
+        let length = self.votes.end();
+        let log: Vec<(Height, _)> = self.votes.read_all(self.votes_start)?;
+        if self.votes.end() < length {
+            warn!(
+                "the end of its votes is incomplete or damaged; after a crash that is harmless, otherwise replace this machine"
+            );
+        }
+        self.voted = log.iter().map(|(height, _)| *height).max().unwrap_or_default();
+        Ok(Recovered { state, log, evidence: self.evidence.read_all(0)? })
+    }
+
+    /// The state, and where the next block begins. `None` if there is none that fits the blocks.
+    fn read_checkpoint(&mut self, file: &LedgerFile) -> Option<(State, u64)> {
+        let bytes = fs::read(self.dir.join(CHECKPOINT)).ok()?;
+        let mut read = || {
+            let (_, rest) =
+                bytes.split_first_chunk().filter(|(it, rest)| Hash(**it) == Hash::of(&[rest]))?;
+            let (index, state): (Vec<u64>, &[u8]) = exact::decode(rest)?;
+            let state = State::load(state).filter(|it| it.file().id() == file.id())?;
+            self.index = index;
+            let at = self.offset_of(state.tip().height).ok()??;
+            let Read::Record(last, next) = self.blocks.read::<Decided>(at).ok()? else {
+                return None;
+            };
+            (*last.block.hash() == state.tip().hash).then_some((state, next))
+        };
+        let found = read();
+        if found.is_none() {
+            warn!("the checkpoint is damaged, or does not fit the blocks; replaying all of them");
+        }
+        found
+    }
+
+    fn note_block(&mut self, at: u64) {
+        if self.height.0.is_multiple_of(INDEX_STEP) {
+            self.index.push(at);
+        }
+        self.height = self.height.next();
+    }
+
+    /// `None` if the file is damaged.
+    fn offset_of(&self, height: Height) -> io::Result<Option<u64>> {
+        let before = height.0.saturating_sub(1);
+        let Some(mut at) = self.index.get((before / INDEX_STEP) as usize).copied() else {
+            return Ok(None);
+        };
+        for _ in 0..before % INDEX_STEP {
+            let Read::Record(_, next) = self.blocks.header(at)? else { return Ok(None) };
+            at = next;
+        }
+        Ok(Some(at))
+    }
+
+    /// Some blocks from a height on; `None` if one is damaged.
+    pub(super) fn load(&self, from: Height) -> io::Result<Option<Vec<Decided>>> {
+        let (mut blocks, mut bytes) = (Vec::new(), 0);
+        if !(Height(1)..=self.height).contains(&from) {
+            return Ok(Some(blocks));
+        }
+        let Some(mut at) = self.offset_of(from)? else { return Ok(None) };
+        while at < self.blocks.end()
+            && blocks.len() < BLOCKS_AT_ONCE_MAX
+            && bytes < BLOCKS_AT_ONCE_BYTES
+        {
+            let Read::Record(decided, next) = self.blocks.read::<Decided>(at)? else {
+                return Ok(None);
+            };
+            bytes += decided.block.bytes();
+            blocks.push(decided);
+            at = next;
+        }
+        Ok(Some(blocks))
+    }
+
+    /// Does the writes of a batch of effects.
+    pub(super) fn write(&mut self, effects: &[Effect]) -> io::Result<()> {
+        for effect in effects {
+            match effect {
+                Effect::Keep(decided) => {
+                    assert_eq!(decided.block.height, self.height.next(), "blocks come in order");
+                    self.note_block(self.blocks.end());
+                    self.blocks.append(decided);
+                }
+                Effect::Accuse(evidence) => self.evidence.append(evidence),
+                _ => {}
+            }
+        }
+        self.blocks.sync()?;
+        self.evidence.sync()?;
+        if self.voted <= self.height && self.votes.end() > VOTES_BYTES {
+            self.votes.truncate(self.votes_start)?;
+        }
+        let mut has_signed = false;
+        for effect in effects {
+            match effect {
+                Effect::Log(height, input) if *height > self.height => {
+                    self.voted = *height;
+                    self.votes.append(&(height, input));
+                }
+                // After a restart, the inputs of this height are in the file already.
+                Effect::Sync => has_signed = self.voted > self.height,
+                _ => {}
+            }
+        }
+        if has_signed { self.votes.sync() } else { self.votes.write() }
+    }
+
+    pub(super) fn is_checkpoint_due(&self) -> bool {
+        self.blocks.end() >= self.checkpoint_at
+            && self.saving.as_ref().is_none_or(JoinHandle::is_finished)
+    }
+
+    /// Writes the saved state of the last block, on another thread. A failure costs only time at the next start.
+    pub(super) fn save_checkpoint(&mut self, state: Vec<u8>) {
+        // Machines that pause at different blocks do not pause the ledger.
+        let jitter = getrandom::u64().unwrap_or(0) % CHECKPOINT_AFTER_BYTES;
+        self.checkpoint_at =
+            self.blocks.end() + CHECKPOINT_AFTER_BYTES.max(state.len() as u64) + jitter;
+        let (dir, index, height) = (self.dir.clone(), self.index.clone(), self.height);
+        self.saving = Some(std::thread::spawn(move || {
+            let body = encode(&(index, bytes::Bytes::from(state)));
+            match quorate_disk::replace(
+                &dir,
+                CHECKPOINT,
+                &[&Hash::of(&[&body]).0[..], &body].concat(),
+            ) {
+                Ok(()) => info!(%height, "saved a checkpoint"),
+                Err(error) => warn!(%error, "cannot save a checkpoint"),
+            }
+        }));
+    }
+
+    pub(super) fn remove_checkpoint(&mut self) -> io::Result<()> {
+        self.finish_checkpoint();
+        match fs::remove_file(self.dir.join(CHECKPOINT)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn finish_checkpoint(&mut self) {
+        // The thread does not panic.
+        drop(self.saving.take().map(JoinHandle::join));
+    }
+}

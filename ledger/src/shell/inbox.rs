@@ -1,0 +1,108 @@
+//! What waits for the machine's thread. Each caller has a queue and gets a slice of each turn, so none can crowd out
+//! the votes. The transport bounds what a caller has in it.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::format::PublicKey;
+
+/// How long one queue is served in a turn.
+const SLICE: Duration = Duration::from_millis(4);
+
+/// A caller whose one question takes longer than a slice rests so many times as long.
+const REST_FACTOR: u32 = 8;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Queue {
+    /// The messages and blocks of a machine. They never rest: applying a block counts as theirs.
+    Machine(PublicKey),
+    Writer(PublicKey),
+    Strangers,
+}
+
+#[derive(Debug)]
+pub(super) struct Inbox<T> {
+    inner: Mutex<Inner<T>>,
+    arrived: Condvar,
+}
+
+#[derive(Debug)]
+struct Inner<T> {
+    /// None is empty.
+    queues: BTreeMap<Queue, VecDeque<T>>,
+    resting: BTreeMap<Queue, Instant>,
+    is_closed: bool,
+}
+
+impl<T> Inbox<T> {
+    pub(super) fn new() -> Self {
+        let inner = Inner { queues: BTreeMap::new(), resting: BTreeMap::new(), is_closed: false };
+        Self { inner: Mutex::new(inner), arrived: Condvar::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner<T>> {
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn push(&self, queue: Queue, item: T) {
+        self.lock().queues.entry(queue).or_default().push_back(item);
+        self.arrived.notify_one();
+    }
+
+    pub(super) fn close(&self) {
+        self.lock().is_closed = true;
+        self.arrived.notify_one();
+    }
+
+    /// Waits until some queues may be served, or until a time. `None` once it is closed.
+    pub(super) fn wait(&self, until: Instant) -> Option<Vec<Queue>> {
+        let mut inner = self.lock();
+        while !inner.is_closed {
+            let now = Instant::now();
+            inner.resting.retain(|_, end| *end > now);
+            let awake = inner.queues.keys().filter(|queue| !inner.resting.contains_key(queue));
+            let awake: Vec<_> = awake.copied().collect();
+            if !awake.is_empty() || now >= until {
+                return Some(awake);
+            }
+            let next = inner.resting.values().copied().fold(until, Instant::min);
+            inner = self
+                .arrived
+                .wait_timeout(inner, next - now)
+                .unwrap_or_else(PoisonError::into_inner)
+                .0;
+        }
+        None
+    }
+
+    /// Serves a queue for one slice.
+    pub(super) fn serve(&self, queue: Queue, mut handle: impl FnMut(T)) {
+        let begun = Instant::now();
+        while begun.elapsed() < SLICE {
+            let Some(item) = self.pop(queue) else { return };
+            let cpu_before = thread_time();
+            handle(item);
+            let took = thread_time() - cpu_before;
+            if took > SLICE && !matches!(queue, Queue::Machine(_)) {
+                self.lock().resting.insert(queue, Instant::now() + took * REST_FACTOR);
+            }
+        }
+    }
+
+    fn pop(&self, queue: Queue) -> Option<T> {
+        let queues = &mut self.lock().queues;
+        let waiting = queues.get_mut(&queue)?;
+        let item = waiting.pop_front();
+        if waiting.is_empty() {
+            queues.remove(&queue);
+        }
+        item
+    }
+}
+
+/// The processor time of this thread. A caller must not rest because the system ran another process.
+fn thread_time() -> Duration {
+    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+    Duration::try_from(time).unwrap_or_default()
+}

@@ -1,0 +1,374 @@
+//! What the blocks add up to. Machines and the audit run this same code, and it is pure.
+//!
+//! * This file: which block may come next, and what is remembered of the earlier ones.
+//! * `actions`: what one action does.
+//! * `turns`: who proposes.
+//! * `queries`: questions that are not ordered.
+//!
+//! Everything here is a rule of the ledger: a change to it, also to a limit, makes old blocks fail the audit.
+
+mod actions;
+mod turns;
+mod queries;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use quorate_protocol::access::Name;
+use quorate_protocol::command::Command;
+use quorate_protocol::exact;
+use quorate_protocol::ids::Revision;
+use quorate_protocol::mutant::{self, Mutant};
+use quorate_protocol::record::Key;
+use quorate_store::{Loading, Store};
+use serde::{Deserialize, Serialize};
+
+use crate::format::{
+    Anchor, BLOCK_BYTES_MAX, BLOCK_REQUESTS_MAX, Block, Decided, Frontier, Growth, Hash, Header,
+    Height, LedgerFile, PublicKey, Refusal, Request, Rights, Seat, TreeHead, Writer, encode, leaf,
+};
+use turns::Turns;
+
+/// The limits of the rules. Simulations use small ones.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// A request may be in so many blocks after its anchor.
+    pub window_blocks: u64,
+    /// Only every so many blocks is an anchor, so machines at different heights name the same one.
+    pub anchor_blocks: u64,
+    /// For so long a proposer that has missed its turn is passed over.
+    pub pass_over_blocks: u64,
+    /// Keys and values. Beyond that, only reads and deletes pass.
+    pub state_bytes: u64,
+    /// The history has the changes of the newest blocks of this size.
+    pub history_bytes: u64,
+    /// The newest answers, for retries.
+    pub answers_bytes: u64,
+}
+
+impl Limits {
+    pub const REAL: Self = Self {
+        window_blocks: 10_000,
+        anchor_blocks: 256,
+        pass_over_blocks: 256,
+        state_bytes: 1 << 30,
+        history_bytes: 64 << 20,
+        answers_bytes: 32 << 20,
+    };
+}
+
+/// What a change takes in the history, and a request among the answers, besides its own bytes.
+const RECORD_BYTES: u64 = 256;
+
+#[derive(Debug)]
+pub struct State {
+    store: Store,
+    chain: Chain,
+}
+
+/// All but the store.
+#[derive(Debug, Serialize, Deserialize)]
+struct Chain {
+    limits: Limits,
+    file: LedgerFile,
+    /// The last block.
+    tip: Anchor,
+    tree: Frontier,
+    turns: Turns,
+    /// With the administrator.
+    writers: BTreeMap<PublicKey, Writer>,
+    anchors: VecDeque<Anchor>,
+    /// The requests of the window, and the same by block.
+    seen: BTreeMap<u128, Height>,
+    seen_in: VecDeque<Vec<u128>>,
+    /// The last blocks, without a gap.
+    applied: Bounded<Applied>,
+    /// The revision after each block that the history has.
+    history: Bounded<Revision>,
+    bytes: u64,
+}
+
+/// The newest items, within a size. The last one always stays.
+#[derive(Debug, Serialize, Deserialize)]
+struct Bounded<T> {
+    items: VecDeque<(T, u64)>,
+    bytes: u64,
+}
+
+impl<T> Bounded<T> {
+    const EMPTY: Self = Self { items: VecDeque::new(), bytes: 0 };
+
+    /// Returns the newest item that had to go.
+    fn push(&mut self, item: T, bytes: u64, bytes_max: u64) -> Option<T> {
+        let mut dropped = None;
+        self.bytes += bytes;
+        while let Some((old, bytes)) = self.items.pop_front_if(|_| self.bytes > bytes_max) {
+            self.bytes -= bytes;
+            dropped = Some(old);
+        }
+        self.items.push_back((item, bytes));
+        dropped
+    }
+}
+
+/// The answers of one block.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Applied {
+    pub height: Height,
+    /// The id of each request, and its encoded outcomes.
+    pub answers: Vec<(Hash, Bytes)>,
+    pub growth: Growth,
+}
+
+/// Whether the next block may have a request. Its signature is a separate question.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Yes, if the writer's requests in it stay within these bytes.
+    Open {
+        quota_left: u64,
+    },
+    Applied(Height),
+    /// It names a block that this state lacks.
+    Early,
+    Refused(Refusal),
+}
+
+/// Why a block cannot be the next one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BlockFlaw {
+    #[error("it does not have the signatures of enough machines")]
+    Uncertified,
+    #[error("it does not follow the block before it")]
+    OtherChain,
+    #[error("the answers that it vouches for are not those of the blocks before it")]
+    OtherRoot,
+    #[error("it is empty or too large")]
+    Size,
+    #[error(
+        "it has a request that was applied before, has expired, or is beyond its writer's rights"
+    )]
+    Request,
+    #[error("it has a request that its writer has not signed")]
+    Forged,
+}
+
+impl State {
+    /// The state at block 0. Any file of the ledger will do.
+    #[must_use]
+    pub fn new(file: &LedgerFile, limits: Limits) -> Self {
+        let tip = Anchor { height: Height(0), hash: *file.id() };
+        let rights =
+            Rights { name: Name::root(), prefixes: vec![Key::default()], quota_bytes: u64::MAX };
+        let administrator = Writer { rights, since: Height(0), used_bytes: 0 };
+        let chain = Chain {
+            limits,
+            file: file.as_of(1),
+            tip,
+            tree: Frontier::default(),
+            turns: Turns::default(),
+            writers: BTreeMap::from([(*file.administrator(), administrator)]),
+            anchors: VecDeque::from([tip]),
+            seen: BTreeMap::new(),
+            seen_in: VecDeque::new(),
+            applied: Bounded::EMPTY,
+            history: Bounded::EMPTY,
+            bytes: 0,
+        };
+        Self { store: Store::new(), chain }
+    }
+
+    /// The file that holds for the next block.
+    #[must_use]
+    pub fn file(&self) -> &LedgerFile {
+        &self.chain.file
+    }
+
+    /// The last block.
+    #[must_use]
+    pub fn tip(&self) -> Anchor {
+        self.chain.tip
+    }
+
+    #[must_use]
+    pub fn next_height(&self) -> Height {
+        self.chain.tip.height.next()
+    }
+
+    #[must_use]
+    pub fn head(&self) -> TreeHead {
+        self.chain.tree.head()
+    }
+
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+
+    #[must_use]
+    pub fn writers(&self) -> &BTreeMap<PublicKey, Writer> {
+        &self.chain.writers
+    }
+
+    /// The bytes of all requests so far.
+    #[must_use]
+    pub fn chain_bytes(&self) -> u64 {
+        self.chain.bytes
+    }
+
+    /// The proposers of the next block's rounds. After the last comes the first again.
+    #[must_use]
+    pub fn proposers(&self) -> Vec<Seat> {
+        self.chain.turns.order(self.file())
+    }
+
+    /// The header of a block that is first proposed in this round.
+    #[must_use]
+    pub fn header(&self, round: u32) -> Header {
+        let previous = self.chain.tip.hash;
+        Header { height: self.next_height(), previous, root: self.head().root, round }
+    }
+
+    /// The answers of a block, if they are still kept.
+    #[must_use]
+    pub fn applied(&self, height: Height) -> Option<&Applied> {
+        let kept = &self.chain.applied.items;
+        let at = height.0.checked_sub(kept.front()?.0.height.0)?;
+        kept.get(usize::try_from(at).ok()?).map(|(applied, _)| applied)
+    }
+
+    #[must_use]
+    pub fn standing(&self, request: &Request) -> Standing {
+        let Chain { limits, tip, writers, anchors, seen, .. } = &self.chain;
+        if let Some(height) = seen.get(&request.id().short()) {
+            return Standing::Applied(*height);
+        }
+        if request.anchor.height.max(request.since) > tip.height {
+            return Standing::Early;
+        }
+        if request.anchor.height.plus(limits.window_blocks) < self.next_height() {
+            return Standing::Refused(Refusal::Expired);
+        }
+        if !anchors.iter().rev().any(|anchor| *anchor == request.anchor) {
+            return Standing::Refused(Refusal::Invalid);
+        }
+        let Some(writer) = writers.get(&request.writer).filter(|it| it.since == request.since)
+        else {
+            return Standing::Refused(Refusal::Outdated);
+        };
+        match writer.rights.quota_bytes.saturating_sub(writer.used_bytes) {
+            quota_left if quota_left >= request.bytes() as u64 => Standing::Open { quota_left },
+            _ => Standing::Refused(Refusal::OverQuota),
+        }
+    }
+
+    /// Checks all of a block (INV-19). `is_known` says which signatures were checked before.
+    pub fn check(
+        &self,
+        block: &Block,
+        is_known: impl Fn(&Request) -> bool,
+    ) -> Result<(), BlockFlaw> {
+        self.check_header(block)?;
+        let count = block.requests().len();
+        if !(1..=BLOCK_REQUESTS_MAX).contains(&count) || block.bytes() > BLOCK_BYTES_MAX {
+            return Err(BlockFlaw::Size);
+        }
+        let mut ids = BTreeSet::new();
+        let mut used = BTreeMap::new();
+        for request in block.requests() {
+            let used = used.entry(request.writer).or_insert(0);
+            *used += request.bytes() as u64;
+            let is_new = ids.insert(request.id().short());
+            match self.standing(request) {
+                Standing::Open { quota_left } if is_new && *used <= quota_left => {}
+                Standing::Applied(_) if mutant::is_on(Mutant::LedgerReplays) => {}
+                _ => return Err(BlockFlaw::Request),
+            }
+        }
+        let is_signed = |it: &Request| is_known(it) || it.is_signed(self.file().id());
+        if block.requests().iter().all(is_signed) { Ok(()) } else { Err(BlockFlaw::Forged) }
+    }
+
+    /// Checks a block that others have decided. `f + 1` honest machines have checked its requests.
+    pub fn check_decided(&self, decided: &Decided) -> Result<(), BlockFlaw> {
+        let is_certified =
+            || decided.is_certified(self.file()) || mutant::is_on(Mutant::LedgerTrustsCertificates);
+        if decided.block.height != self.next_height() || !is_certified() {
+            return Err(BlockFlaw::Uncertified);
+        }
+        self.check_header(&decided.block)
+    }
+
+    fn check_header(&self, block: &Block) -> Result<(), BlockFlaw> {
+        let ours = self.header(block.round);
+        if (block.height, block.previous) != (ours.height, ours.previous) {
+            return Err(BlockFlaw::OtherChain);
+        }
+        if block.root == ours.root { Ok(()) } else { Err(BlockFlaw::OtherRoot) }
+    }
+
+    /// Applies the next block, which is decided.
+    pub fn apply(&mut self, block: &Block) -> &Applied {
+        assert_eq!(self.check_header(block), Ok(()), "blocks are checked before they are applied");
+        let limits = self.chain.limits;
+        let height = block.height;
+        let revision_before = self.store.revision();
+        self.chain.turns.advance(&self.chain.file, block, limits.pass_over_blocks);
+        let answers = self.run(block);
+        let growth = self.chain.tree.grow(answers.iter().map(|(id, it)| leaf(height, id, it)));
+        self.remember(block);
+
+        let revision = self.store.revision();
+        let bytes = block.bytes() as u64 + (revision.0 - revision_before.0) * RECORD_BYTES;
+        if let Some(revision) = self.chain.history.push(revision, bytes, limits.history_bytes) {
+            self.command(None, Command::Compact { revision });
+        }
+        self.store.free_history();
+
+        let bytes: u64 = answers.iter().map(|(_, it)| it.len() as u64 + RECORD_BYTES).sum();
+        let applied = Applied { height, answers, growth };
+        // The peaks of the tree take about as much as four requests.
+        self.chain.applied.push(applied, bytes + 4 * RECORD_BYTES, limits.answers_bytes);
+        self.applied(height).expect("the last block stays")
+    }
+
+    /// Moves the window.
+    fn remember(&mut self, block: &Block) {
+        let Chain { limits, tip, anchors, seen, seen_in, bytes, .. } = &mut self.chain;
+        *tip = Anchor { height: block.height, hash: *block.hash() };
+        *bytes += block.bytes() as u64;
+        if tip.height.0.is_multiple_of(limits.anchor_blocks) {
+            anchors.push_back(*tip);
+        }
+        anchors.pop_front_if(|it| it.height.plus(limits.window_blocks) <= tip.height);
+        let ids: Vec<_> = block.requests().iter().map(|it| it.id().short()).collect();
+        seen.extend(ids.iter().map(|id| (*id, tip.height)));
+        seen_in.push_back(ids);
+        if seen_in.len() as u64 > limits.window_blocks {
+            for id in seen_in.pop_front().unwrap_or_default() {
+                seen.remove(&id);
+            }
+        }
+    }
+
+    /// The whole state, for a fast restart. Nobody sends it to another machine.
+    pub fn save(&mut self) -> Vec<u8> {
+        let chain = encode(&self.chain);
+        let mut bytes = [&(chain.len() as u64).to_le_bytes()[..], &chain].concat();
+        let snapshot = self.store.snapshot().expect("no entry is under way");
+        while let Some(part) = self.store.part(snapshot, 1 << 20) {
+            part.encode(&mut bytes);
+        }
+        self.store.close_snapshot(snapshot);
+        bytes
+    }
+
+    /// `None` if the bytes are malformed.
+    #[must_use]
+    pub fn load(bytes: &[u8]) -> Option<Self> {
+        let (length, rest) = bytes.split_first_chunk()?;
+        let (chain, store) = rest.split_at_checked(u64::from_le_bytes(*length).try_into().ok()?)?;
+        let mut loading = Loading::default();
+        store.chunks(1 << 20).try_for_each(|chunk| loading.take(chunk)).ok()?;
+        Some(Self { store: loading.finish().ok()?, chain: exact::decode(chain)? })
+    }
+}

@@ -1,0 +1,78 @@
+//! All decoders of the ledger: messages, replies, its files, receipts, and the actions of a request.
+//!
+//! What is accepted encodes to the same again. Messages also go to a machine, and actions are applied. Signatures are
+//! toy ones here, or no input would get past them in a reasonable time.
+
+#![no_main]
+
+use std::fmt::Debug;
+
+use libfuzzer_sys::fuzz_target;
+use quorate_fuzz::{choose, ledger};
+use quorate_ledger::audit::Audit;
+use quorate_ledger::core::{CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
+use quorate_ledger::format::{
+    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, encode, use_toy_signatures,
+};
+use quorate_ledger::state::{Limits, State};
+use quorate_protocol::exact;
+use quorate_protocol::time::Moment;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+fn decode<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> Option<T> {
+    let decoded = exact::decode(bytes)?;
+    assert_eq!(exact::decode(&encode(&decoded)).as_ref(), Some(&decoded));
+    Some(decoded)
+}
+
+fn handle(event: Event) {
+    let (file, key) = (ledger::file(), ledger::key(2));
+    let recovered = Recovered { state: State::new(&file, Limits::REAL), log: Vec::new(), evidence: Vec::new() };
+    let mut machine = Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
+    machine.handle(Moment(1), event);
+    machine.advance(Moment(1));
+    machine.advance(Moment(60_000_000));
+}
+
+/// The state that has applied them can be saved and loaded.
+fn apply(actions: &[u8]) {
+    let mut state = State::new(&ledger::file(), Limits::REAL);
+    let block = ledger::block(&state, actions);
+    let outcomes = state.apply(&block).answers[0].1.clone();
+    decode::<Outcomes>(&outcomes).expect("a client can read the answer");
+    assert_eq!(State::load(&state.save()).expect("it was just saved").head(), state.head());
+}
+
+fuzz_target!(|data: &[u8]| {
+    use_toy_signatures(true);
+    let Some((choice, bytes)) = choose(data) else { return };
+    let (text, from) = (String::from_utf8_lossy(bytes), ledger::key(1).public());
+    match choice % 9 {
+        0 => match decode(bytes) {
+            Some(Ask::Tell(message)) => handle(Event::Message { from, message }),
+            Some(ask) => handle(Event::Ask { call: CallId(1), ask }),
+            None => {}
+        },
+        1 => {
+            if let Some(Reply::Blocks(blocks)) = decode(bytes) {
+                handle(Event::Fetched { from, blocks });
+            }
+        }
+        2 => apply(bytes),
+        3 => drop(decode::<Outcomes>(bytes)),
+        4 => drop((decode::<Decided>(bytes), decode::<(Height, Input)>(bytes), decode::<Evidence>(bytes))),
+        5 => drop((State::load(bytes), Audit::load(bytes))),
+        6 => {
+            if let Ok(file) = LedgerFile::from_json(&text) {
+                assert_eq!(file, ledger::file(), "only the administrator can change a file");
+            }
+        }
+        7 => {
+            if let Ok(receipt) = Receipt::verify(&text) {
+                assert_eq!(receipt.to_text(), text);
+            }
+        }
+        _ => drop(SecretKey::from_text(&text)),
+    }
+});

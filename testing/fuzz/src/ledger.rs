@@ -1,0 +1,31 @@
+//! A ledger with known keys.
+
+use bytes::Bytes;
+use quorate_ledger::format::{Block, Body, Height, LedgerFile, Member, Request, SecretKey};
+use quorate_ledger::state::State;
+
+/// Those from 1 to 4 are the machines', and 0 is the administrator's.
+#[must_use]
+pub fn key(number: u8) -> SecretKey {
+    thread_local! {
+        // Deriving a key takes longer than most inputs.
+        static KEYS: [SecretKey; 5] = std::array::from_fn(|at| SecretKey::from_seed([at as u8; 32]));
+    }
+    KEYS.with(|keys| keys[usize::from(number)].clone())
+}
+
+/// # Panics
+/// Never.
+#[must_use]
+pub fn file() -> LedgerFile {
+    let member = |number| Member { key: key(number).public(), address: format!("n{number}:4800") };
+    LedgerFile::found("fuzz", &key(0), (1..=4).map(member).collect()).expect("it is valid")
+}
+
+/// The first block, with one request of the administrator.
+#[must_use]
+pub fn block(state: &State, actions: &[u8]) -> Block {
+    let (writer, actions) = (key(0).public(), Bytes::copy_from_slice(actions));
+    let body = Body { writer, since: Height(0), anchor: state.tip(), nonce: 1, actions };
+    Block::new(state.header(0), vec![Request::sign(body, state.file().id(), &key(0))])
+}

@@ -1,0 +1,277 @@
+//! What must hold while at most `f` lie.
+//!
+//! The blocks give the order. So linearizability takes no search: each answer must be the model's at its revision, and no
+//! strong answer may be older than one that was complete when its call began.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_ledger::caller::{Done, Strength, Task};
+use quorate_ledger::core::{Effect, Input};
+use quorate_ledger::format::{
+    Action, Decided, Failure, Found, Gossip, Hash, Height, LedgerFile, Message, Outcome, PublicKey,
+    Receipt, Request, Statement, Vote, VoteKind,
+};
+use quorate_protocol::command::Txn;
+use quorate_protocol::ids::Revision;
+
+use super::model::{Model, Seen};
+use crate::check::Violation;
+
+/// Who has signed, what kind of vote (`None` is a proposal), and for which block.
+type Said = (PublicKey, Option<VoteKind>, Option<Hash>);
+
+#[derive(Debug)]
+pub(super) struct Checks {
+    pub(super) violation: Option<Violation>,
+    /// Off in a run that must fork.
+    is_on: bool,
+    honest: BTreeSet<PublicKey>,
+    /// The file after the last block.
+    pub(super) file: LedgerFile,
+    pub(super) blocks: Vec<Decided>,
+    model: Model,
+    /// The call of each request that a client has signed.
+    signed: BTreeMap<Hash, u128>,
+    /// What each call that is in a block must get. `None` if it is not a transaction that passes.
+    applied: BTreeMap<u128, (Height, Option<Seen>)>,
+    /// Calls that were told that they were certainly not applied.
+    refused: BTreeSet<u128>,
+    writers: BTreeSet<PublicKey>,
+    /// All that machines have sent under their own keys, by height and round.
+    said: BTreeMap<(Height, u32), BTreeSet<Said>>,
+    /// The newest revision of a strong answer.
+    pub(super) strong_revision: Revision,
+}
+
+impl Checks {
+    pub(super) fn new(file: &LedgerFile, honest: BTreeSet<PublicKey>, is_on: bool) -> Self {
+        Self {
+            violation: None,
+            is_on,
+            honest,
+            file: file.clone(),
+            blocks: Vec::new(),
+            model: Model::new(),
+            signed: BTreeMap::new(),
+            applied: BTreeMap::new(),
+            refused: BTreeSet::new(),
+            writers: BTreeSet::from([*file.administrator()]),
+            said: BTreeMap::new(),
+            strong_revision: Revision(0),
+        }
+    }
+
+    pub(super) fn unless(
+        &mut self,
+        holds: bool,
+        checker: &'static str,
+        what: impl FnOnce() -> String,
+    ) {
+        if !holds && self.violation.is_none() {
+            self.violation = Some(Violation { checker, what: what() });
+        }
+    }
+
+    pub(super) fn note_signed(&mut self, request: &Request, call: u128) {
+        self.signed.insert(*request.id(), call);
+    }
+
+    pub(super) fn note_refused(&mut self, call: u128) {
+        self.refused.insert(call);
+        let is_applied = self.applied.contains_key(&call);
+        self.unless(!is_applied, "refusals", || {
+            format!("call {call:x} was refused, and is in a block")
+        });
+    }
+
+    /// An effect that a machine has carried out.
+    pub(super) fn effect(&mut self, key: &PublicKey, effect: &Effect) {
+        let is_honest = self.honest.contains(key);
+        match effect {
+            _ if !self.is_on => {}
+            Effect::Send { message, .. } => self.message(key, message),
+            Effect::Keep(decided) if is_honest => self.block(decided),
+            Effect::Accuse(evidence) => {
+                let is_true =
+                    evidence.holds(self.file.id()) && !self.honest.contains(&evidence.key);
+                self.unless(is_true, "evidence", || {
+                    format!("{key:?} accuses wrongly: {evidence:?}")
+                });
+            }
+            Effect::Diverged => self.unless(false, "agreement", || format!("{key:?} has diverged")),
+            Effect::Log(height, Input::Vote(vote)) if is_honest => {
+                let said = self.said.range((*height, 0)..=(*height, u32::MAX));
+                let mut honest =
+                    said.filter(|(_, all)| all.iter().any(|it| self.honest.contains(&it.0)));
+                // This machine's own votes of the batch are still to be sent.
+                let reached = honest.next_back().map_or(0, |((_, round), _)| *round) + 2;
+                self.unless(vote.round <= reached, "bounds", || format!("{key:?} keeps {vote:?}"));
+            }
+            _ => {}
+        }
+    }
+
+    fn message(&mut self, key: &PublicKey, Message { height, gossip }: &Message) {
+        match gossip {
+            Gossip::Votes(votes, _) => {
+                let seat = self.file.seat_ever_of(key);
+                for vote in votes.iter().filter(|vote| Some(vote.seat) == seat) {
+                    if self.says(key, (*height, vote.round), Some(vote.kind), vote.block) {
+                        self.lock(key, *height, vote);
+                    }
+                }
+            }
+            Gossip::Proposal(proposal, _) => {
+                let signed = proposal.signed();
+                if Statement::is_signed(&signed.statement, self.file.id(), key, &signed.signature) {
+                    self.says(key, (*height, proposal.round), None, Some(*proposal.block.hash()));
+                }
+            }
+            Gossip::Heartbeat { .. } | Gossip::Requests(_) => {}
+        }
+    }
+
+    /// Notes a statement. Returns whether it is a new one of an honest machine.
+    fn says(
+        &mut self,
+        key: &PublicKey,
+        at: (Height, u32),
+        kind: Option<VoteKind>,
+        block: Option<Hash>,
+    ) -> bool {
+        let said = self.said.entry(at).or_default();
+        if !said.insert((*key, kind, block)) || !self.honest.contains(key) {
+            return false;
+        }
+        let count = said.iter().filter(|it| (it.0, it.1) == (*key, kind)).count();
+        self.unless(count == 1, "signatures", || {
+            format!("{key:?} has signed twice at {at:?}: {kind:?}")
+        });
+        true
+    }
+
+    /// After a precommit, a prevote for another block needs a polka for that block since.
+    fn lock(&mut self, key: &PublicKey, height: Height, vote: &Vote) {
+        let Some(block) = vote.block.filter(|_| vote.kind == VoteKind::Prevote) else { return };
+        let mut is_free = true;
+        for (_, said) in self.said.range((height, 0)..(height, vote.round)) {
+            let precommitted =
+                said.iter().find(|it| (it.0, it.1) == (*key, Some(VoteKind::Precommit)));
+            if let Some(locked) = precommitted.and_then(|it| it.2) {
+                is_free = locked == block;
+            }
+            let prevotes =
+                said.iter().filter(|it| (it.1, it.2) == (Some(VoteKind::Prevote), Some(block)));
+            // A liar may have sent its prevote only inside a polka.
+            is_free |= prevotes.filter(|it| self.honest.contains(&it.0)).count()
+                >= self.file.weak_quorum();
+        }
+        self.unless(is_free, "locks", || {
+            format!("{key:?} breaks its lock at block {height}: {vote:?}")
+        });
+    }
+
+    fn block(&mut self, decided: &Decided) {
+        let (block, height) = (&decided.block, decided.block.height);
+        if let Some(first) = self.blocks.get(height.0 as usize - 1) {
+            let is_same = first.block.hash() == block.hash();
+            return self.unless(is_same, "agreement", || format!("there are two blocks {height}"));
+        }
+        let is_certified = decided.is_certified(&self.file);
+        self.unless(is_certified, "agreement", || format!("block {height} was never decided"));
+        self.blocks.push(decided.clone());
+        for request in block.requests() {
+            let Some(call) = self.signed.get(request.id()).copied() else {
+                return self.unless(false, "forgery", || format!("nobody has signed {request:?}"));
+            };
+            let seen = self.apply(request);
+            let is_read = matches!(request.decode_actions().as_deref(), Some([Action::Txn(it)]) if it.is_read());
+            let is_first = self.applied.insert(call, (height, seen)).is_none();
+            self.unless(is_first || is_read, "at most once", || {
+                format!("call {call:x} is in two blocks")
+            });
+            let is_refused = self.refused.contains(&call);
+            self.unless(!is_refused, "refusals", || {
+                format!("call {call:x} was refused, and is in a block")
+            });
+        }
+    }
+
+    fn apply(&mut self, request: &Request) -> Option<Seen> {
+        for action in request.decode_actions()? {
+            match action {
+                Action::Txn(txn)
+                    if self.writers.contains(&request.writer) && !is_forbidden(&txn) =>
+                {
+                    return Some(self.model.apply(&txn));
+                }
+                Action::Txn(_) => {}
+                Action::Allow(key, _) => drop(self.writers.insert(key)),
+                Action::Revoke(key) => drop(self.writers.remove(&key)),
+                Action::Replace(replacement) => self.file = self.file.with(replacement).ok()?,
+            }
+        }
+        None
+    }
+
+    /// A call that has ended well. `floors` are the revisions that it must have: if it is strong, and in any case.
+    pub(super) fn answer(
+        &mut self,
+        call: u128,
+        task: &Task,
+        floors: (Revision, Revision),
+        done: &Done,
+    ) -> Revision {
+        let (revision, is_true) = match (task, done) {
+            _ if !self.is_on => return Revision(0),
+            (_, Done::Ordered(receipt)) => self.ordered(call, receipt),
+            (Task::Read(txn, _), Done::Found(Found::Read(revision, Ok(result)), _)) => {
+                (Some(*revision), self.model.read(txn, *revision) == Some(Seen::of(result)))
+            }
+            (Task::Watch(watch), Done::Found(Found::Changes(changes, up_to), _)) => {
+                let got = changes
+                    .iter()
+                    .map(|it| (it.revision, it.key.clone(), it.item.clone().map(|it| it.value)));
+                (
+                    None,
+                    self.model.changes(&watch.range, watch.after.revision, up_to.revision)
+                        == Some(got.collect()),
+                )
+            }
+            (Task::Watch(watch), Done::Found(Found::Compacted(oldest), _)) => {
+                (None, *oldest > watch.after.revision)
+            }
+            _ => (None, false),
+        };
+        self.unless(is_true, "answers", || format!("{task:?} has got {done:?}"));
+        let Some(revision) = revision else { return Revision(0) };
+        let is_strong =
+            matches!(task, Task::Submit(_, Strength::Strong) | Task::Read(_, Strength::Strong));
+        let floor = if is_strong { floors.0.max(floors.1) } else { floors.1 };
+        self.unless(revision >= floor, "linearizability", || {
+            format!("{task:?} is at revision {revision}, after an answer at {floor}")
+        });
+        if is_strong {
+            self.strong_revision = self.strong_revision.max(revision);
+        }
+        revision
+    }
+
+    fn ordered(&mut self, call: u128, receipt: &Receipt) -> (Option<Revision>, bool) {
+        let is_sound =
+            Receipt::verify(&receipt.to_text()).is_ok_and(|it| it.signers(&self.file).is_ok());
+        self.unless(is_sound, "receipts", || format!("it does not verify: {receipt:?}"));
+        let Some((height, expected)) = self.applied.get(&call) else { return (None, false) };
+        let seen = match receipt.decode_outcomes().pop() {
+            Some(Outcome::Txn(result)) => Some(Seen::of(&result)),
+            Some(Outcome::Done | Outcome::Failed(Failure::Denied(_) | Failure::NoWriter)) => None,
+            _ => return (None, false),
+        };
+        (seen.as_ref().map(|it| it.revision), *height == receipt.height && seen == *expected)
+    }
+}
+
+/// Writers may change only the keys that begin with `k`.
+fn is_forbidden(txn: &Txn) -> bool {
+    txn.footprints().any(|it| it.writes && !it.range.first().as_bytes().starts_with(b"k"))
+}

@@ -1,0 +1,408 @@
+//! The clock and the network, and the shells around machines and clients.
+
+use std::collections::BTreeMap;
+
+use quorate_ledger::caller::{Call, CallError, Done, Task};
+use quorate_ledger::core::{CallId, Effect, Event, Machine};
+use quorate_ledger::format::{Ask, Found, Gossip, Message, PublicKey, Reply, Seat, VoteKind};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::caller::{Caller, Pending, Role};
+use super::check::Checks;
+use super::host::{Asker, Host};
+use super::plan::{Conduct, Plan};
+use crate::figures::Figures;
+use crate::rng::RngExt;
+use crate::trace::Trace;
+
+/// After this, a fetch without a reply has failed.
+const FETCH_TIMEOUT: Millis = Millis(1_500);
+
+#[derive(Debug)]
+pub(super) enum Happening {
+    Message { to: usize, from: PublicKey, message: Message },
+    Ask { to: usize, asker: Asker, ask: Ask },
+    Reply { asker: Asker, from: PublicKey, reply: Result<Reply, String> },
+    WakeHost(usize),
+    WakeCaller(usize),
+    Start(usize),
+}
+
+/// What is wrong with the network now.
+#[derive(Debug, Default)]
+pub(super) struct Weather {
+    pub(super) loss_percent: u64,
+    /// So many messages take up to 800 ms.
+    pub(super) slow_percent: u64,
+    /// So many more are lost of those that have votes of this kind.
+    pub(super) lost_votes: Option<(VoteKind, u64)>,
+    /// So many batches that precommit a block are followed by a restart.
+    pub(super) restart_after_lock_percent: u64,
+    /// So many batches with writes end in a power cut.
+    pub(super) torn_permille: u64,
+}
+
+pub(super) struct World {
+    pub(super) plan: Plan,
+    pub(super) rng: SeededRng,
+    pub(super) now: Moment,
+    queue: BTreeMap<(Moment, u64), Happening>,
+    /// For all that needs a number.
+    counter: u64,
+    pub(super) hosts: Vec<Host>,
+    pub(super) callers: Vec<Caller>,
+    pub(super) weather: Weather,
+    pub(super) checks: Checks,
+    pub(super) figures: Figures,
+    pub(super) trace: Trace,
+}
+
+impl World {
+    pub(super) fn new(plan: Plan, mut rng: SeededRng, is_traced: bool) -> Self {
+        let mut hosts = Vec::new();
+        for (key, conduct) in &plan.machines {
+            let copies = if *conduct == Conduct::Twins { 2 } else { 1 };
+            hosts.extend((0..copies).map(|_| Host::new(key, *conduct, rng.next_u64())));
+        }
+        let mut callers = vec![Caller::new(&plan, Role::Administrator, Some(&plan.administrator))];
+        if plan.forks {
+            callers.push(Caller::new(&plan, Role::Administrator, Some(&plan.administrator)));
+        } else {
+            callers
+                .extend(plan.writers.iter().map(|key| Caller::new(&plan, Role::Writer, Some(key))));
+            callers.push(Caller::new(&plan, Role::Reader, None));
+        }
+        let honest =
+            hosts.iter().filter(|it| it.conduct == Conduct::Honest).map(|it| it.key.public());
+        let checks = Checks::new(&plan.file, honest.collect(), !plan.forks);
+        let mut world = Self {
+            plan,
+            rng,
+            now: Moment(0),
+            queue: BTreeMap::new(),
+            counter: 0,
+            hosts,
+            callers,
+            weather: Weather::default(),
+            checks,
+            figures: Figures { seeds: 1, ..Figures::default() },
+            trace: Trace::new(is_traced),
+        };
+        (0..world.hosts.len()).for_each(|host| world.schedule(world.now, Happening::Start(host)));
+        (0..world.callers.len()).for_each(|caller| world.wake_caller(caller, Moment(1_000)));
+        world
+    }
+
+    fn number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    pub(super) fn schedule(&mut self, at: Moment, happening: Happening) {
+        let number = self.number();
+        self.queue.insert((at.max(self.now), number), happening);
+    }
+
+    /// Runs for so long, or until a violation.
+    pub(super) fn run_for(&mut self, time: Millis) {
+        let end = self.now + time;
+        while let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) {
+            if self.checks.violation.is_some() {
+                return;
+            }
+            let ((at, _), happening) = next.remove_entry();
+            self.now = at;
+            self.figures.steps += 1;
+            self.trace.log(|| format!("{at} {:.400}", format!("{happening:?}")));
+            self.happen(happening);
+        }
+        self.now = end;
+    }
+
+    fn happen(&mut self, happening: Happening) {
+        match happening {
+            Happening::Start(host) if self.hosts[host].machine.is_none() => {
+                self.hosts[host].start(self.now, &self.plan);
+                self.step(host, None);
+            }
+            Happening::WakeHost(host) if self.hosts[host].wake_at == Some(self.now) => {
+                self.hosts[host].wake_at = None;
+                self.step(host, None);
+            }
+            Happening::WakeCaller(caller) if self.callers[caller].wake_at == Some(self.now) => {
+                self.callers[caller].wake_at = None;
+                self.drive(caller);
+            }
+            Happening::Start(_) | Happening::WakeHost(_) | Happening::WakeCaller(_) => {}
+            Happening::Message { to, from, message } => {
+                self.step(to, Some(Event::Message { from, message }));
+            }
+            Happening::Ask { to, asker, .. } if self.hosts[to].machine.is_none() => {
+                self.reply(to, asker, Err("nobody listens".to_owned()));
+            }
+            Happening::Ask { to, asker, ask } => {
+                let (call, most) = (CallId(self.number()), self.rng.between(1, 20) as usize);
+                let host = &mut self.hosts[to];
+                host.calls.insert(call, asker);
+                let event = match ask {
+                    Ask::Blocks(height) => {
+                        let blocks = host.blocks.iter().skip(height.0 as usize - 1).take(most);
+                        Event::Loaded { call, blocks: blocks.cloned().collect() }
+                    }
+                    ask => Event::Ask { call, ask },
+                };
+                self.step(to, Some(event));
+            }
+            Happening::Reply { asker: Asker::Host { host, fetch }, from, reply } => {
+                if self.hosts[host].fetches.remove(&fetch).is_some() {
+                    let blocks =
+                        if let Ok(Reply::Blocks(blocks)) = reply { blocks } else { Vec::new() };
+                    self.step(host, Some(Event::Fetched { from, blocks }));
+                }
+            }
+            Happening::Reply { asker: Asker::Caller { caller, call, question }, from, reply } => {
+                let Caller { session, pending, .. } = &mut self.callers[caller];
+                let Some(pending) = pending.as_mut().filter(|it| it.id == call) else { return };
+                let seat = session.file().seat_ever_of(&from).unwrap_or(Seat(0));
+                match pending.call.receive(session, self.now, (question, seat), reply) {
+                    Some(ended) => self.finish(caller, ended),
+                    None => self.drive(caller),
+                }
+            }
+        }
+    }
+
+    /// Puts something on the network between two sides.
+    fn transmit(&mut self, sides: (u8, u8), happening: Happening) {
+        let mut loss_percent = self.weather.loss_percent;
+        if let (Happening::Message { message, .. }, Some((kind, percent))) =
+            (&happening, self.weather.lost_votes)
+            && matches!(&message.gossip, Gossip::Votes(votes, _) if votes.iter().any(|it| it.kind == kind))
+        {
+            loss_percent += percent;
+        }
+        if sides.0 == sides.1 && !self.rng.percent(loss_percent) {
+            let most_us = if self.rng.percent(self.weather.slow_percent) { 800_000 } else { 6_000 };
+            let at = Moment(self.now.0 + self.rng.between(100, most_us));
+            self.schedule(at, happening);
+        }
+    }
+
+    /// The hosts with this key on a side.
+    fn hosts_of(&self, key: &PublicKey, side: u8) -> Vec<usize> {
+        let has_key =
+            |at: &usize| self.hosts[*at].key.public() == *key && self.hosts[*at].side == side;
+        (0..self.hosts.len()).filter(has_key).collect()
+    }
+
+    fn ask(&mut self, side: u8, key: &PublicKey, asker: Asker, ask: Ask) {
+        let hosts = self.hosts_of(key, side);
+        if let Some(to) = self.rng.pick(&hosts).copied() {
+            self.transmit((side, side), Happening::Ask { to, asker, ask });
+        }
+    }
+
+    fn reply(&mut self, host: usize, asker: Asker, reply: Result<Reply, String>) {
+        let side = match asker {
+            Asker::Caller { caller, .. } => self.callers[caller].side,
+            Asker::Host { host, .. } => self.hosts[host].side,
+        };
+        let from = self.hosts[host].key.public();
+        self.transmit((self.hosts[host].side, side), Happening::Reply { asker, from, reply });
+    }
+
+    /// The machine's shell.
+    fn step(&mut self, at: usize, event: Option<Event>) {
+        let host = &mut self.hosts[at];
+        let Some(machine) = &mut host.machine else { return };
+        if let Some(event) = event {
+            machine.handle(self.now, event);
+            // So that some batches have several events.
+            if self.rng.percent(10) {
+                return self.wake_host(at, Moment(self.now.0 + 2_000));
+            }
+        }
+        let mut effects = machine.advance(self.now);
+        if let Some(liar) = &mut host.liar {
+            effects = liar.twist(machine.state(), effects);
+        }
+        let wake_at = machine.wake_at();
+        assert!(wake_at > self.now, "a machine that has advanced has nothing to do at once");
+        let is_torn = self.rng.permille(self.weather.torn_permille);
+        if !host.write(&effects, if is_torn { self.rng.below(4) as usize } else { usize::MAX }) {
+            let (key, kept) = (host.key.public(), host.blocks.len() as u64);
+            let durable = effects
+                .iter()
+                .filter(|it| matches!(it, Effect::Keep(it) if it.block.height.0 <= kept));
+            durable.for_each(|effect| self.checks.effect(&key, effect));
+            self.figures.fault("power cut within a write");
+            return self.crash(at, 50, 1_000);
+        }
+        let has_locked = effects.iter().any(is_lock);
+        effects.into_iter().for_each(|effect| self.carry_out(at, effect));
+        self.wake_host(at, wake_at);
+        if has_locked && self.rng.percent(self.weather.restart_after_lock_percent) {
+            self.figures.fault("restart after a precommit");
+            self.crash(at, 0, 20);
+        }
+    }
+
+    fn carry_out(&mut self, at: usize, effect: Effect) {
+        let (from, side) = (self.hosts[at].key.public(), self.hosts[at].side);
+        self.checks.effect(&from, &effect);
+        match effect {
+            Effect::Send { to, message } => {
+                for to in self.hosts_of(&to, side) {
+                    self.transmit(
+                        (side, side),
+                        Happening::Message { to, from, message: message.clone() },
+                    );
+                }
+            }
+            Effect::Fetch { from, height } => {
+                let fetch = self.number();
+                let asker = Asker::Host { host: at, fetch };
+                self.hosts[at].fetches.insert(fetch, from);
+                self.ask(side, &from, asker, Ask::Blocks(height));
+                self.schedule(
+                    self.now + FETCH_TIMEOUT,
+                    Happening::Reply { asker, from, reply: Err(String::new()) },
+                );
+            }
+            Effect::Reply { call, reply } => {
+                let asker = self.hosts[at].calls.remove(&call).expect("each call gets one reply");
+                self.reply(at, asker, Ok(reply));
+            }
+            Effect::Keep(decided) => {
+                self.trace
+                    .log(|| format!("{} host {at} keeps block {}", self.now, decided.block.height));
+                if self.rng.percent(3) {
+                    self.hosts[at].checkpoint = self.hosts[at].machine.as_mut().map(Machine::save);
+                }
+            }
+            Effect::Accuse(_) => self.figures.count("evidence"),
+            Effect::Log(..) | Effect::Sync | Effect::Diverged => {}
+        }
+    }
+
+    /// Stops a host, and starts it again within so many milliseconds.
+    pub(super) fn crash(&mut self, host: usize, unsynced_percent_kept: u64, down_ms_max: u64) {
+        self.trace.log(|| format!("{} host {host} crashes", self.now));
+        self.hosts[host].stop(unsynced_percent_kept);
+        let at = self.now + Millis(self.rng.between(1, down_ms_max));
+        self.schedule(at, Happening::Start(host));
+    }
+
+    fn wake_host(&mut self, host: usize, at: Moment) {
+        if self.hosts[host].wake_at.is_none_or(|queued| at < queued) {
+            self.hosts[host].wake_at = Some(at);
+            self.schedule(at, Happening::WakeHost(host));
+        }
+    }
+
+    fn wake_caller(&mut self, caller: usize, at: Moment) {
+        if self.callers[caller].wake_at.replace(at) != Some(at) {
+            self.schedule(at, Happening::WakeCaller(caller));
+        }
+    }
+
+    /// The client's shell.
+    fn drive(&mut self, at: usize) {
+        let caller = &mut self.callers[at];
+        if caller.pending.is_none() && caller.calls_left != Some(0) {
+            caller.calls_left = caller.calls_left.map(|left| left - 1);
+            let task = caller.next_task(&mut self.rng, &self.plan);
+            let id = u128::from(self.rng.next_u64()) << 32;
+            let call = Call::new(&caller.session, task.clone(), id, Revision(0));
+            let deadline = self.now + Millis(self.rng.between(500, 6_000));
+            let floors = (self.checks.strong_revision, caller.seen);
+            self.trace.log(|| format!("{} caller {at} begins {id:x}: {task:?}", self.now));
+            caller.pending = Some(Pending { id, call, task, floors, deadline });
+        }
+        let Some(Pending { id, call, deadline, .. }) = &mut caller.pending else { return };
+        if *deadline <= self.now && caller.calls_left.is_none() {
+            let error = call.give_up(&caller.session);
+            return self.finish(at, Err(error));
+        }
+        if call.wake_at() > self.now {
+            let wake_at = call.wake_at();
+            return self.wake_caller(at, wake_at);
+        }
+        let round =
+            call.next_round(&caller.session, self.now).expect("only those with a key submit");
+        let (asker, wake_at) =
+            (Asker::Caller { caller: at, call: *id, question: round.question }, call.wake_at());
+        if let Ask::Submit { request, .. } = &round.ask {
+            self.checks.note_signed(request, *id);
+        }
+        let (file, side) = (caller.session.file().clone(), caller.side);
+        file.members()
+            .for_each(|(_, member)| self.ask(side, &member.key, asker, round.ask.clone()));
+        self.wake_caller(at, wake_at);
+    }
+
+    fn finish(&mut self, at: usize, ended: Result<Done, CallError>) {
+        let caller = &mut self.callers[at];
+        let Pending { id, task, floors, .. } = caller.pending.take().expect("it has a call");
+        self.trace
+            .log(|| format!("{} caller {at} ends {id:x}: {:.400}", self.now, format!("{ended:?}")));
+        self.figures.operations += 1;
+        for seat in caller.session.take_differed() {
+            let has_seat =
+                |host: &&Host| caller.session.file().seat_ever_of(&host.key.public()) == Some(seat);
+            let lies =
+                self.hosts.iter().filter(has_seat).any(|host| host.conduct != Conduct::Honest);
+            self.checks.unless(lies, "evidence", || format!("a client suspects the honest {seat}"));
+            self.figures.count("false answer noticed");
+        }
+        match ended {
+            Ok(done) => {
+                caller.seen = caller.seen.max(self.checks.answer(id, &task, floors, &done));
+                match done {
+                    Done::Ordered(receipt) => {
+                        self.figures.acknowledged += 1;
+                        self.figures.count(if matches!(task, Task::Read(..)) {
+                            "read ordered"
+                        } else {
+                            "receipt"
+                        });
+                        (caller.last_receipt, caller.has_allowed) = (Some(receipt), true);
+                    }
+                    Done::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
+                    Done::Found(Found::Compacted(oldest), _) => caller.watched.revision = oldest,
+                    Done::Found(..) => self.figures.reads += 1,
+                }
+            }
+            Err(CallError::Unknown(_) | CallError::Forgotten(_)) => {
+                self.figures.given_up += 1;
+                let limits = self.plan.limits;
+                let may_forget = limits.window_blocks < 100 || limits.answers_bytes < 100_000;
+                let is_excused = caller.calls_left.is_none() || may_forget;
+                self.checks.unless(is_excused, "liveness", || format!("{task:?} has no answer"));
+            }
+            Err(error) => {
+                self.figures.count("refused");
+                self.checks.unless(
+                    error != CallError::Invalid || self.plan.forks,
+                    "answers",
+                    || format!("{task:?} is invalid"),
+                );
+                if matches!(task, Task::Submit(..)) {
+                    self.checks.note_refused(id);
+                }
+            }
+        }
+        let pause = Moment(self.now.0 + self.rng.between(1, self.plan.think_ms * 1_000));
+        self.wake_caller(at, pause);
+    }
+}
+
+fn is_lock(effect: &Effect) -> bool {
+    let Effect::Send { message: Message { gossip: Gossip::Votes(votes, _), .. }, .. } = effect
+    else {
+        return false;
+    };
+    matches!(votes[..], [vote] if vote.kind == VoteKind::Precommit && vote.block.is_some())
+}

@@ -1,0 +1,147 @@
+//! One machine fails or lies in every way, under load.
+
+use std::fs;
+use std::path::Path;
+
+use quorate_ledger::lies::Lie;
+use rustix::process::Signal;
+
+use crate::common::{stdout, wait_until};
+use crate::load::Load;
+use crate::parties::{Parties, copy_dir};
+
+fn flip(path: &Path, percent: usize) {
+    let mut bytes = fs::read(path).unwrap();
+    let at = bytes.len() * percent / 100;
+    bytes[at] ^= 1;
+    fs::write(path, bytes).unwrap();
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
+    let mut parties = Parties::start();
+    // Enough for a checkpoint.
+    fs::write(parties.dir().join("large"), vec![b'x'; 1 << 20]).unwrap();
+    (0..9).for_each(|_| drop(parties.ok("write large @large")));
+    wait_until("there are checkpoints", || {
+        (1..=4).all(|number| parties.data(number).join("checkpoint").exists())
+    });
+    let load = Load::start(&parties);
+    let old = parties.dir().join("old");
+    let faults: [&dyn Fn(&Path); 6] = [
+        &|data| copy_dir(data, &old),
+        &|data| copy_dir(&old, data),
+        &|data| flip(&data.join("checkpoint"), 50),
+        &|data| flip(&data.join("votes"), 99),
+        &|data| fs::write(data.join("blocks"), "").unwrap(),
+        // Before the checkpoint. The machine finds it when the audit asks for that block.
+        &|data| flip(&data.join("blocks"), 20),
+    ];
+    for (number, fault) in [1, 1, 2, 3, 4, 1].into_iter().zip(faults) {
+        parties.kill(number);
+        fault(&parties.data(number));
+        load.goes_on();
+        parties.serve(number, &[]);
+        parties.wait_until_well();
+        load.goes_on();
+    }
+    parties.signal(2, Signal::STOP);
+    load.goes_on();
+    parties.signal(2, Signal::CONT);
+    load.finish();
+
+    parties.wait_until_well();
+    wait_until("the edited block is found", || {
+        let _ = fs::remove_file(parties.dir().join("ledger.json.audit"));
+        parties.exits(0, "ledger audit", "every signature, answer and root is right");
+        parties.log(1).contains("its own files are false")
+    });
+    parties.wait_until_well();
+    assert!(parties.log(2).contains("the checkpoint is damaged"));
+    // The repaired machine is needed now.
+    parties.kill(3);
+    parties.ok("write a 1");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn clients_get_only_true_answers_whatever_one_machine_says() {
+    let mut parties = Parties::start();
+    let load = Load::start(&parties);
+    for (lie, name, _) in Lie::ALL {
+        parties.kill(2);
+        parties.serve(2, &["--lie", name]);
+        wait_until("the liar takes part", || parties.http(2, "/readyz").ends_with("ok\n"));
+        load.goes_on();
+        if lie == Lie::Garbage {
+            wait_until(name, || parties.status()["machines"][1]["state"] == "lied");
+        }
+    }
+    load.finish();
+    assert!(parties.log(1).lines().count() < 10, "a liar must not fill the log");
+    parties.exits(7, "status", "there is proof that it has signed two");
+    parties.exits(7, "ledger audit", "proof against n2");
+    let replace = format!("ledger replace 2 {} --force", parties.keygen(5));
+    parties.ok(&replace);
+    parties.exits(0, "ledger audit", "is right");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_machine_is_replaced_under_load() {
+    let mut parties = Parties::start();
+    parties.ok("write early 1 --receipt early");
+    fs::copy(parties.dir().join("ledger.json"), parties.dir().join("old.json")).unwrap();
+    let load = Load::start(&parties);
+    parties.kill(3);
+    let replace = format!("ledger replace 3 {}", parties.keygen(5));
+    parties.exits(3, &replace, "the new machine does not answer");
+    parties.serve(5, &[]);
+    wait_until("it follows", || parties.http(5, "/readyz").contains("no seat"));
+    parties.exits(0, &replace, "is file 2");
+    parties.exits(0, &replace, "is file 2");
+    parties.wait_until_well();
+    // The new machine is needed now.
+    parties.kill(1);
+    load.finish();
+
+    parties.ok("write late 1 --receipt late --ledger old.json");
+    parties.exits(0, "ledger verify late --ledger old.json", "names a newer file");
+    parties.exits(0, "ledger verify early", "valid");
+    parties.exits(0, "ledger update --ledger old.json", "is now file 2");
+    parties.exits(0, "ledger audit --receipt early --receipt late", "is right");
+}
+
+#[test]
+fn with_two_of_four_down_weak_reads_work_and_the_rest_says_why_not() {
+    let mut parties = Parties::start();
+    parties.ok("write a 1");
+    wait_until("all have it", || {
+        parties.status()["machines"].as_array().unwrap().iter().all(|it| it["block"] == 1)
+    });
+    parties.kill(1);
+    parties.signal(2, Signal::STOP);
+    assert_eq!(parties.ok("read a --level weak"), "1\n");
+    parties.exits(0, "history a --level weak", "write\ta\t1");
+    for line in ["read a --timeout 1500ms", "write a 2 --timeout 1500ms"] {
+        parties.exits(5, line, "2 of 4 machines answer, and this needs 3");
+    }
+    parties.exits(5, "status", "reads with --level weak still work");
+    wait_until("it is not ready", || parties.http(3, "/readyz").contains("too few machines"));
+    parties.signal(2, Signal::CONT);
+    parties.ok("write a 3");
+    assert!(stdout(&parties.run("history a")).lines().count() == 2);
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn status_notices_that_no_block_is_decided() {
+    let mut parties = Parties::start();
+    (2..=3).for_each(|number| parties.kill(number));
+    parties.serve(2, &["--lie", "drop-votes"]);
+    wait_until("three answer", || parties.status()["serves"] == true);
+    parties.exits(4, "write a 1 --timeout 2s", "may or may not");
+    wait_until("the request has waited", || parties.status()["serves"] == false);
+    parties.exits(5, "status", "may not be voting");
+}

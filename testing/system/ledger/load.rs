@@ -1,0 +1,117 @@
+//! A client that counts up, and one that checks every answer against what the first was told.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use quorate_client::command::Range;
+use quorate_client::{ChangeOptions, Client, Level, ReadOptions, Revision, Value};
+use quorate_ledger::Ledger;
+
+use crate::common::{TIMEOUT, wait_until};
+use crate::parties::Parties;
+
+const KEY: &str = "counter";
+
+#[derive(Default)]
+struct Counter {
+    sent: AtomicU64,
+    acknowledged: AtomicU64,
+    stops: AtomicBool,
+}
+
+/// No request may fail.
+pub(crate) struct Load {
+    counter: Arc<Counter>,
+    thread: JoinHandle<()>,
+}
+
+impl Load {
+    pub(crate) fn start(parties: &Parties) -> Self {
+        let counter = Arc::<Counter>::default();
+        let (ledgers, shared) = ([(); 3].map(|()| parties.ledger()), counter.clone());
+        let thread = std::thread::spawn(move || {
+            let [writer, reader, watcher] = ledgers.each_ref().map(Ledger::client);
+            block_on(async {
+                tokio::join!(write(writer, &shared), read(reader, &shared), watch(watcher, &shared))
+            });
+        });
+        let load = Self { counter, thread };
+        load.goes_on();
+        load
+    }
+
+    /// Waits for some more writes.
+    #[track_caller]
+    pub(crate) fn goes_on(&self) {
+        let wanted = self.counter.acknowledged.load(SeqCst) + 10;
+        wait_until("writes go on", || {
+            assert!(!self.thread.is_finished(), "the load has failed");
+            self.counter.acknowledged.load(SeqCst) >= wanted
+        });
+    }
+
+    pub(crate) fn finish(self) {
+        self.goes_on();
+        self.counter.stops.store(true, SeqCst);
+        self.thread.join().unwrap();
+    }
+}
+
+pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(work)
+}
+
+fn number(value: Option<&Value>) -> u64 {
+    value.map_or(0, |value| value.to_string().parse().unwrap())
+}
+
+/// Its last write is `end`, and lets the watcher stop.
+async fn write(client: Client, counter: &Counter) {
+    while !counter.stops.load(SeqCst) {
+        let next = counter.sent.fetch_add(1, SeqCst) + 1;
+        client
+            .write_with(KEY, next.to_string(), ChangeOptions::default().timeout(TIMEOUT))
+            .await
+            .unwrap();
+        counter.acknowledged.store(next, SeqCst);
+    }
+    client.write("counter-end", "").await.unwrap();
+}
+
+async fn read(client: Client, counter: &Counter) {
+    let mut seen = 0;
+    for level in [Level::Majority, Level::Weak]
+        .into_iter()
+        .cycle()
+        .take_while(|_| !counter.stops.load(SeqCst))
+    {
+        let floor =
+            if level == Level::Weak { seen } else { seen.max(counter.acknowledged.load(SeqCst)) };
+        let reading = client
+            .read_with(KEY, ReadOptions::default().level(level).timeout(TIMEOUT))
+            .await
+            .unwrap();
+        seen = number(reading.value.as_ref());
+        assert!(
+            (floor..=counter.sent.load(SeqCst)).contains(&seen),
+            "{level:?} read {seen} after {floor}"
+        );
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+async fn watch(client: Client, counter: &Counter) {
+    let mut changes = client.changes(Range::prefix(&KEY.into()), Revision(1));
+    let mut last = 0;
+    loop {
+        for change in tokio::time::timeout(TIMEOUT, changes.next()).await.unwrap().unwrap() {
+            if change.key != KEY.into() {
+                return assert_eq!(last, counter.acknowledged.load(SeqCst));
+            }
+            last += 1;
+            assert_eq!(number(change.item.as_ref().map(|item| &item.value)), last);
+        }
+    }
+}

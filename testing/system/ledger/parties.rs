@@ -1,0 +1,182 @@
+//! A ledger as `docs/ledger.md` sets one up on real machines: `keygen`, `init` and `serve`.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Output};
+
+use quorate_ledger::{Ledger, LedgerFile, SecretKey};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value as Json;
+
+use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
+
+/// Machines are numbered from 1. Those after the fourth are replacements.
+pub(crate) struct Parties {
+    dir: tempfile::TempDir,
+    /// The port after each is for its metrics.
+    ports: BTreeMap<u8, u16>,
+    running: BTreeMap<u8, Child>,
+}
+
+impl Parties {
+    pub(crate) fn start() -> Self {
+        let mut parties = Self {
+            dir: tempfile::tempdir().unwrap(),
+            ports: BTreeMap::new(),
+            running: BTreeMap::new(),
+        };
+        run_ok(parties.dir(), &["ledger", "keygen", "administrator.key"]);
+        let members: Vec<_> = (1..=4).map(|number| parties.keygen(number)).collect();
+        parties.ok(&format!("ledger init test {}", members.join(" ")));
+        (1..=4).for_each(|number| parties.serve(number, &[]));
+        parties.wait_until_well();
+        parties
+    }
+
+    pub(crate) fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    pub(crate) fn data(&self, number: u8) -> PathBuf {
+        self.dir().join(format!("machine-{number}"))
+    }
+
+    /// Returns `KEY@ADDRESS`.
+    pub(crate) fn keygen(&mut self, number: u8) -> String {
+        let key = run_ok(self.dir(), &["ledger", "keygen", "--data", &format!("machine-{number}")]);
+        format!("{}@127.0.0.1:{}", key.trim(), self.ports.entry(number).or_insert_with(free_pair))
+    }
+
+    pub(crate) fn address(&self, number: u8) -> String {
+        format!("127.0.0.1:{}", self.ports[&number])
+    }
+
+    pub(crate) fn serving(&self, number: u8) -> Command {
+        let (data, port) = (format!("machine-{number}"), self.ports[&number]);
+        let (listen, http) = (port.to_string(), (port + 1).to_string());
+        quorate(
+            self.dir(),
+            &[
+                "ledger",
+                "serve",
+                "--ledger",
+                "ledger.json",
+                "--data",
+                &data,
+                "--listen",
+                &listen,
+                "--http",
+                &http,
+            ],
+        )
+    }
+
+    pub(crate) fn serve(&mut self, number: u8, args: &[&str]) {
+        let log =
+            File::options().create(true).append(true).open(self.data(number).with_extension("log"));
+        let child = self.serving(number).args(args).stderr(log.unwrap()).spawn().unwrap();
+        assert!(self.running.insert(number, child).is_none());
+    }
+
+    pub(crate) fn log(&self, number: u8) -> String {
+        fs::read_to_string(self.data(number).with_extension("log")).unwrap()
+    }
+
+    pub(crate) fn kill(&mut self, number: u8) {
+        let mut child = self.running.remove(&number).unwrap();
+        child.kill().unwrap();
+        child.wait().unwrap();
+    }
+
+    pub(crate) fn signal(&self, number: u8, signal: Signal) {
+        kill_process(Pid::from_child(&self.running[&number]), signal).unwrap();
+    }
+
+    /// A page of a machine's `--http`.
+    pub(crate) fn http(&self, number: u8, path: &str) -> String {
+        use std::io::{Read, Write};
+        let mut page = String::new();
+        if let Ok(mut stream) = std::net::TcpStream::connect(("127.0.0.1", self.ports[&number] + 1))
+        {
+            write!(stream, "GET {path} HTTP/1.0\r\n\r\n").unwrap();
+            stream.read_to_string(&mut page).unwrap();
+        }
+        page
+    }
+
+    /// A command as the administrator, unless it names another key.
+    pub(crate) fn command(&self, line: &str) -> Command {
+        let mut command = quorate(self.dir(), &line.split(' ').collect::<Vec<_>>());
+        command.env("QUORATE_LEDGER", "ledger.json").env("QUORATE_IDENTITY", "administrator.key");
+        command
+    }
+
+    pub(crate) fn run(&self, line: &str) -> Output {
+        self.command(line).output().unwrap()
+    }
+
+    #[track_caller]
+    pub(crate) fn ok(&self, line: &str) -> String {
+        self.exits(0, line, "")
+    }
+
+    /// Checks the exit code, and that it has printed these words. Returns its standard output.
+    #[track_caller]
+    pub(crate) fn exits(&self, code: i32, line: &str, words: &str) -> String {
+        let output = self.run(line);
+        let all = stdout(&output) + &stderr(&output);
+        assert!(
+            output.status.code() == Some(code) && all.contains(words),
+            "{line}: {}\n{all}",
+            output.status
+        );
+        stdout(&output)
+    }
+
+    pub(crate) fn status(&self) -> Json {
+        serde_json::from_slice(&self.run("status --json").stdout).unwrap()
+    }
+
+    /// All four vote, and are at the same block or close to it.
+    #[track_caller]
+    pub(crate) fn wait_until_well(&self) {
+        wait_until("all machines are well", || {
+            let status = self.status();
+            let is_well = |it: &Json| {
+                it["state"] == "ok"
+                    && it["block"].as_u64().map(|block| block + 3) >= status["block"].as_u64()
+            };
+            status["machines"].as_array().unwrap().iter().all(is_well)
+        });
+    }
+
+    /// The library's client, as the administrator.
+    pub(crate) fn ledger(&self) -> Ledger {
+        let read = |name| fs::read_to_string(self.dir().join(name)).unwrap();
+        Ledger::new(
+            LedgerFile::from_json(&read("ledger.json")).unwrap(),
+            SecretKey::from_text(&read("administrator.key")),
+        )
+    }
+}
+
+impl Drop for Parties {
+    fn drop(&mut self) {
+        for number in self.running.keys().copied().collect::<Vec<_>>() {
+            self.kill(number);
+            if std::thread::panicking() {
+                eprintln!("the log of machine {number}:\n{}", self.log(number));
+            }
+        }
+    }
+}
+
+/// Replaces `to` by a copy of the directory `from`.
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    fs::create_dir(to).unwrap();
+    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
+    }
+}

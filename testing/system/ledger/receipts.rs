@@ -1,0 +1,178 @@
+//! Receipts and the audit.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::{stderr, stdout, wait_until};
+use crate::parties::{Parties, copy_dir};
+use crate::skip::skip;
+
+/// Where Debian has Go's libraries.
+const GO_PATH: &str = "/usr/share/gocode";
+
+#[test]
+fn a_receipt_says_what_it_proves() {
+    let parties = Parties::start();
+    parties.ok("write a 1 --receipt written");
+    parties.ok("read a --receipt read");
+    parties.exits(1, "read b --receipt absent", "");
+    parties.ok("delete a --level weak --receipt weak");
+    parties.exits(0, "ledger verify written", r#"at revision 2, "a" was set to "1""#);
+    parties.exits(0, "ledger verify read", r#"at revision 2, "a" existed with the value "1""#);
+    parties.exits(0, "ledger verify absent", r#""b" did not exist"#);
+    parties.exits(0, "ledger verify weak", "This is a weak receipt");
+    parties.exits(2, "write a 2 --receipt no/such/directory", "cannot write");
+    parties.exits(2, "write a 2 --receipt administrator.key", "is not a receipt");
+    parties.exits(1, "read a", "");
+
+    let path = parties.dir().join("written");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 1", "block 2")).unwrap();
+    parties.exits(3, "ledger verify written", "proves nothing");
+    parties.exits(0, "ledger audit --receipt read", "checked all 4 blocks");
+    parties.ok("write a 3");
+    parties.exits(0, "ledger audit", "checked 1 blocks since the last audit");
+
+    let txn = ["read a", "write a 3", "read a", "--receipt", "both"];
+    assert!(parties.command("txn").args(txn).output().unwrap().status.success());
+    let facts =
+        parties.exits(0, "ledger verify both", r#"at revision 4, "a" existed with the value "3""#);
+    assert!(
+        facts.contains(r#"at revision 5, "a" was set"#)
+            && facts.contains("between its own changes"),
+        "{facts}"
+    );
+    parties.exits(6, "write a 4 --if-value 2 --receipt unmet", "");
+    parties.exits(0, "ledger verify unmet", r#"did not hold: "a" = "2""#);
+    parties.ok(&format!("ledger allow {}", parties.ok("ledger keygen reader.key").trim()));
+    parties.exits(3, "write a 4 --identity reader.key --receipt refused", "may not change");
+    parties.exits(0, "ledger verify refused", "it was refused, and changed nothing");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
+    if !Path::new(GO_PATH).join("src/golang.org/x/mod/sumdb").exists() {
+        return skip("Debian's golang-go and golang-golang-x-mod-dev are not installed");
+    }
+    let parties = Parties::start();
+    let (source, verifier) = (
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/system/ledger/verifier/main.go"),
+        parties.dir().join("verifier"),
+    );
+    let mut go = Command::new("go");
+    go.envs([("GO111MODULE", "off"), ("GOPATH", GO_PATH), ("CGO_ENABLED", "0")])
+        .env("GOCACHE", parties.dir().join("go"));
+    let built = go.args(["build", "-o"]).arg(&verifier).arg(source).output().unwrap();
+    assert!(built.status.success(), "{}", stderr(&built));
+    let check = || {
+        Command::new(&verifier)
+            .args(["ledger.json", "receipt"])
+            .current_dir(parties.dir())
+            .output()
+            .unwrap()
+    };
+
+    // Under load, so that the leaves are at all places of their blocks.
+    let mut bench = parties.command("bench --duration 3s --warmup 0 --clients 8").spawn().unwrap();
+    for number in 0..20 {
+        parties.ok(&format!("write a {number} --receipt receipt"));
+        assert!(stdout(&check()).ends_with("with 3 signatures\n"), "{}", stderr(&check()));
+    }
+    bench.wait().unwrap();
+    let path = parties.dir().join("receipt");
+    let text = fs::read_to_string(&path).unwrap();
+    for field in [
+        "\nblock ",
+        "\nrequest ",
+        "\nanswer ",
+        "\nindex ",
+        "\nproof ",
+        "\nquorate-ledger/",
+        "\n\u{2014} n",
+    ] {
+        let mut changed = text.clone().into_bytes();
+        changed[text.find(field).unwrap() + field.len()] ^= 1;
+        fs::write(&path, changed).unwrap();
+        assert!(!check().status.success(), "{field}");
+    }
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides() {
+    let mut parties = Parties::start();
+    let restart = |parties: &mut Parties, change: &dyn Fn(&Path, &Path)| {
+        for number in 1..=4 {
+            parties.kill(number);
+            change(&parties.data(number), &parties.data(number).with_extension("old"));
+        }
+        (1..=4).for_each(|number| parties.serve(number, &[]));
+        parties.wait_until_well();
+    };
+    parties.ok("write owner nobody");
+    restart(&mut parties, &|data, old| copy_dir(data, old));
+    parties.ok("write owner alice --receipt first");
+    parties.ok("ledger audit");
+
+    restart(&mut parties, &|data, old| copy_dir(old, data));
+    parties.exits(3, "ledger audit", "they were rolled back");
+    (3..=4).for_each(|number| parties.kill(number));
+    parties.exits(5, "ledger audit", "2 of 4 machines answer");
+    (3..=4).for_each(|number| parties.serve(number, &[]));
+    parties.ok("write owner bob --receipt second");
+    parties.ok("write other key");
+    parties.exits(3, "ledger audit", "the ledger has forked");
+    // Somebody who has never audited needs only the two receipts.
+    (1..=4).for_each(|number| parties.kill(number));
+    let report = parties.exits(
+        3,
+        "ledger audit --audit-state new --receipt first --receipt second --json",
+        "broken",
+    );
+    let report: serde_json::Value = serde_json::from_str(&report).unwrap();
+    assert!(report["proven_liars"].as_array().unwrap().len() >= 2, "{report}");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_audit_finds_a_fork_that_undoes_a_replacement() {
+    let mut parties = Parties::start();
+    parties.ok("write a 1");
+    let (file, old_file) = (parties.dir().join("ledger.json"), parties.dir().join("old.json"));
+    fs::copy(&file, &old_file).unwrap();
+    (1..=4).for_each(|number| {
+        copy_dir(&parties.data(number), &parties.data(number).with_extension("old"));
+    });
+    let replace = format!("ledger replace 1 {} --force", parties.keygen(5));
+    parties.ok(&replace);
+    parties.ok("ledger audit");
+    fs::copy(&old_file, &file).unwrap();
+    for number in 1..=4 {
+        parties.kill(number);
+        copy_dir(&parties.data(number).with_extension("old"), &parties.data(number));
+    }
+    (1..=4).for_each(|number| parties.serve(number, &[]));
+    (0..6).for_each(|_| drop(parties.ok("write a 2")));
+    parties.exits(3, "ledger audit", "the ledger has forked");
+}
+
+#[test]
+#[ignore = "slow: .ci/run runs it"]
+fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
+    let mut parties = Parties::start();
+    (1..=3).for_each(|number| {
+        copy_dir(&parties.data(number), &parties.data(number).with_extension("old"));
+    });
+    parties.ok("write a one");
+    wait_until("n4 has it", || parties.status()["machines"][3]["block"] == 1);
+    (1..=4).for_each(|number| parties.kill(number));
+    for number in 1..=3 {
+        copy_dir(&parties.data(number).with_extension("old"), &parties.data(number));
+        parties.serve(number, &[]);
+    }
+    (0..3).for_each(|_| drop(parties.ok("write a two")));
+    parties.serve(4, &[]);
+    wait_until("n4 says so", || parties.status()["machines"][3]["state"] == "forked");
+    parties.exits(3, "ledger audit", "the ledger has forked");
+}

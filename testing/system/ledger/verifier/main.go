@@ -1,0 +1,83 @@
+// Checks a receipt with Go's own code for signed notes and transparency logs.
+//
+//	verifier LEDGER-FILE RECEIPT
+//
+// It shows that the formats are the standard ones. It counts the machines that the file has now, and needs 2f+1.
+package main
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/binary"
+	"encoding/hex"
+	"encoding/json"
+	"fmt"
+	"log"
+	"os"
+	"strconv"
+	"strings"
+
+	"golang.org/x/mod/sumdb/note"
+	"golang.org/x/mod/sumdb/tlog"
+)
+
+type member struct{ Key string }
+
+type ledger struct {
+	Founders     []member
+	Replacements []struct {
+		Seat   int
+		Member member
+	}
+}
+
+func must[T any](value T, err error) T {
+	if err != nil {
+		log.Fatal(err)
+	}
+	return value
+}
+
+func verifiers(path string) []note.Verifier {
+	var file ledger
+	must(0, json.Unmarshal(must(os.ReadFile(path)), &file))
+	for _, replacement := range file.Replacements {
+		file.Founders[replacement.Seat-1] = replacement.Member
+	}
+	var all []note.Verifier
+	for at, machine := range file.Founders {
+		key := must(note.NewEd25519VerifierKey(fmt.Sprintf("n%d", at+1), must(hex.DecodeString(machine.Key))))
+		all = append(all, must(note.NewVerifier(key)))
+	}
+	return all
+}
+
+func main() {
+	machines := verifiers(os.Args[1])
+	fields, signed, _ := bytes.Cut(must(os.ReadFile(os.Args[2])), []byte("\n\n"))
+	checkpoint := must(note.Open(signed, note.VerifierList(machines...)))
+	if len(checkpoint.Sigs) <= 2*len(machines)/3 {
+		log.Fatal("too few signatures")
+	}
+	lines := strings.Split(checkpoint.Text, "\n")
+	size, root := must(strconv.ParseInt(lines[1], 10, 64)), must(tlog.ParseHash(lines[2]))
+
+	values := map[string]string{}
+	var proof tlog.RecordProof
+	for _, line := range strings.Split(string(fields), "\n") {
+		name, value, _ := strings.Cut(line, " ")
+		values[name] = value
+		if name == "proof" {
+			proof = append(proof, must(tlog.ParseHash(value)))
+		}
+	}
+	leaf := binary.BigEndian.AppendUint64(nil, must(strconv.ParseUint(values["block"], 10, 64)))
+	for _, name := range []string{"request", "answer"} {
+		hash := sha256.Sum256(must(base64.StdEncoding.DecodeString(values[name])))
+		leaf = append(leaf, hash[:]...)
+	}
+	index := must(strconv.ParseInt(values["index"], 10, 64))
+	must(0, tlog.CheckRecord(proof, size, root, index, tlog.RecordHash(leaf)))
+	fmt.Printf("request %d of %d in %s, with %d signatures\n", index, size, lines[0], len(checkpoint.Sigs))
+}
