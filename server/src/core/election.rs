@@ -496,8 +496,9 @@ impl Core {
         {
             return;
         }
-        // Only after a timeout may the node have begun the epoch.
-        let perhaps_begun = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
+        // The node may have begun the epoch after a timeout, or when an earlier server appointed it.
+        let timed_out = matches!(why, NotAppointed::Unreachable(Silence::Timeout));
+        let perhaps_begun = timed_out || self.activation.as_ref().is_some_and(|it| it.inherited);
         let standing = match why {
             NotAppointed::Unreachable(silence) => Some(Standing::Silent(silence)),
             NotAppointed::Refused(AppointRefused::LostData) => {
@@ -514,7 +515,7 @@ impl Core {
         };
         election.tried.insert(node);
         // A first coordinator that did not answer may only be slow. The next survey shows whether it is gone.
-        let may_be_slow = election.cause == Cause::Start && perhaps_begun;
+        let may_be_slow = election.cause == Cause::Start && timed_out;
         if standing.is_some() && !may_be_slow {
             election.answers.insert(node, standing);
         }

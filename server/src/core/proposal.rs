@@ -17,6 +17,8 @@ pub(super) struct Activation {
     deadline: Moment,
     /// Whether its coordinator has accepted.
     pub(super) accepted: bool,
+    /// The view was proposed before this server began to lead, so its node may have been appointed before.
+    pub(super) inherited: bool,
 }
 
 impl Core {
@@ -25,7 +27,7 @@ impl Core {
     pub(super) fn restart_deadline(&mut self) {
         let factor = 1 << self.failures.min(DOUBLINGS_MAX);
         let deadline = self.now + self.state.settings.activation_timeout_ms.times(factor);
-        self.activation = Some(Activation { deadline, accepted: false });
+        self.activation = Some(Activation { deadline, accepted: false, inherited: false });
     }
 
     /// The active coordinator wants other members.
