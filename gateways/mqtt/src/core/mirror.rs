@@ -96,6 +96,8 @@ pub struct Mirror {
     /// The messages that belong in the log, after the place that the head names.
     unrouted: VecDeque<Arc<Message>>,
     unrouted_bytes: usize,
+    /// The last message from before `loaded_at` that had no recipient. It may have had one at its own time.
+    passed_over: Place,
     /// All messages of the log and the feed count here, for as long as anybody has them.
     memory: Arc<Budget>,
 }
@@ -122,6 +124,7 @@ impl Mirror {
             router: None,
             unrouted: VecDeque::new(),
             unrouted_bytes: 0,
+            passed_over: Place::default(),
             memory: Arc::new(Budget::new(usize::MAX)),
         };
         for item in items {
@@ -233,6 +236,11 @@ impl Mirror {
         &self.unrouted
     }
 
+    /// Whether other gateways may wait for a message that is not in `unrouted` here.
+    pub(crate) fn may_have_passed_over(&self) -> bool {
+        self.head().is_some_and(|head| self.passed_over > head.routed)
+    }
+
     pub(crate) fn is_router_behind(&self) -> bool {
         self.unrouted_bytes > UNROUTED_BYTES_MAX
     }
@@ -282,6 +290,8 @@ impl Mirror {
         if is_due && self.recipients(&message).next().is_some() {
             self.unrouted_bytes += message.content.bytes();
             self.unrouted.push_back(message.clone());
+        } else if is_due && message.place.revision <= self.loaded_at {
+            self.passed_over = message.place;
         }
         Some(Update::Message(message))
     }

@@ -36,6 +36,9 @@ const SWEEP_INTERVAL: Millis = Millis(250);
 /// without a minimum an idle cluster would never rest.
 const IDLE_MOVES: [(Millis, u64); 2] = [(Millis(10_000), 100), (Millis(1_000), 10_000)];
 
+/// The cursor moves after this time, however little it is behind, if other gateways may be waiting for that.
+const PASS_OVER_AFTER: Millis = Millis(250);
+
 /// The most transactions for wills and expired sessions under way.
 const OFFLINE_CALLS_MAX: usize = 128;
 
@@ -147,6 +150,9 @@ impl Router {
     }
 
     fn idle_move_at(&self, mirror: &Mirror) -> Option<Moment> {
+        if mirror.may_have_passed_over() {
+            return Some(self.called_at + PASS_OVER_AFTER);
+        }
         let behind = mirror.revision().0.saturating_sub(mirror.head()?.routed.revision.0);
         let pauses = IDLE_MOVES.iter().filter(|(_, revisions)| behind >= *revisions);
         pauses.map(|(pause, _)| self.called_at + *pause).min()
