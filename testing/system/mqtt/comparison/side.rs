@@ -2,8 +2,8 @@
 
 use std::num::NonZeroU32;
 
-use quorate_mqtt::core::Version;
 use quorate_mqtt::core::records::SessionId;
+use quorate_mqtt::core::{Mirror, Version};
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet};
 
@@ -133,9 +133,19 @@ impl<'a> Side<'a> {
     async fn wait_for_progress(&self, client_id: &str) {
         let Some(stored) = self.stored else { return };
         let id = SessionId::new(None, client_id);
-        stored
-            .wait_until("the progress is stored", |it| it.waiting_for(&id).next().is_none())
-            .await;
+        let is_stored = |mirror: &Mirror| {
+            let session = mirror.session(&id).filter(|session| session.stored.is_some());
+            let lacks_retained = session.is_some_and(|session| {
+                let through =
+                    session.progress.as_ref().map(|it| it.retained_through).unwrap_or_default();
+                session
+                    .subscriptions
+                    .iter()
+                    .any(|(_, it)| it.sends_retained && it.made_at > through)
+            });
+            !lacks_retained && mirror.waiting_for(&id).next().is_none()
+        };
+        stored.wait_until("the progress is stored", is_stored).await;
     }
 
     /// Waits until every client has all that was published so far. QoS 0 may take another way, so it has its own marker.
