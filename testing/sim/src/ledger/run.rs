@@ -103,6 +103,9 @@ fn audit(world: &mut World) {
 
 /// With `f + 1` liars, both sides give strong receipts, and the audit names exactly the liars.
 fn fork(world: &mut World) {
+    // Until the split the second twins are away: an earlier fork could leave one side too small.
+    let twins = world.hosts.iter_mut().filter(|host| host.conduct == Conduct::Twins);
+    twins.skip(1).step_by(2).for_each(|host| host.side = u8::MAX);
     world.run_for(Millis(world.plan.faults_ms / 10));
     world.split_evenly();
     // A block that was under way may still be the same on both sides.
