@@ -12,7 +12,8 @@ use quorate_fuzz::{choose, ledger};
 use quorate_ledger::audit::Audit;
 use quorate_ledger::core::{CallId, Config, Event, Input, Machine, ROUND_TIMEOUT, Recovered};
 use quorate_ledger::format::{
-    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, encode, use_toy_signatures,
+    Ask, Decided, Evidence, Height, LedgerFile, Outcomes, Receipt, Reply, SecretKey, encode,
+    use_toy_signatures,
 };
 use quorate_ledger::state::{Limits, State};
 use quorate_protocol::exact;
@@ -28,8 +29,10 @@ fn decode<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> 
 
 fn handle(event: Event) {
     let (file, key) = (ledger::file(), ledger::key(2));
-    let recovered = Recovered { state: State::new(&file, Limits::REAL), log: Vec::new(), evidence: Vec::new() };
-    let mut machine = Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
+    let recovered =
+        Recovered { state: State::new(&file, Limits::REAL), log: Vec::new(), evidence: Vec::new() };
+    let mut machine =
+        Machine::new(Moment(0), Config { key, file, round_timeout: ROUND_TIMEOUT }, recovered);
     machine.handle(Moment(1), event);
     machine.advance(Moment(1));
     machine.advance(Moment(60_000_000));
@@ -61,7 +64,11 @@ fuzz_target!(|data: &[u8]| {
         }
         2 => apply(bytes),
         3 => drop(decode::<Outcomes>(bytes)),
-        4 => drop((decode::<Decided>(bytes), decode::<(Height, Input)>(bytes), decode::<Evidence>(bytes))),
+        4 => drop((
+            decode::<Decided>(bytes),
+            decode::<(Height, Input)>(bytes),
+            decode::<Evidence>(bytes),
+        )),
         5 => drop((State::load(bytes), Audit::load(bytes))),
         6 => {
             if let Ok(file) = LedgerFile::from_json(&text) {

@@ -4,8 +4,8 @@ use quorate_fuzz::ledger::{block, file, key};
 use quorate_ledger::audit::Audit;
 use quorate_ledger::core::Input;
 use quorate_ledger::format::{
-    Action, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka, Proposal, Query, Receipt, Reply, Rights,
-    Seat, Signature, Statement, Vote, VoteKind, encode, use_toy_signatures,
+    Action, Ask, Certificate, Decided, Gossip, Height, Member, Message, Polka, Proposal, Query,
+    Receipt, Reply, Rights, Seat, Signature, Statement, Vote, VoteKind, encode, use_toy_signatures,
 };
 use quorate_ledger::state::{Limits, State};
 use quorate_protocol::command::Txn;
@@ -15,7 +15,11 @@ use crate::Seeds;
 pub(crate) fn all(seeds: &Seeds) {
     use_toy_signatures(true);
     let (file, height) = (file(), Height(1));
-    let rights = Rights { name: "alice".parse().expect("a name"), prefixes: vec!["a".into()], quota_bytes: 1_000 };
+    let rights = Rights {
+        name: "alice".parse().expect("a name"),
+        prefixes: vec!["a".into()],
+        quota_bytes: 1_000,
+    };
     let moved = Member { key: key(1).public(), address: "other:1".to_owned() };
     let actions = encode(&vec![
         Action::Txn(Txn::put("a", "1")),
@@ -27,10 +31,19 @@ pub(crate) fn all(seeds: &Seeds) {
     let mut state = State::new(&file, Limits::REAL);
     let block = block(&state, &actions);
     let vote = |kind, seat| {
-        let vote = Vote { seat: Seat(seat), round: 0, kind, block: Some(*block.hash()), signature: Signature([0; 64]) };
+        let vote = Vote {
+            seat: Seat(seat),
+            round: 0,
+            kind,
+            block: Some(*block.hash()),
+            signature: Signature([0; 64]),
+        };
         vote.sign(height, file.id(), &key(seat))
     };
-    let certificate = |kind| Certificate { round: 0, signatures: [1, 3, 4].map(|it| (Seat(it), vote(kind, it).signature)).into() };
+    let certificate = |kind| Certificate {
+        round: 0,
+        signatures: [1, 3, 4].map(|it| (Seat(it), vote(kind, it).signature)).into(),
+    };
     let polka = Polka { block: *block.hash(), prevotes: certificate(VoteKind::Prevote) };
     let proposal = Proposal::sign(block.clone(), (0, None), file.id(), &key(1));
     let decided = Decided { block: block.clone(), precommits: certificate(VoteKind::Precommit) };
@@ -38,8 +51,18 @@ pub(crate) fn all(seeds: &Seeds) {
     let tell = |gossip| encode(&Ask::Tell(Message { height, gossip }));
     let applied = state.apply(&block);
     let (outcomes, head) = (applied.answers[0].1.clone(), applied.growth.head);
-    let signatures = [1, 2].map(|it| (Seat(it), Statement::TreeHead(head).sign(file.id(), &key(it)))).into();
-    let receipt = Receipt { file: file.clone(), height, request: request.clone(), outcomes, index: 0, proof: Vec::new(), head, signatures };
+    let signatures =
+        [1, 2].map(|it| (Seat(it), Statement::TreeHead(head).sign(file.id(), &key(it)))).into();
+    let receipt = Receipt {
+        file: file.clone(),
+        height,
+        request: request.clone(),
+        outcomes,
+        index: 0,
+        proof: Vec::new(),
+        head,
+        signatures,
+    };
     let all = [
         (0, tell(Gossip::Proposal(proposal.clone(), Some(polka.clone())))),
         (0, tell(Gossip::Votes(vec![vote(VoteKind::Precommit, 1)], Some(polka)))),
