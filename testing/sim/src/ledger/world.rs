@@ -354,10 +354,7 @@ impl World {
                 |host: &&Host| caller.session.file().seat_ever_of(&host.key.public()) == Some(seat);
             let lies =
                 self.hosts.iter().filter(has_seat).any(|host| host.conduct != Conduct::Honest);
-            // Across a fork, honest machines differ too.
-            let is_just = lies || self.plan.forks;
-            self.checks
-                .unless(is_just, "evidence", || format!("a client suspects the honest {seat}"));
+            self.checks.unless(lies, "evidence", || format!("a client suspects the honest {seat}"));
             self.figures.count("false answer noticed");
         }
         match ended {
