@@ -227,15 +227,16 @@ impl Core {
 
     /// Whether a returning node lost data it had acknowledged: it says so itself, or its position is below its floor.
     ///
-    /// A node with an older incarnation has lost nothing, because that data was abandoned. But if it has acknowledged
-    /// entries of the current incarnation, it came back with an old copy of its data.
+    /// The data of an older incarnation counts as an empty log. Membership alone proves no loss: a member may not have
+    /// copied the state yet.
     fn lost_data(&self, node: NodeId, identity: Option<&Identity>) -> bool {
         let floor = self.state.directory[&node].floor;
         let Some(identity) = identity else { return floor > EntryId::ZERO };
         if identity.incarnation < self.state.incarnation {
             // Without a view it cannot have acknowledged anything.
-            let acknowledged = floor > EntryId::ZERO || self.state.members().contains(node);
-            return acknowledged && self.state.active.is_some();
+            let has_view = self.state.active.is_some();
+            let is_damaged_member = identity.lost_data && self.state.members().contains(node);
+            return has_view && (floor > EntryId::ZERO || is_damaged_member);
         }
         identity.lost_data || identity.position < floor
     }
