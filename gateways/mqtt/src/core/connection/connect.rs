@@ -36,8 +36,8 @@ pub(super) struct Terms {
     pub(super) will: Option<Box<Will>>,
     /// The session had outlived an earlier connection.
     is_resumed: bool,
-    /// The store has refused the will of the earlier connection.
-    skips_old_will: bool,
+    /// The revision of the session's record whose will the store has refused. A later record may have another will.
+    refused_will: Option<Revision>,
     /// What its subscriptions count for its user.
     pub(super) share: Option<Held>,
 }
@@ -60,7 +60,7 @@ impl Terms {
             expiry_s: connect.session_expiry_interval_secs,
             will: connect.last_will.map(|will| will_of(will, link)).transpose()?,
             is_resumed: false,
-            skips_old_will: false,
+            refused_will: None,
             share: None,
         })
     }
@@ -131,9 +131,11 @@ impl Connection {
             Online { node: shared.node, connection: self.link.id.0, address: self.terms.address };
         let mut then = vec![records::put_leased(id.key(&Part::Online), &online, shared.lease)];
         let is_delayed = old.is_some_and(|old| old.record.will_at().is_none_or(|at| at > now));
+        let seen = old.map_or(Revision(0), |old| old.revision);
+        let is_cancelled = is_resumed && is_delayed;
+        let is_refused = self.terms.refused_will == Some(seen);
         let old_will = old.and_then(|old| old.record.will.as_ref());
-        let old_will =
-            old_will.filter(|_| !(self.terms.skips_old_will || is_resumed && is_delayed));
+        let old_will = old_will.filter(|_| !is_cancelled && !is_refused);
         if let Some(will) = old_will {
             will.content.publish(mirror.prefix(), now, &mut then);
         }
@@ -152,7 +154,6 @@ impl Connection {
             then.push(records::put(id.key(&Part::Progress), &progress));
         }
 
-        let seen = old.map_or(Revision(0), |old| old.revision);
         let txn = Txn {
             compares: vec![records::unchanged(id.key(&Part::Record), seen)],
             ..Txn::of(then)
@@ -162,7 +163,7 @@ impl Connection {
             txn,
             needs_room: is_stored && old.is_none(),
         };
-        self.pending = Some(Pending::Connect { is_resumed, has_old_will: old_will.is_some() });
+        self.pending = Some(Pending::Connect { is_resumed, old_will: old_will.map(|_| seen) });
         shared.call(Caller::Connection(self.link.id), request);
     }
 
@@ -170,10 +171,11 @@ impl Connection {
     pub(super) fn connected(
         &mut self,
         is_resumed: bool,
-        has_old_will: bool,
+        old_will: Option<Revision>,
         outcome: &Result<(Revision, bool), Failure>,
         shared: &mut Shared,
     ) {
+        let has_old_will = old_will.is_some();
         let dropped = match *outcome {
             Ok((revision, true)) => {
                 shared.counts.wills += u64::from(has_old_will);
@@ -193,7 +195,7 @@ impl Connection {
             Err(_) => return self.refuse(Reason::ServerUnavailable, shared),
         };
         shared.counts.note_dropped(dropped, 1);
-        self.terms.skips_old_will = true;
+        self.terms.refused_will = old_will;
     }
 
     fn refuse(&mut self, reason: Reason, shared: &mut Shared) {

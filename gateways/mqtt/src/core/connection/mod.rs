@@ -80,7 +80,8 @@ enum Phase {
 enum Pending {
     Connect {
         is_resumed: bool,
-        has_old_will: bool,
+        /// The revision of the record whose will it publishes.
+        old_will: Option<Revision>,
     },
     /// Publishes, releases, and the progress.
     Batch(Batch),
@@ -349,8 +350,8 @@ impl Connection {
         });
         self.outbound.stored(matches!(outcome, Ok((_, true))), &mut self.link, shared);
         match (pending, outcome) {
-            (Pending::Connect { is_resumed, has_old_will }, outcome) => {
-                self.connected(is_resumed, has_old_will, &outcome, shared);
+            (Pending::Connect { is_resumed, old_will }, outcome) => {
+                self.connected(is_resumed, old_will, &outcome, shared);
             }
             // It is tried again.
             (Pending::End, Err(_)) => {}
