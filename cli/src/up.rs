@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_client::{Client, ClusterStatus};
 use rustix::process::Signal;
 
-use crate::args::{Control, LocalCluster, Start, Tracing, Up};
+use crate::args::{Control, Launch, LocalCluster, Start, Tracing, Up};
 use crate::common::address::ETCD_PORT;
 use crate::common::exit::{Code, Failure};
 use crate::common::ledger_files::LOCAL_FILE;
@@ -51,16 +51,16 @@ fn dir_of(cluster: LocalCluster) -> PathBuf {
 }
 
 fn run(args: &Start) -> Result<Code, Failure> {
-    logging::parse_filter(&args.log)?;
-    if args.data.join(LOCAL_FILE).exists() {
-        let (shown, flag) = (args.data.display(), data_flag(&args.data));
+    logging::parse_filter(&args.launch.log)?;
+    if args.launch.data.join(LOCAL_FILE).exists() {
+        let (shown, flag) = (args.launch.data.display(), data_flag(&args.launch.data));
         return Err(Failure::usage(format!(
             "{shown} has a ledger; start it with `quorate ledger up{flag}`, or name another directory with --data"
         )));
     }
-    let lock = Lock::take(&args.data)?;
+    let lock = Lock::take(&args.launch.data)?;
     if args.alphanumeric && !args.temporary {
-        daemon::warn_existing_cluster(&args.data.join("node-1/server"));
+        daemon::warn_existing_cluster(&args.launch.data.join("node-1/server"));
     }
     let mut shards = Shards::plan(args)?;
     let (mut cluster, nodes) = plan(args)?;
@@ -91,13 +91,13 @@ fn run(args: &Start) -> Result<Code, Failure> {
         lock.close_on_exec();
         print_addresses(&cluster, &client.status(cluster::ASK_TIMEOUT).await);
         shards.print(&cluster, &client).await;
-        print_next_step(args.detach, &args.data);
-        if args.detach {
+        print_next_step(args.launch.detach, &args.launch.data);
+        if args.launch.detach {
             return Ok(Code::Done);
         }
-        let (request, consistency, up) = (args.request, args.consistency, Some(dir.clone()));
+        let Launch { request, consistency, .. } = args.launch;
         let target = Target::plain(cluster.runtime.addresses(), "see the logs of the cluster");
-        let session = Session { client, target, request, consistency, up };
+        let session = Session { client, target, request, consistency, up: Some(dir.clone()) };
         let reap = || {
             cluster.reap();
             shards.reap();
@@ -116,9 +116,10 @@ fn run(args: &Start) -> Result<Code, Failure> {
 
 /// Decides what to run, from the arguments and from the directories that exist. Also returns the number of nodes.
 fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
-    let cannot = |error| Failure::usage(format!("cannot use {}: {error}", args.data.display()));
-    let dir = std::path::absolute(&args.data).map_err(cannot)?;
-    let runtime = RuntimeFile::new(&args.log, args.trace.as_deref())?;
+    let cannot =
+        |error| Failure::usage(format!("cannot use {}: {error}", args.launch.data.display()));
+    let dir = std::path::absolute(&args.launch.data).map_err(cannot)?;
+    let runtime = RuntimeFile::new(&args.launch.log, args.launch.trace.as_deref())?;
     let nodes = match args.temporary {
         true => args.nodes.unwrap_or(NODES_DEFAULT),
         false => choose_nodes(args.nodes, existing_nodes(&dir), ask_at_terminal)?,
@@ -134,7 +135,7 @@ fn plan(args: &Start) -> Result<(Cluster, u32), Failure> {
         }
         false => None,
     };
-    Ok((Cluster::new(dir, RuntimeFile { scratch, ..runtime }, args.detach), nodes))
+    Ok((Cluster::new(dir, RuntimeFile { scratch, ..runtime }, args.launch.detach), nodes))
 }
 
 /// How many nodes to start. New ones are added. Starting fewer than exist may leave the cluster without a majority, so
@@ -181,7 +182,7 @@ async fn start(
     shards.start(cluster, &client, nodes, args).await?;
     let existing = if args.temporary { 0 } else { existing_observers(&cluster.dir) };
     cluster.start_observers(&client, 1..=args.observers.unwrap_or(existing)).await?;
-    if args.detach {
+    if args.launch.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
     }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
 use quorate_client::Level;
 use quorate_ledger::format::{Member, PublicKey, Seat};
@@ -13,8 +12,8 @@ use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
 use super::{
-    Add, Child, Consistency, DATA_DEFAULT, Data, Delete, Format, OutputArgs, Publish, RequestArgs,
-    Tracing, Txn, Write, level_parser, parse_timeout,
+    Add, Child, Data, Delete, Format, Launch, OutputArgs, Publish, Tracing, Txn, Write,
+    level_parser, parse_timeout,
 };
 
 /// The default port of a ledger's machine.
@@ -165,22 +164,8 @@ pub(crate) struct LedgerUp {
     /// Make a machine lie, such as 2=equivocate. May be repeated
     #[arg(long, value_name = "N=HOW", value_parser = parse_lie)]
     pub(crate) lie: Vec<(Seat, Lie)>,
-    /// The directory of the ledger
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
-    pub(crate) data: PathBuf,
-    /// Return once the ledger serves; `quorate down` stops it
-    #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
-    pub(crate) detach: bool,
-    /// What the processes log, to files in the data directory
-    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
-    pub(crate) log: String,
-    /// Record traces of all processes in this directory, for `quorate trace`
-    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
-    pub(crate) trace: Option<PathBuf>,
     #[command(flatten)]
-    pub(crate) consistency: Consistency,
-    #[command(flatten)]
-    pub(crate) request: RequestArgs,
+    pub(crate) launch: Launch,
 }
 
 #[derive(Debug, Args)]

@@ -454,13 +454,20 @@ pub(crate) struct Start {
     /// Keep the data in a temporary directory, and remove it when the cluster stops
     #[arg(long, env = "QUORATE_TEMPORARY", value_parser = FalseyValueParser::new())]
     pub(crate) temporary: bool,
-    /// The directory of the cluster
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
-    pub(crate) data: PathBuf,
     /// Let a new cluster accept only letters and digits, in keys and in values
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
-    /// Return once the cluster serves; `quorate down` stops it
+    #[command(flatten)]
+    pub(crate) launch: Launch,
+}
+
+/// What `up` and `ledger up` share.
+#[derive(Debug, Args)]
+pub(crate) struct Launch {
+    /// The directory for the data and the logs of all machines
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub(crate) data: PathBuf,
+    /// Return once the machines serve; `quorate down` stops them
     #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
     pub(crate) detach: bool,
     /// What the processes log, to files in the data directory

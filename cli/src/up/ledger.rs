@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::{print_next_step, serve};
-use crate::args::{LedgerUp, Tracing};
+use crate::args::{Launch, LedgerUp, Tracing};
 use crate::common::exit::{Code, Failure};
 use crate::common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
 use crate::common::logging;
@@ -27,19 +27,22 @@ use crate::supervisor::{self, control, existing_nodes, ports};
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
-    logging::parse_filter(&args.log)?;
-    if existing_nodes(&args.data) > 0 {
-        let why =
-            format!("{} has a cluster; name another directory with --data", args.data.display());
+    logging::parse_filter(&args.launch.log)?;
+    if existing_nodes(&args.launch.data) > 0 {
+        let why = format!(
+            "{} has a cluster; name another directory with --data",
+            args.launch.data.display()
+        );
         return Err(Failure::usage(why));
     }
-    let lock = Lock::take(&args.data)?;
-    let dir = std::path::absolute(&args.data).map_err(Failure::cannot("find the directory"))?;
-    let mut runtime = RuntimeFile::new(&args.log, args.trace.as_deref())?;
+    let lock = Lock::take(&args.launch.data)?;
+    let dir =
+        std::path::absolute(&args.launch.data).map_err(Failure::cannot("find the directory"))?;
+    let mut runtime = RuntimeFile::new(&args.launch.log, args.launch.trace.as_deref())?;
     runtime.lies = args.lie.iter().map(|(seat, lie)| (seat.0.into(), lie.to_string())).collect();
     let _trace =
         logging::trace_only("up", &Tracing { trace: runtime.trace.clone(), trace_name: None });
-    let mut cluster = Cluster::new(dir.clone(), runtime, args.detach);
+    let mut cluster = Cluster::new(dir.clone(), runtime, args.launch.detach);
     block_on(async {
         let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
         let started = tokio::select! {
@@ -51,14 +54,14 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
         let outcome = match started {
             Ok(ledger) => {
                 lock.close_on_exec();
-                print_next_step(args.detach, &args.data);
-                if args.detach {
+                print_next_step(args.launch.detach, &args.launch.data);
+                if args.launch.detach {
                     return Ok(Code::Done);
                 }
                 let (client, target) = (ledger.client(), Target::of_ledger(ledger));
-                let (request, consistency, up) =
-                    (args.request, args.consistency, Some(dir.clone()));
-                let session = Session { client, target, request, consistency, up };
+                let Launch { request, consistency, .. } = args.launch;
+                let session =
+                    Session { client, target, request, consistency, up: Some(dir.clone()) };
                 Ok(serve(|| cluster.reap(), &session, &mut signals).await)
             }
             Err(failure) => Err(failure),
@@ -114,7 +117,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<Ledger, Failure
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if args.detach {
+    if args.launch.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
     }

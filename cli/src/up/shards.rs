@@ -31,8 +31,9 @@ pub(super) struct Shards {
 
 impl Shards {
     pub(super) fn plan(args: &Start) -> Result<Self, Failure> {
-        let mut existing = further_shards(&args.data);
-        existing.retain(|it| !args.temporary && existing_nodes(&shard_dir(&args.data, *it)) > 0);
+        let mut existing = further_shards(&args.launch.data);
+        existing
+            .retain(|it| !args.temporary && existing_nodes(&shard_dir(&args.launch.data, *it)) > 0);
         let count = existing.len() as u32 + 1;
         let Some(new) = args.shards.unwrap_or(count).checked_sub(count) else {
             return Err(Failure::usage(format!(
@@ -110,7 +111,7 @@ impl Shards {
         };
         let _lock = control::lock(&dir).await?;
         let _port_lock = ports::lock().await;
-        let mut cluster = Cluster::new(dir, runtime, args.detach);
+        let mut cluster = Cluster::new(dir, runtime, args.launch.detach);
         let client = cluster.start(nodes, args.alphanumeric).await?;
         self.started.push((cluster, client));
         Ok(())
