@@ -62,7 +62,7 @@ struct Scene {
 }
 
 #[test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: .ci/long runs it"]
 fn three_sites_have_each_reading_once_whatever_is_killed() {
     let number = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().unwrap());
     let (seed, acts) = (number("QUORATE_SEED"), number("QUORATE_ACTS"));

@@ -134,7 +134,7 @@ fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
 }
 
 #[test]
-#[ignore = "slow: .ci/run runs it"]
+#[ignore = "slow: .ci/long runs it"]
 fn an_observer_with_a_damaged_checkpoint_says_that_it_has_no_data() {
     let (mut fleet, mut observer) = observed();
     observer.stop();
