@@ -22,8 +22,7 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// This program's version of the protocol. It rises with each release that changes a message.
-/// Until the first release, a change may also raise it by two, which refuses all older programs.
+/// This program's version of the protocol. It rises by one with each release that changes a message. Release 1.0 has 21.
 pub const PROTOCOL_VERSION: u16 = 21;
 
 /// The previous version, which is supported as well.

@@ -503,7 +503,7 @@ pub struct NodeStatus {
     pub history_bytes_max: u64,
     /// It hears no serving coordinator, so its state may be old.
     pub is_behind: bool,
-    /// The version of its program, such as `0.1.0`.
+    /// The version of its program, such as `1.0.0`.
     pub version: String,
     /// The observers that follow this node, or did lately. An observer names itself.
     #[serde(deserialize_with = "list::at_most::<_, _, OBSERVERS_MAX>")]

@@ -8,7 +8,7 @@
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`wrong_turns`]: common mistakes, and the hints for them.
-//! * [`tidy`]: rules about the source text.
+//! * [`tidy`]: rules about the source text; [`frozen`]: the formats of the releases.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
 
@@ -19,6 +19,7 @@ mod common;
 mod fleet;
 #[path = "../../../traces/viewer/tests/view/skip.rs"]
 mod skip;
+mod source;
 
 mod bench;
 mod cli;
@@ -29,6 +30,7 @@ mod demo;
 mod etcd;
 mod events;
 mod everyday;
+mod frozen;
 mod http;
 mod import;
 mod locks;

@@ -14,6 +14,8 @@ use std::sync::LazyLock;
 
 use regex::Regex;
 
+use crate::source::{root, sources, without_comments};
+
 /// Words that no core may contain.
 const IMPURE: &[&str] = &[
     "std::time",
@@ -50,34 +52,6 @@ const FILE_LINES_MAX: usize = 640;
 /// A screen has about 60 lines. A `match` with one arm for each variant may take one and a half screens: split up, it
 /// would no longer show that it is complete.
 const FUNCTION_LINES_MAX: usize = 95;
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
-}
-
-/// Every Rust file below `dir`.
-fn sources(dir: &Path) -> Vec<PathBuf> {
-    let mut found = Vec::new();
-    let mut left = vec![dir.to_owned()];
-    while let Some(dir) = left.pop() {
-        for entry in fs::read_dir(&dir).unwrap() {
-            let path = entry.unwrap().path();
-            let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            if path.is_dir() && name != "target" && !name.starts_with('.') {
-                left.push(path);
-            } else if name.ends_with(".rs") {
-                found.push(path);
-            }
-        }
-    }
-    found.sort();
-    assert!(!found.is_empty(), "no source below {}", dir.display());
-    found
-}
-
-fn without_comments(text: &str) -> Vec<&str> {
-    text.lines().map(|line| line.split("//").next().unwrap_or_default()).collect()
-}
 
 #[test]
 fn cores_are_pure() {

@@ -31,9 +31,8 @@ const LIMITS: SessionLimits = SessionLimits { sessions: 3, answer_bytes: 3_000 }
 const RULE: &str = "\
 What `apply` does has changed, or the encoding of an entry. In a rolling upgrade, old and new nodes would then make \
 different states of the same log, and acknowledged writes would be lost.
-From 1.0 on: keep the old behaviour, and put the new one under a new version of the rules (`RULES`, `Store::rules`).
-Until 1.0: if the change is meant, renew the log in the same commit, with `RENEW_FROZEN_LOG=1 cargo test -p \
-quorate-store frozen`.";
+Keep the old behaviour, and put the new one under a new version of the rules (`RULES`, `Store::rules`). \
+`QUORATE_FREEZE=1 cargo test -p quorate-store frozen` then writes its log.";
 
 fn path(version: u32) -> String {
     format!("{}/src/tests/frozen/rules-{version}.txt", env!("CARGO_MANIFEST_DIR"))
@@ -81,7 +80,7 @@ fn decode(line: &str) -> (Entry, &str) {
     (frame.unwrap_or_else(|why| panic!("{why}\n{RULE}")).entry, outcome)
 }
 
-fn renew() {
+fn freeze() {
     let mut runner = Runner::default();
     let source = std::fs::read_to_string(SOURCE).expect("the script is there");
     goldenscript::generate(&mut runner, &source).expect("the script can be run");
@@ -140,9 +139,9 @@ fn kinds(command: &Command) -> Vec<usize> {
 
 #[test]
 fn apply_does_what_it_did_when_its_rules_were_frozen() {
-    // Not `UPDATE_GOLDENFILES`: this must never happen along the way.
-    if std::env::var_os("RENEW_FROZEN_LOG").is_some() {
-        renew();
+    // Not `UPDATE_GOLDENFILES`: this must never happen along the way. And no log is ever changed.
+    if std::env::var_os("QUORATE_FREEZE").is_some() && !std::fs::exists(path(RULES)).unwrap() {
+        freeze();
     }
     let mut seen = BTreeSet::new();
     for version in 1..=RULES {

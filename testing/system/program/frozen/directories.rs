@@ -1,0 +1,259 @@
+//! Each archive `RELEASE.tar.gz` has the files that a release left after [`write`]: two shards, an observer, a spool, a
+//! backup, a trace and a ledger. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
+
+use std::fs::{self, File};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use super::{frozen_dir, is_to_freeze};
+use crate::common::{Detached, TIMEOUT, quorate, run_ok, run_script, stderr, stdout, wait_until};
+
+// The files contain these addresses. No other test uses their hosts.
+const FIRST: &str = "127.1.0.1:11747";
+const SECOND: &str = "127.1.0.2:11747";
+const OBSERVER: &str = "127.1.0.3:11770";
+const MQTT: &str = "127.1.0.1:11884";
+
+/// MQTT 3.1.1: a persistent session of the device `lamp`, its subscription to `lamp/#` at QoS 1, and its goodbye.
+const CONNECT: &[u8] = b"\x10\x10\x00\x04MQTT\x04\x00\x00\x00\x00\x04lamp";
+const SUBSCRIBE: &[u8] = b"\x82\x0b\x00\x01\x00\x06lamp/#\x01";
+const DISCONNECT: &[u8] = b"\xe0\x00";
+
+/// The longest `mqtt_log_keep`. An older archive has no waiting message.
+const MESSAGE_KEEP: Duration = Duration::from_secs(3_650 * 24 * 3_600);
+
+/// Processes in one directory, which are killed when it is dropped.
+struct Scene<'a> {
+    dir: &'a Path,
+    children: Vec<Child>,
+}
+
+impl<'a> Scene<'a> {
+    fn new(dir: &'a Path) -> Self {
+        Self { dir, children: Vec::new() }
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = quorate(self.dir, &line.split(' ').collect::<Vec<_>>());
+        if !line.contains("--ledger") {
+            command.env("QUORATE_SERVER", FIRST);
+        }
+        command.env("QUORATE_TIMEOUT", "60s").env("QUORATE_NEW_PASSWORD", "frozen password");
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, line: &str) -> String {
+        let output = self.command(line).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+        stdout(&output)
+    }
+
+    fn start(&mut self, line: &str) {
+        let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
+        self.children.push(self.command(line).stderr(log).spawn().unwrap());
+    }
+
+    fn start_shards(&mut self) {
+        self.start(&format!("serve --cluster {FIRST} --listen {FIRST} --data first --mqtt {MQTT}"));
+        self.start(&format!("serve --cluster {SECOND} --listen {SECOND} --data second"));
+        for shard in [FIRST, SECOND] {
+            self.wait_for(&format!("status --server {shard} --timeout 1s"));
+        }
+    }
+
+    fn start_observer(&mut self) {
+        self.start(&format!("observe {FIRST} --listen {OBSERVER} --data observer"));
+        self.wait_for(&format!("read colour --via {OBSERVER} --level weak --timeout 1s"));
+    }
+
+    fn start_ledger(&mut self) {
+        for machine in 1..=4 {
+            self.start(&format!("ledger serve --ledger ledger.json --data ledger-{machine}"));
+        }
+    }
+
+    #[track_caller]
+    fn wait_for(&self, line: &str) {
+        wait_until(line, || self.command(line).output().unwrap().status.success());
+    }
+
+    /// A planned stop, at which the observer writes its checkpoint.
+    fn stop(&mut self) {
+        while let Some(mut child) = self.children.pop() {
+            kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+            child.wait().unwrap();
+        }
+    }
+}
+
+impl Drop for Scene<'_> {
+    fn drop(&mut self) {
+        for child in &mut self.children {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        if std::thread::panicking() {
+            eprintln!("{}", fs::read_to_string(self.dir.join("log")).unwrap_or_default());
+        }
+    }
+}
+
+/// Connects the lamp. Also returns whether the broker has its session.
+fn connect_lamp() -> (TcpStream, bool) {
+    let mut connected = None;
+    wait_until("the broker accepts the lamp", || {
+        let Ok(mut stream) = TcpStream::connect(MQTT) else { return false };
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut ack = [0; 4];
+        let answered = stream.write_all(CONNECT).and_then(|()| stream.read_exact(&mut ack));
+        connected = (answered.is_ok() && ack[3] == 0).then_some((stream, ack[2] == 1));
+        connected.is_some()
+    });
+    connected.unwrap()
+}
+
+/// The next packet, which must be short.
+fn next_packet(stream: &mut TcpStream) -> Vec<u8> {
+    let mut head = [0; 2];
+    stream.read_exact(&mut head).unwrap();
+    let mut body = vec![0; head[1].into()];
+    stream.read_exact(&mut body).unwrap();
+    body
+}
+
+fn write(dir: &Path) {
+    let mut scene = Scene::new(dir);
+    scene.start_shards();
+    for line in [
+        "settings set mqtt_log_keep 3650d",
+        "write colour green",
+        "write orders/1 book",
+        "write leased yes --ttl 20h",
+        "user add alice",
+        "role allow reader config/ --read",
+        "user grant alice reader",
+        "watch --prefix hall/ --events --cursor log --limit 0",
+        "publish hall/bell ding",
+        &format!("shard add {SECOND}"),
+        "shard move 2 --prefix orders/",
+    ] {
+        scene.run(line);
+    }
+    let (mut lamp, _) = connect_lamp();
+    lamp.write_all(SUBSCRIBE).unwrap();
+    assert_eq!(next_packet(&mut lamp), [0, 1, 1]);
+    lamp.write_all(DISCONNECT).unwrap();
+    lamp.read_to_end(&mut Vec::new()).unwrap();
+    scene.run("publish mqtt/lamp/set waited");
+
+    let administrator = "--ledger ledger.json --identity administrator.key";
+    scene.run("ledger keygen administrator.key");
+    let member = |machine| {
+        let key = scene.run(&format!("ledger keygen --data ledger-{machine}"));
+        format!("{}@127.1.0.{machine}:11800", key.trim())
+    };
+    let members: Vec<_> = (1..=4).map(member).collect();
+    scene.run(&format!("ledger init frozen {} {administrator}", members.join(" ")));
+    scene.start_ledger();
+    scene.run(&format!("write releases/1 one --receipt receipt {administrator}"));
+    scene.run("ledger audit --ledger ledger.json");
+    scene.start_observer();
+    scene.stop();
+
+    let spool = ["spool", "hall/sensor", "--dir", "spool", "--wait", "100ms", "--server", FIRST];
+    assert_eq!(run_script(dir, &spool, "21.5\n").status.code(), Some(5), "the line waits");
+
+    scene.start_shards();
+    scene.start_ledger();
+    scene.run("write orders/2 lamp");
+    scene.run("write size large --trace trace");
+    scene.run("backup backup");
+    scene.run(&format!("write releases/2 two {administrator}"));
+}
+
+fn check_shards(dir: &Path, age: Duration) {
+    let mut scene = Scene::new(dir);
+    // Before the cluster, so that it can only have its own files.
+    scene.start_observer();
+    scene.start_shards();
+    let keys = "colour\tgreen\nleased\tyes\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
+    assert_eq!(scene.run("list"), keys);
+    assert_eq!(scene.run("shard of orders/1"), "2\n");
+    assert_eq!(scene.run("settings get mqtt_log_keep"), "3650d\n");
+    let users = scene.run("user list");
+    assert!(users.contains("reader") && users.contains("config/"), "{users}");
+    let mut as_alice = scene.command("list config/ --user alice");
+    let as_alice = as_alice.env("QUORATE_PASSWORD", "frozen password").output().unwrap();
+    assert!(as_alice.status.success(), "{}", stderr(&as_alice));
+
+    scene.run("spool hall/sensor --dir spool");
+    let events = scene.run("watch --prefix hall/ --events --cursor log --limit 2");
+    assert!(events.contains("hall/bell\tding\n"), "{events}");
+    assert!(events.contains("hall/sensor\t21.5\n"), "{events}");
+
+    let (mut lamp, has_session) = connect_lamp();
+    assert!(has_session);
+    if age < MESSAGE_KEEP {
+        assert!(next_packet(&mut lamp).ends_with(b"waited"));
+    }
+    scene.run("publish mqtt/lamp/set new");
+    assert!(next_packet(&mut lamp).ends_with(b"new"));
+
+    let both = quorate(dir, &["txn", "--server", FIRST, "write colour blue", "write orders/3 pen"])
+        .output()
+        .unwrap();
+    assert!(both.status.success(), "{}", stderr(&both));
+    assert!(scene.run("trace explain trace --key size").contains("size"));
+}
+
+fn check_backup(dir: &Path) {
+    let cluster = Detached::start(&["--nodes", "1"]);
+    run_ok(cluster.dir(), &["restore", dir.join("backup").to_str().unwrap()]);
+    let keys = "colour\tgreen\norders/1\tbook\norders/2\tlamp\nsize\tlarge\n";
+    assert_eq!(run_ok(cluster.dir(), &["list"]), keys);
+    assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
+}
+
+fn check_ledger(dir: &Path) {
+    let mut scene = Scene::new(dir);
+    assert!(scene.run("ledger verify receipt --ledger ledger.json").contains("releases/1"));
+    scene.start_ledger();
+    scene.run("write releases/3 three --ledger ledger.json --identity administrator.key");
+    let keys = scene.run("list --ledger ledger.json --identity administrator.key");
+    assert_eq!(keys, "releases/1\tone\nreleases/2\ttwo\nreleases/3\tthree\n");
+    scene.run("ledger audit --ledger ledger.json");
+}
+
+fn tar(dir: &Path, options: &[&str], archive: &Path) {
+    let mut tar = Command::new("tar");
+    tar.current_dir(dir).stdin(Stdio::null()).arg("--file").arg(archive).args(options);
+    assert!(tar.status().expect("tar is installed").success());
+}
+
+#[test]
+fn the_files_of_every_release_are_still_used() {
+    let ours = frozen_dir().join(concat!(env!("CARGO_PKG_VERSION"), ".tar.gz"));
+    if is_to_freeze(&ours) {
+        let dir = tempfile::tempdir().unwrap();
+        write(dir.path());
+        fs::remove_file(dir.path().join("log")).unwrap();
+        tar(dir.path(), &["--create", "--gzip", "--sparse", "--numeric-owner", "."], &ours);
+    }
+    assert!(ours.exists(), "each release has an archive: see CONTRIBUTING.md");
+    let files = fs::read_dir(frozen_dir()).unwrap().map(|entry| entry.unwrap().path());
+    for archive in files.filter(|path| path.extension().is_some_and(|it| it == "gz")) {
+        eprintln!("{}", archive.display());
+        let dir = tempfile::tempdir().unwrap();
+        tar(dir.path(), &["--extract", "--gzip", "--no-same-owner"], &archive);
+        let written = dir.path().join("ledger.json").metadata().unwrap().modified().unwrap();
+        check_shards(dir.path(), written.elapsed().unwrap_or_default());
+        check_backup(dir.path());
+        check_ledger(dir.path());
+    }
+}
