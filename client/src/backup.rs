@@ -351,7 +351,7 @@ pub enum BadBackup {
     #[error("cannot be read: {0}")]
     Unreadable(#[from] io::Error),
     /// Not a backup, or one in a newer format.
-    #[error("is not a backup that this release can read")]
+    #[error("is not a backup that this release can read; if a newer one made it, use that")]
     Foreign,
     /// Lines were changed or lost.
     #[error(

@@ -38,7 +38,7 @@ pub struct Receipt {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadReceipt {
-    #[error("it is not a receipt, or it was changed")]
+    #[error("it is not a receipt that this release can read, or it was changed")]
     Malformed,
     #[error(
         "its line ends were changed; it needs a single LF after each line, so send it as a file"

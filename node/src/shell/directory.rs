@@ -30,8 +30,8 @@ pub enum DirectoryError {
     Dir(#[from] DirError),
     /// Its identity cannot be read.
     #[error(
-        "{file} is damaged or of another version ({why}); restore it, or give the node an empty \
-         directory, and it joins as a new one"
+        "{file} cannot be used: {why}. Only if it is damaged, give the node an empty directory, \
+         and it joins as a new one"
     )]
     Unreadable { file: PathBuf, why: String },
 }
