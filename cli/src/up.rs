@@ -249,7 +249,7 @@ fn describe_dashboards(cluster: &Cluster, status: &ClusterStatus) -> String {
         [] if cluster.runtime.trace.is_some() => {
             "no dashboard with --trace: its polls would fill the trace".to_owned()
         }
-        [] => format!("no dashboard: port {} and its alternatives are taken", quorate_web::PORT),
+        [] => format!("no dashboard: port {} and its alternatives are taken", quorate_http::PORT),
         [port] => format!("dashboard: http://127.0.0.1:{port}/"),
         [port, others @ ..] => {
             format!("dashboard: http://127.0.0.1:{port}/ (other machines: {})", others.join(", "))

@@ -23,19 +23,19 @@ pub(crate) fn open_endpoints(
 ) -> Result<Option<quorate_mqtt::Monitor>, Failure> {
     let mqtt = open_mqtt(args, secure, process, node)?;
     if let Some(listen) = &args.http {
-        let listen = with_port(listen, quorate_web::PORT);
+        let listen = with_port(listen, quorate_http::PORT);
         check_protected(secure, process, &listen)?;
         match self::listen(&listen, "--http") {
             Ok((listener, _)) => {
                 print_message(&format!("the dashboard is at {listen}"));
-                let config = quorate_web::Config {
+                let config = quorate_http::Config {
                     servers: node.servers.clone(),
                     node: node.own.address().to_owned(),
                     cluster: node.cluster.clone(),
                     mqtt: mqtt.clone(),
                 };
                 spawn_thread("http", move || async move {
-                    Ok(quorate_web::serve(TcpListener::from_std(listener)?, config).await?)
+                    Ok(quorate_http::serve(TcpListener::from_std(listener)?, config).await?)
                 })?;
             }
             // `quorate up` offers it only if the port is free.
@@ -68,7 +68,7 @@ pub(crate) fn open_endpoints(
                 let (client, node, mqtt) = measured.clone();
                 let version = Some(quorate_etcd::VERSION);
                 Box::pin(async move {
-                    quorate_web::metrics(&client, &node, mqtt.as_ref(), version).await
+                    quorate_http::metrics(&client, &node, mqtt.as_ref(), version).await
                 })
             });
             quorate_etcd::serve(listener, cluster, client, own, metrics).await

@@ -2,10 +2,10 @@
 
 use std::net::ToSocketAddrs;
 
+use quorate_http::{Gauges, serve_gauges};
 use quorate_ledger::format::Member;
 use quorate_ledger::shell::{Report, Server};
 use quorate_protocol::time::Millis;
-use quorate_web::{Gauges, serve_gauges};
 use tokio::net::TcpListener;
 
 use super::lifecycle::{announce, prepare_child, stop};
@@ -46,7 +46,7 @@ pub(crate) fn serve_ledger(args: LedgerServe) -> Result<Code, Failure> {
         let shown = member.map_or_else(|| bound.to_string(), |member| member.address.clone());
         let _trace = logging::start("ledger", &shown, &process)?;
         if let Some(address) = &args.http {
-            let (listener, _) = bind(&with_port(address, quorate_web::PORT), "--http")?;
+            let (listener, _) = bind(&with_port(address, quorate_http::PORT), "--http")?;
             let report = server.reporter();
             tokio::spawn(serve_gauges(listener, move || gauges(&report())));
         }

@@ -1,7 +1,7 @@
 //! `quorate sink postgres`.
 
-use quorate_postgres::{Config, Error, METRICS_PORT, Sink};
-use quorate_web::{Gauges, serve_gauges};
+use quorate_http::{Gauges, serve_gauges};
+use quorate_sink::{Config, Error, METRICS_PORT, Sink};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 

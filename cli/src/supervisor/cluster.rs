@@ -369,7 +369,7 @@ pub(crate) fn remove_scratch(scratch: &Path) {
 /// A free port for a dashboard: 4780 for the first machine, 4781 for the second, and so on. If another cluster has
 /// that one, 100 higher, up to nine times.
 fn dashboard_port(slot: u32) -> Option<u16> {
-    let first = quorate_web::PORT.checked_add(u16::try_from(slot).ok()?.checked_sub(1)?)?;
+    let first = quorate_http::PORT.checked_add(u16::try_from(slot).ok()?.checked_sub(1)?)?;
     let mut ports = (first..=u16::MAX).step_by(100).take(10);
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok())
 }

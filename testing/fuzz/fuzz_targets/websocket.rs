@@ -4,7 +4,7 @@
 
 // The module is private to the gateway's shell.
 #[allow(dead_code, reason = "only the part that reads is fuzzed")]
-#[path = "../../../gateways/mqtt/src/shell/websocket.rs"]
+#[path = "../../../layers/mqtt/src/shell/websocket.rs"]
 mod websocket;
 
 use bytes::{Bytes, BytesMut};

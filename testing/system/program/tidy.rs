@@ -38,12 +38,12 @@ const CORES: &[&str] = &[
     "server/src/core",
     "coordinator/src",
     "node/src/core",
-    "store/src",
-    "gateways/mqtt/src/core",
+    "common/store/src",
+    "layers/mqtt/src/core",
     "client/src/shards/core",
-    "ledger/src/state",
-    "ledger/src/core",
-    "ledger/src/caller",
+    "layers/ledger/src/state",
+    "layers/ledger/src/core",
+    "layers/ledger/src/caller",
 ];
 
 /// Room for one concept with its types, impls and unit tests. Most files are half as long.
@@ -167,7 +167,8 @@ fn the_scripts_that_the_protocol_names_exist() {
 
 fn is_script(package: &str, name: &str) -> bool {
     let dir = match package {
-        "store" | "coordinator" => format!("{package}/src/testscripts"),
+        "store" => "common/store/src/testscripts".to_owned(),
+        "coordinator" => "coordinator/src/testscripts".to_owned(),
         "observer" => "node/src/observer/testscripts".to_owned(),
         _ => format!("{package}/src/core/testscripts"),
     };
@@ -202,7 +203,7 @@ fn tests(dir: &Path) -> BTreeSet<String> {
 fn the_proofs_that_the_guarantees_name_exist() {
     let (text, tests) =
         (fs::read_to_string(root().join("docs/guarantees.md")).unwrap(), tests(&root()));
-    let mutants = fs::read_to_string(root().join("protocol/src/mutant.rs")).unwrap();
+    let mutants = fs::read_to_string(root().join("common/protocol/src/mutant.rs")).unwrap();
     let exists = |word: &str| match word {
         _ if let Some((package, name)) = word.split_once('/') => {
             is_script(package, name) || root().join(word).exists()

@@ -177,7 +177,9 @@ fn kv_requests(seeds: &Seeds) {
         after,
         previous: true,
         eager: false,
-        scope: WatchScope::Changes, tenures_seen: None };
+        scope: WatchScope::Changes,
+        tenures_seen: None,
+    };
     let mut requests = vec![
         KvRequest::Read { read, user: Some(user()) },
         KvRequest::Watch { watch, user: None },

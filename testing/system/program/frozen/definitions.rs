@@ -11,14 +11,14 @@ use crate::source::{root, sources, without_comments};
 
 /// The crates whose types are sent or stored.
 const CRATES: &[&str] = &[
-    "protocol",
-    "transport",
+    "common/protocol",
+    "common/transport",
     "server",
     "node",
-    "store",
+    "common/store",
     "client",
-    "gateways/mqtt",
-    "ledger",
+    "layers/mqtt",
+    "layers/ledger",
     "traces/recorder",
     "cli",
 ];

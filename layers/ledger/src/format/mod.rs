@@ -1,5 +1,5 @@
 //! Plain data: everything that is hashed, signed, stored or sent. `docs/ledger.md` describes the bytes, and the
-//! vectors in `ledger/tests/vectors` freeze them.
+//! vectors in `layers/ledger/tests/vectors` freeze them.
 //!
 //! * `hash`, `ids`: SHA-256; heights and seats.
 //! * `tree`: the Merkle tree of RFC 6962.

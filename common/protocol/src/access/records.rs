@@ -81,7 +81,7 @@ pub fn encode(record: &impl Serialize) -> Value {
     postcard::to_stdvec(record).expect("encoding into memory cannot fail").into()
 }
 
-/// What the cluster stores of a password. `transport/src/password.rs` makes and checks it.
+/// What the cluster stores of a password. `common/transport/src/password.rs` makes and checks it.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PasswordHash(pub [u8; 32]);
 
