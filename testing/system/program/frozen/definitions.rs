@@ -9,19 +9,9 @@ use quorate_protocol::since::PROTOCOL_VERSION;
 use super::{frozen_dir, is_to_freeze};
 use crate::source::{root, sources, without_comments};
 
-/// The crates whose types are sent or stored.
-const CRATES: &[&str] = &[
-    "common/protocol",
-    "common/transport",
-    "server",
-    "node",
-    "common/store",
-    "client",
-    "layers/mqtt",
-    "layers/ledger",
-    "traces/recorder",
-    "cli",
-];
+/// The folders with types that are sent or stored. A type may move between them.
+const FOLDERS: &[&str] =
+    &["common", "server", "node", "client", "layers", "traces/recorder", "cli"];
 
 const RULE: &str = "A message or a file format has changed. See \"Change a message or a file format\" in CONTRIBUTING.md.";
 
@@ -88,11 +78,11 @@ fn comments_and_visibility_do_not_count_but_the_order_does() {
 #[test]
 fn what_is_sent_or_stored_is_defined_as_when_the_protocol_got_its_version() {
     let mut found = BTreeSet::new();
-    for name in CRATES {
-        let files = sources(&root().join(name).join("src"));
+    for name in FOLDERS {
+        let files = sources(&root().join(name));
         for file in files.iter().filter(|it| !it.iter().any(|part| part == "tests")) {
             let text = fs::read_to_string(file).unwrap();
-            found.extend(definitions(&text).iter().map(|it| format!("{name}: {it}\n")));
+            found.extend(definitions(&text).iter().map(|it| format!("{it}\n")));
         }
     }
     let path = frozen_dir().join(format!("protocol-{PROTOCOL_VERSION}.txt"));
