@@ -1,7 +1,6 @@
 //! The links to nodes and servers, and calls on them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::access::Denial;
@@ -11,6 +10,7 @@ use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Refused};
 use quorate_transport::leader::RegistryLink;
 use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::{Context, RpcError, Stub, time_left, wrap_error};
+use quorate_transport::sync::Mutex;
 use quorate_transport::{
     CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
     trace_context,
@@ -152,7 +152,7 @@ impl Links {
     }
 
     fn links(&self, address: &str) -> Process {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         if let Some(known) = links.get(address) {
             return known.clone();
         }

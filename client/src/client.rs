@@ -1,8 +1,8 @@
 //! The client itself.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use quorate_protocol::access::{Name, Principal};
@@ -16,6 +16,7 @@ use quorate_protocol::shard::Site;
 use quorate_transport::budget::PerKey;
 use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::until;
+use quorate_transport::sync::Mutex;
 use quorate_transport::{Credentials, OwnNode};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -214,7 +215,7 @@ impl Client {
     }
 
     pub(crate) fn newest_entry(&self) -> EntryId {
-        *self.shared.newest_entry.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.newest_entry.lock()
     }
 
     /// A client that shares the connections of this one, and sends its reads and lists only to the node or observer at
@@ -354,7 +355,7 @@ impl Client {
 
     pub(crate) fn note_answer(&self, entry_id: EntryId, answer: &Answer) {
         self.note_committed(entry_id.index);
-        let mut newest = self.shared.newest_entry.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest = self.shared.newest_entry.lock();
         *newest = entry_id.max(*newest);
         drop(newest);
         if let Answer::Txn(result) = answer {

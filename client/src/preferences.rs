@@ -4,11 +4,12 @@
 //! one of them probes it for all.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::KvRequest;
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -82,7 +83,7 @@ impl Preferences {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Preference>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! A client's map, and its connections to the other shards.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_protocol::command::ShardError;
@@ -9,6 +9,7 @@ use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::{ShardMap, Site};
 use quorate_transport::Credentials;
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::error::{ConnectError, Error};
@@ -50,7 +51,7 @@ impl<C: ShardClient> Router<C> {
     }
 
     fn known(&self) -> MutexGuard<'_, Known<C>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     pub(crate) fn local(&self) -> Option<ShardId> {

@@ -1,10 +1,10 @@
 //! Tokens: the ids of requests, and which answers the cluster must keep.
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
+use quorate_transport::sync::Mutex;
 
 /// The largest distance between the numbers of open requests. A request further back is no longer open:
 /// otherwise one that stays open would make the cluster keep all later answers.
@@ -31,7 +31,7 @@ impl Tokens {
 
     /// Opens the next request and returns its token. `born` is the newest committed index that we know.
     pub(crate) fn mint(&self, born: Index) -> Token {
-        let mut issued = self.issued.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut issued = self.issued.lock();
         issued.last += 1;
         let request = issued.last;
         issued.open.insert(request);
@@ -66,7 +66,7 @@ pub(crate) struct OpenRequest<'a> {
 impl Drop for OpenRequest<'_> {
     fn drop(&mut self) {
         if !self.keep {
-            let mut issued = self.tokens.issued.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut issued = self.tokens.issued.lock();
             issued.open.remove(&self.request.0);
         }
     }

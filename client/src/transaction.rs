@@ -5,7 +5,7 @@
 //! again. So transactions are serializable.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use quorate_protocol::command::{
     Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
@@ -13,6 +13,7 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::backoff::Backoff;
@@ -114,7 +115,7 @@ impl Client {
 
 impl Transaction {
     fn recorded(&self) -> MutexGuard<'_, ReadWriteSet> {
-        self.recorded.lock().unwrap_or_else(PoisonError::into_inner)
+        self.recorded.lock()
     }
 
     /// Reads a key, own writes included.

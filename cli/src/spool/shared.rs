@@ -2,8 +2,9 @@
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::files::disk_failure;
@@ -28,12 +29,14 @@ impl Shared {
 
     /// Blocks while another thread waits for the disk.
     pub(super) fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().expect(NO_PANIC)
+        self.queue.lock()
     }
 
     /// Also blocks while the queue is full.
     pub(super) fn lock_with_room(&self) -> MutexGuard<'_, Queue> {
-        self.room.wait_while(self.lock(), |queue| queue.is_full()).expect(NO_PANIC)
+        let mut queue = self.lock();
+        self.room.wait_while(&mut queue, |queue| queue.is_full());
+        queue
     }
 
     /// Uses the queue on another thread, so that a slow disk does not delay `--on-offline`.

@@ -3,7 +3,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::command::WatchScope;
@@ -13,6 +13,7 @@ use quorate_protocol::range_index::RangeIndex;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_protocol::shard::Tenure;
 use quorate_transport::budget::{Budget, Held};
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
@@ -150,7 +151,7 @@ impl<Encoded: Default> Feed<Encoded> {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State<Encoded>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Makes a watch live that has all changes up to `after`, unless the feed is further. The node has the revision `now`.

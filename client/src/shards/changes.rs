@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, PoisonError};
 use std::task::Poll as Ready;
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use quorate_protocol::command::{CommandError, KeyChange, WatchPosition};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_protocol::shard::Moved;
+use quorate_transport::sync::Mutex;
 use tokio::time::sleep;
 
 use super::core::{Cut, Interrupted, Poll, Watcher, one_revision};
@@ -91,7 +91,7 @@ impl Polls {
         timeout: Duration,
     ) -> Result<Vec<KeyChange>, Error> {
         let wanted = self.watcher.polls();
-        let calls = self.calls.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let calls = self.calls.get_mut();
         calls.retain(|shard, (poll, _)| wanted.get(shard) == Some(poll));
         for (shard, poll) in wanted {
             calls.entry(shard).or_insert_with(|| {

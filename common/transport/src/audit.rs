@@ -3,10 +3,11 @@
 //! Strangers and users have an allowance each. What exceeds it is counted, and the next line says how much.
 
 use std::fmt::Display;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{AUDIT, Principal};
+
+use crate::sync::Mutex;
 
 /// How many lines may be written at once, and how often one more after that.
 const BURST: u32 = 500;
@@ -27,7 +28,7 @@ static ALLOWANCES: [Mutex<Allowance>; 2] = [const { Mutex::new(Allowance::FULL) 
 /// Logs that `who` was refused something.
 pub fn refusal(who: &Principal, what: impl Display) {
     let allowance = &ALLOWANCES[usize::from(who.name().is_some())];
-    let taken = allowance.lock().unwrap_or_else(PoisonError::into_inner).take(Instant::now());
+    let taken = allowance.lock().take(Instant::now());
     let Some(left_out) = taken else { return };
     let line: String = what.to_string().chars().take(LINE_CHARS_MAX).collect();
     match left_out {

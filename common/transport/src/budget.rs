@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use crate::sync::Mutex;
 
 /// An amount that is handed out in parts: bytes, or calls.
 #[derive(Debug)]
@@ -101,7 +103,7 @@ impl<K, T> Default for PerKey<K, T> {
 impl<K: Ord, T> PerKey<K, T> {
     /// The value of a key; a new one if nobody uses the old one.
     pub fn get(&self, key: K, new: impl FnOnce() -> T) -> Arc<T> {
-        let mut values = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.0.lock();
         if let Some(value) = values.all.get(&key).and_then(Weak::upgrade) {
             return value;
         }
@@ -129,7 +131,7 @@ mod tests {
         for other in 1..1_000 {
             assert!(of(other).try_hold(1).is_some());
         }
-        assert!(budgets.0.lock().unwrap().all.len() < 40);
+        assert!(budgets.0.lock().all.len() < 40);
         drop(first);
         assert!(of(0).try_hold(1).is_some());
     }

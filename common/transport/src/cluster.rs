@@ -1,11 +1,12 @@
 //! What a process knows about its cluster: the id, some settings, and its own credentials.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::password::PasswordKey;
 use crate::service::Service;
+use crate::sync::Mutex;
 use crate::tls::Tls;
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
@@ -98,12 +99,12 @@ impl KnownCluster {
     /// The cluster's id; zero while it is unknown.
     #[must_use]
     pub fn id(&self) -> ClusterId {
-        *self.0.id.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.id.lock()
     }
 
     /// Sets the cluster's id. Open connections are not affected.
     pub fn set_id(&self, cluster: ClusterId) {
-        *self.0.id.lock().unwrap_or_else(PoisonError::into_inner) = cluster;
+        *self.0.id.lock() = cluster;
     }
 
     /// The credentials of this process.

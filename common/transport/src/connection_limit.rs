@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Instant;
 
@@ -18,6 +18,7 @@ use quorate_protocol::access::{Name, Principal};
 
 use crate::budget::Budget;
 use crate::service::Service;
+use crate::sync::{Mutex, MutexGuard};
 
 /// The most client connections.
 pub const CLIENT_CONNECTIONS_MAX: usize = 512;
@@ -154,7 +155,7 @@ impl ConnectionLimit {
 
     fn connections(&self) -> MutexGuard<'_, Connections> {
         // No code under this lock panics half-way.
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
+        self.connections.lock()
     }
 }
 

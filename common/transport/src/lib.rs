@@ -83,6 +83,7 @@
 //! * [`stub`]: tarpc's typed clients over a link.
 //! * [`leader`]: calls to whichever server leads.
 //! * [`own_node`]: calls from a gateway to the node of its own process.
+//! * [`sync`]: the mutex for state that connections share.
 //!
 //! # Bounds
 //!
@@ -133,6 +134,7 @@ pub mod link;
 pub mod stub;
 pub mod leader;
 pub mod own_node;
+pub mod sync;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -38,6 +38,7 @@ use crate::dial::{ConnectError, connect};
 use crate::frame::{FrameError, IN_FLIGHT_MAX};
 use crate::hello::Hello;
 use crate::service::Service;
+use crate::sync::{Mutex, MutexGuard};
 use crate::wire::{Call, DEADLINE_MS_MAX, Reply};
 use quorate_protocol::ids::DiskId;
 
@@ -247,7 +248,7 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
 impl<Req, Resp> Shared<Req, Resp> {
     fn state(&self) -> MutexGuard<'_, State<Req, Resp>> {
         // No code under this lock panics half-way.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -6,10 +6,11 @@
 //! Unlike a connection, it does not limit the unanswered calls. The gateway and the node do that for each user.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use parking_lot::{RwLock, RwLockReadGuard};
 use postcard::ser_flavors::Size;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
@@ -109,16 +110,16 @@ impl OwnNode {
     /// What the MQTT gateway has last reported for the node's status.
     #[must_use]
     pub fn devices(&self) -> Option<DeviceCounts> {
-        *self.0.devices.read().unwrap_or_else(PoisonError::into_inner)
+        *self.0.devices.read()
     }
 
     /// The MQTT gateway reports its state, or that it does not run.
     pub fn set_devices(&self, counts: Option<DeviceCounts>) {
-        *self.0.devices.write().unwrap_or_else(PoisonError::into_inner) = counts;
+        *self.0.devices.write() = counts;
     }
 
     fn inbox(&self) -> RwLockReadGuard<'_, Option<Inbox>> {
-        self.0.inbox.read().unwrap_or_else(PoisonError::into_inner)
+        self.0.inbox.read()
     }
 
     /// A link for the tasks of the current runtime.
@@ -232,12 +233,12 @@ async fn forward(node: OwnNode, mut queued: mpsc::UnboundedReceiver<Queued>) {
 impl OwnNode {
     /// From now on, messages go to `inbox`, which must not block.
     pub fn open(&self, inbox: impl Fn(FromGateway) + Send + Sync + 'static) {
-        *self.0.inbox.write().unwrap_or_else(PoisonError::into_inner) = Some(Box::new(inbox));
+        *self.0.inbox.write() = Some(Box::new(inbox));
     }
 
     /// The node has ended, or begins again with what is on its disk.
     pub fn close(&self) {
-        *self.0.inbox.write().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.inbox.write() = None;
         self.0.standing.send_modify(|it| (it.has_caught_up, it.is_current) = (false, false));
     }
 

@@ -8,7 +8,7 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use argon2::{Algorithm, Argon2, Block, Params, Version};
@@ -17,6 +17,7 @@ use quorate_protocol::ids::ClusterId;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 use crate::budget::PerKey;
+use crate::sync::Mutex;
 
 /// The delay before the answer to a wrong password.
 pub const WRONG_PASSWORD_DELAY: Duration = Duration::from_millis(300);
@@ -58,7 +59,7 @@ impl PasswordKey {
         // One at a time: each takes 19 MiB, and anybody who reaches a node's etcd port can start one.
         // The memory is kept, because the allocator does not use such a block again once it is freed.
         static MEMORY: Mutex<Vec<Block>> = Mutex::new(Vec::new());
-        let mut memory = MEMORY.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut memory = MEMORY.lock();
         memory.resize(params.block_count(), Block::default());
         let mut key = [0; 32];
         Argon2::new(Algorithm::Argon2id, Version::V0x13, params)

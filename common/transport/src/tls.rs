@@ -17,7 +17,7 @@ use std::fs;
 use std::io;
 use std::net::Shutdown;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use socket2::SockRef;
@@ -38,6 +38,7 @@ use tokio_util::either::Either;
 
 use crate::pinned;
 use crate::record_stream::RecordStream;
+use crate::sync::{Mutex, MutexGuard};
 use quorate_protocol::access::{Principal, Proof, Serial};
 use quorate_protocol::settings::REVOKED_MAX;
 
@@ -222,7 +223,7 @@ impl Tls {
     }
 
     fn revocations(&self) -> MutexGuard<'_, Revocations> {
-        self.revocations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.revocations.lock()
     }
 
     /// Identifies the peer of a new connection by its certificate. `None` if that is revoked.
@@ -261,7 +262,7 @@ impl Tls {
 
     /// The current files. If new ones are invalid, the old ones stay in use.
     fn current(&self) -> Arc<Loaded> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         if let Source::Directory(directory) = &self.source
             && last_modified(directory) != Some(loaded.modified)
         {

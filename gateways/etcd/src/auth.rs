@@ -6,13 +6,14 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_client::{Error, Level, ReadOptions, Refused, Revision};
 use quorate_protocol::access::{Name, Password, Principal, Proof};
 use quorate_protocol::metrics::now_ms;
+use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{audit, password};
 
 use crate::body::CALL_BYTES;
@@ -143,7 +144,7 @@ impl Auth {
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Somebody whom the store has let in, and on whose behalf the methods call it.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_client::feed::Feed;
@@ -10,6 +10,7 @@ use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 

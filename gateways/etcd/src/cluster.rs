@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::command::{Get, Range};
@@ -51,7 +51,7 @@ impl Caller {
         let ClusterStatus { server, nodes, .. } = self.client.status(SURVEY_TIMEOUT).await;
         let answers =
             nodes.iter().filter_map(|it| Some((it.node?, it.status.as_ref().ok()?.etcd_port?)));
-        self.machine.ports.lock().unwrap_or_else(PoisonError::into_inner).extend(answers);
+        self.machine.ports.lock().extend(answers);
         server.ok().map(|(_, server)| server).filter(|server| server.leads)
     }
 
@@ -73,7 +73,7 @@ impl Caller {
             Some(registry) => (registry.active, registry.nodes),
             None => self.machine.node.with_standing(|it| (it.view.clone(), it.nodes.clone())),
         };
-        let ports = self.machine.ports.lock().unwrap_or_else(PoisonError::into_inner);
+        let ports = self.machine.ports.lock();
         let scheme = if self.machine.has_tls { "https" } else { "http" };
         let members = nodes.iter().filter(|(_, known)| !known.removed).map(|(node, known)| {
             let host = known.for_clients().rsplit_once(':').map_or("", |(host, _)| host);

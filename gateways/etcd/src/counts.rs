@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
+
+use quorate_transport::sync::Mutex;
 
 /// The upper ends of the buckets, in seconds.
 const BUCKETS: [f64; 11] = [0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
@@ -43,7 +44,7 @@ struct OfMethod {
 
 impl Counts {
     pub(crate) fn note(&self, path: &'static str, code: usize, took: Duration) {
-        let mut methods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut methods = self.0.lock();
         let method = methods.entry(path).or_default();
         method.by_code[code] += 1;
         method.by_time[BUCKETS.partition_point(|end| *end < took.as_secs_f64())] += 1;
@@ -52,7 +53,7 @@ impl Counts {
 
     /// In the text format of Prometheus. `kind` gives the `grpc_type` of a path.
     pub(crate) fn render(&self, text: &mut String, kind: impl Fn(&str) -> &'static str) {
-        let methods = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let methods = self.0.lock();
         let labels = |path: &str| {
             let (service, method) = path[1..].split_once('/').unwrap_or_default();
             format!("grpc_method={method:?},grpc_service={service:?},grpc_type={:?}", kind(path))

@@ -60,7 +60,7 @@ pub mod pb {
 
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::service::service_fn;
@@ -72,6 +72,7 @@ use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::port::serve_each;
+use quorate_transport::sync::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 

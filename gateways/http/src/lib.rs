@@ -17,7 +17,7 @@ mod plain;
 
 use std::convert::Infallible;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -39,6 +39,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
+use quorate_transport::sync::Mutex;
 use quorate_transport::{KnownCluster, browser};
 use serde_json::{Value as Json, json};
 use tokio::net::TcpListener;
@@ -296,9 +297,9 @@ impl HttpState {
     async fn observe(self: Arc<Self>) {
         loop {
             let health = Health::take(&self.client, CLUSTER_TIMEOUT).await;
-            lock(&self.events).observe(&health);
+            self.events.lock().observe(&health);
             let sample = sample(&self.client, &health).await;
-            lock(&self.charts).add(now_ms(), sample, health.outage().is_none());
+            self.charts.lock().add(now_ms(), sample, health.outage().is_none());
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -331,9 +332,9 @@ impl HttpState {
         if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
             shards.put(&mut all);
         }
-        all["events"] = lock(&self.events).json();
+        all["events"] = self.events.lock().json();
         // The charts are made of metrics, which not every user may see.
-        all["points"] = json!((!sample.is_empty()).then(|| lock(&self.charts).json()));
+        all["points"] = json!((!sample.is_empty()).then(|| self.charts.lock().json()));
         all
     }
 
@@ -369,10 +370,6 @@ impl HttpState {
         connection.visitor.acts_as(&who);
         Ok((client, who))
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The metrics of all nodes that answer, as far as this client may see them.

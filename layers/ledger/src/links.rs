@@ -1,12 +1,13 @@
 //! Connections to machines, for clients and for other machines.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use quorate_traces::{Fields, Level};
+use quorate_transport::sync::Mutex;
 use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls, Traced};
 
 use crate::format::{Ask, Gossip, Hash, Member, PublicKey, Query, Reply, SecretKey, VoteKind};
@@ -39,7 +40,7 @@ impl Links {
         ask: Ask,
         timeout: Duration,
     ) -> impl Future<Output = Result<Reply, String>> + Send + use<> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         if links.get(&member.key).is_none_or(|(address, _)| *address != member.address) {
             let nobody = Box::new(|_: &_| Principal::Stranger);
             let tls = Tls::with_bare_key(self.key.seed(), Some(member.key.0), nobody);

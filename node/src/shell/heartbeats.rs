@@ -8,7 +8,7 @@
 //! either, so that the others go on without the node.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, mem, thread};
 
@@ -17,6 +17,7 @@ use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Directory;
+use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{
     Accepted, CallError, ConnectError, KnownCluster, Link, Responder, Service, serve_channel,
 };
@@ -85,7 +86,7 @@ impl SharedBeats {
 
     fn own(&self) -> MutexGuard<'_, OwnBeat> {
         // A panic while it is locked leaves it consistent: only values are copied.
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+        self.own.lock()
     }
 
     /// Sets this node's beat. Each call also shows that the core is alive.

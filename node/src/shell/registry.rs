@@ -1,6 +1,6 @@
 //! Calls to the servers.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::rpc::registry::{
@@ -8,6 +8,7 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_transport::leader::{RegistryLink, ask_leader};
 use quorate_transport::stub::{Context, RpcError, Stub, unwrap_error, within, wrap_error};
+use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{CallError, KnownCluster, Link, Service};
 
 /// The timeout of one call to a server.
@@ -68,7 +69,7 @@ impl Servers {
     }
 
     fn leader(&self) -> MutexGuard<'_, Option<RegistryLink>> {
-        self.leader.lock().unwrap_or_else(PoisonError::into_inner)
+        self.leader.lock()
     }
 
     /// Sends a request of the driver. Only a resignation is repeated here until a server answers:

@@ -44,13 +44,12 @@ mod outage;
 mod refusals;
 mod retries;
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 /// Runs a test while no other test runs.
 fn alone(test: impl Future<Output = ()>) {
     static ALONE: Mutex<()> = Mutex::new(());
-    // A failed test poisons the lock, but leaves no processes behind.
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _alone = ALONE.lock();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(tokio::task::LocalSet::new().run_until(test));
 }

@@ -42,11 +42,12 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tracing::{Subscriber, span};
 use tracing_chrome::{ChromeLayer, ChromeLayerBuilder, FlushGuard, TraceStyle};
 use tracing_subscriber::Layer;
@@ -143,7 +144,7 @@ impl ChromeTrace {
     /// The current file.
     #[must_use]
     pub fn file(&self) -> PathBuf {
-        self.shared.file.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.file.lock().clone()
     }
 }
 
@@ -173,14 +174,15 @@ impl Shared {
     }
 
     fn state(&self) -> MutexGuard<'_, FlushState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Waits until the condition holds or the trace ends, for [`FLUSH_INTERVAL`] at most.
     fn wait_for(&self, mut holds: impl FnMut(&FlushState) -> bool) -> MutexGuard<'_, FlushState> {
         let waits = |state: &mut FlushState| !state.stopping && !holds(state);
-        let waited = self.state_changed.wait_timeout_while(self.state(), FLUSH_INTERVAL, waits);
-        waited.unwrap_or_else(PoisonError::into_inner).0
+        let mut state = self.state();
+        self.state_changed.wait_while_for(&mut state, waits, FLUSH_INTERVAL);
+        state
     }
 
     /// Pauses the writer thread, so that new spans do not have to wake it. Returns when its queue has
@@ -274,7 +276,7 @@ impl Supervisor {
         match self.parts.rotate() {
             Ok(file) => {
                 let path = self.parts.path();
-                *self.shared.file.lock().unwrap_or_else(PoisonError::into_inner) = path;
+                *self.shared.file.lock() = path;
                 self.shared.bytes.store(0, Ordering::Relaxed);
                 let file = SpanFile::new(file, &self.header, &self.shared);
                 // This also flushes the old file, which pauses the writer once more.

@@ -8,12 +8,12 @@ mod error;
 mod endpoint;
 mod grpc;
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use prost::Message;
 use quorate_client::command::Range;
 use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_transport::sync::Mutex;
 
 pub use self::endpoint::{Certificates, Endpoint};
 pub use self::error::SourceError;
@@ -101,7 +101,7 @@ impl Source {
             Err(error) if error.says("authentication is not enabled") => String::new(),
             Err(error) => return Err(error),
         };
-        *self.token.lock().unwrap_or_else(PoisonError::into_inner) = token;
+        *self.token.lock() = token;
         Ok(())
     }
 
@@ -111,7 +111,7 @@ impl Source {
         method: &str,
         request: &impl Message,
     ) -> Result<Response, SourceError> {
-        let token = || self.token.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let token = || self.token.lock().clone();
         match self.channel.call(method, &token(), request).await {
             Err(error) if error.says("invalid auth token") => {
                 self.log_in().await?;

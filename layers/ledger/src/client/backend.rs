@@ -1,7 +1,6 @@
 //! Answers the requests of the ordinary client from a ledger.
 
 use std::fmt::Display;
-use std::sync::PoisonError;
 
 use futures::future::BoxFuture;
 use quorate_client::{Agreement, Backend, EntryId, Error, Level, Refused, Revision, Token};
@@ -108,7 +107,7 @@ impl Ledger {
         let outcome = receipt.decode_outcomes().pop();
         let seats = receipt.signatures.iter().map(|(seat, _)| *seat).collect();
         if let Some(last) = &self.receipt {
-            *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(receipt);
+            *last.lock() = Some(receipt);
         }
         let answer = match outcome {
             Some(Outcome::Txn(result)) => Answer::Txn(result),

@@ -9,13 +9,14 @@ mod survey;
 mod auditor;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
 use quorate_client::Client;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::time::Moment;
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 pub use auditor::{AuditReport, Finding};
@@ -77,7 +78,7 @@ impl Ledger {
 
     #[must_use]
     pub fn last_receipt(&self) -> Option<Receipt> {
-        self.receipt.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.receipt.as_ref()?.lock().clone()
     }
 
     /// The newest file that `f + 1` machines have vouched for.
@@ -115,7 +116,7 @@ impl Ledger {
     }
 
     fn session(&self) -> MutexGuard<'_, Session> {
-        self.shared.session.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.session.lock()
     }
 
     fn now(&self) -> Moment {

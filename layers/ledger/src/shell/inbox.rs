@@ -2,8 +2,9 @@
 //! the votes. The transport bounds what a caller has in it.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::format::PublicKey;
 
@@ -42,7 +43,7 @@ impl<T> Inbox<T> {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner<T>> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     pub(super) fn push(&self, queue: Queue, item: T) {
@@ -67,11 +68,7 @@ impl<T> Inbox<T> {
                 return Some(awake);
             }
             let next = inner.resting.values().copied().fold(until, Instant::min);
-            inner = self
-                .arrived
-                .wait_timeout(inner, next - now)
-                .unwrap_or_else(PoisonError::into_inner)
-                .0;
+            self.arrived.wait_until(&mut inner, next);
         }
         None
     }

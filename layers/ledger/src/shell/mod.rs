@@ -12,7 +12,7 @@ mod runner;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use quorate_protocol::access::{Principal, Proof, Serial};
@@ -64,7 +64,7 @@ impl Server {
     /// A function that says how the machine is, at any later time.
     pub fn reporter(&self) -> impl Fn() -> Report + Clone + Send + use<> {
         let shared = Arc::clone(&self.shared);
-        move || shared.report.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        move || shared.report.lock().clone()
     }
 
     /// Serves until `stop`. With a lie, a [`Liar`] is wrapped around the machine.
@@ -134,7 +134,7 @@ fn principal(shared: &Shared, key: &[u8; 32]) -> Principal {
 }
 
 fn queue_of(shared: &Shared, half: &[u8; 16]) -> Queue {
-    let keys = shared.keys.read().unwrap_or_else(PoisonError::into_inner);
+    let keys = shared.keys.read();
     keys.get(half).copied().unwrap_or(Queue::Strangers)
 }
 

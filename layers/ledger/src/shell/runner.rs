@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::RwLock;
 use quorate_protocol::time::Moment;
 use quorate_transport::Responder;
+use quorate_transport::sync::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tracing::{debug, error, info, warn};
@@ -112,7 +114,7 @@ impl Runner {
     }
 
     fn update_report(&self, update: impl FnOnce(&mut Report)) {
-        update(&mut self.shared.report.lock().unwrap_or_else(PoisonError::into_inner));
+        update(&mut self.shared.report.lock());
     }
 
     fn serve(&mut self, machine: &mut Machine) -> io::Result<End> {
@@ -253,7 +255,7 @@ impl Runner {
         let writers = machine.state().writers().keys().map(|key| (key, Queue::Writer(*key)));
         let machines = members(machine).map(|it| (&it.key, Queue::Machine(it.key)));
         let keys = writers.chain(machines).map(|(key, queue)| (super::first_half(&key.0), queue));
-        *self.shared.keys.write().unwrap_or_else(PoisonError::into_inner) = keys.collect();
+        *self.shared.keys.write() = keys.collect();
     }
 
     fn send(&mut self, machine: &Machine, to: PublicKey, message: Message) {

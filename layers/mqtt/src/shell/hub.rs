@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::{Client, OwnNode};
@@ -13,6 +13,7 @@ use quorate_protocol::access::Name;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
@@ -65,7 +66,7 @@ impl Monitor {
     }
 
     fn lock(&self) -> MutexGuard<'_, Hub> {
-        self.hub.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hub.lock()
     }
 }
 

@@ -25,8 +25,8 @@ use std::cell::Cell;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use fields::{EVENT_BYTES_MAX, Fields};
 pub use rotation::{Bounds, TraceError};
@@ -40,6 +40,7 @@ use crate::clock::Host;
 use crate::level::Level;
 use crate::stamp::Stamp;
 use local_clock::{DIGITS_MAX, LocalClock, decimal};
+use parking_lot::Mutex;
 
 /// The version of the log format, in the first event of every file.
 const FORMAT: u32 = 1;
@@ -157,7 +158,7 @@ impl Recorder {
             files: Mutex::new(Files { parts, file, bytes: 0, spare: Vec::new() }),
             state: Mutex::new(State { clock: LocalClock::new(host), buffer: Vec::new(), identity }),
         }));
-        recorder.0.append_identity("start", &mut lock(&recorder.0.state));
+        recorder.0.append_identity("start", &mut recorder.0.state.lock());
         // Write now, so that a full disk is an error of the start.
         if let Err(why) = recorder.0.try_flush() {
             recorder.0.stopped.store(true, Ordering::Relaxed);
@@ -176,7 +177,7 @@ impl Recorder {
     /// The current file.
     #[must_use]
     pub fn file(&self) -> PathBuf {
-        lock(&self.0.files).parts.path()
+        self.0.files.lock().parts.path()
     }
 
     /// Whether local events of this level are recorded.
@@ -228,7 +229,7 @@ impl Recorder {
             return;
         }
         {
-            let identity = &mut lock(&self.0.state).identity;
+            let identity = &mut self.0.state.lock().identity;
             identity.node = node.map(str::to_owned);
             identity.cluster = Some(cluster.to_owned());
         }
@@ -274,7 +275,7 @@ impl Shared {
         details.clear();
         describe(&mut Fields::new(&mut details));
         let (stamp, buffered) = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             // Recording may have stopped since the caller checked.
             if self.is_stopped() {
                 SCRATCH.set(details);
@@ -367,7 +368,7 @@ impl Shared {
     }
 
     fn try_flush(&self) -> io::Result<()> {
-        let mut files = lock(&self.files);
+        let mut files = self.files.lock();
         self.write_buffer(&mut files)?;
         if self.is_stopped() || !files.parts.is_full(files.bytes) {
             return Ok(());
@@ -375,7 +376,7 @@ impl Shared {
         // Creating the next file and removing the oldest can be slow: do it before locking `state`.
         let next = files.parts.rotate()?;
         // Events recorded meanwhile go into the old file, because the new one begins with the identity.
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let rest = std::mem::take(&mut state.buffer);
         files.write(&rest)?;
         files.file = next;
@@ -388,7 +389,7 @@ impl Shared {
 
     fn write_buffer(&self, files: &mut Files) -> io::Result<()> {
         let mut buffered = std::mem::take(&mut files.spare);
-        std::mem::swap(&mut lock(&self.state).buffer, &mut buffered);
+        std::mem::swap(&mut self.state.lock().buffer, &mut buffered);
         let outcome = files.write(&buffered);
         buffered.clear();
         files.spare = buffered;
@@ -398,7 +399,7 @@ impl Shared {
     fn stop(&self) {
         {
             // Set the flag and append `stop` under one lock, so that no event follows it.
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if self.stopped.swap(true, Ordering::Relaxed) {
                 return;
             }
@@ -434,11 +435,6 @@ impl Files {
             io::Error::new(error.kind(), format!("{}: {error}", path.display()))
         })
     }
-}
-
-/// Ignores poisoning: a thread that panicked under the lock has left only whole events behind.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -89,7 +89,7 @@ fn what_is_flushed_is_in_the_file() {
     for _ in 0..2 * BUFFER_BYTES_MAX / 50 {
         recorder.local_event(Level::Info, "step", |_| ());
     }
-    assert!(lock(&recorder.0.state).buffer.len() <= BUFFER_BYTES_MAX);
+    assert!(recorder.0.state.lock().buffer.len() <= BUFFER_BYTES_MAX);
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn a_full_disk_ends_the_log_and_is_reported_once() {
     let recorder =
         start(dir.path(), "n", Options { on_error: Some(on_error), ..Options::default() });
     let Ok(full) = File::options().write(true).open("/dev/full") else { return };
-    lock(&recorder.0.files).file = full;
+    recorder.0.files.lock().file = full;
     assert!(recorder.prepare_send(Level::Debug, "send", |_| ()).is_some());
     for _ in 0..3 {
         recorder.local_event(Level::Info, "step", |_| ());
@@ -184,8 +184,8 @@ fn a_flush_waits_for_another_thread_that_took_its_events() {
     let stamp = recorder.prepare_send(Level::Debug, "send", |_| ()).unwrap();
     let path = recorder.file();
     // Act as the flush of another thread that has taken the event, but not written it yet.
-    let mut files = lock(&recorder.0.files);
-    let taken = std::mem::take(&mut lock(&recorder.0.state).buffer);
+    let mut files = recorder.0.files.lock();
+    let taken = std::mem::take(&mut recorder.0.state.lock().buffer);
     let other = recorder.clone();
     let flush = std::thread::spawn(move || {
         other.flush();

@@ -2,8 +2,8 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 
 use crate::browser::{self, Browser};
@@ -24,7 +24,7 @@ impl Stage {
             crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
             return None;
         };
-        let one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
+        let one = ONE.lock();
         let mut browser = Browser::start(&program);
         browser.size(1440, 900, false);
         Some(Self { browser, dir: tempfile::tempdir().unwrap(), _one: one })
