@@ -113,7 +113,6 @@ fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() {
     alone(async {
         let mut cluster = Cluster::start(3).await;

@@ -123,7 +123,6 @@ const CASES: [Case; 5] = [
 ];
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
     alone(async {
         let mut cluster = Cluster::start(3).await;

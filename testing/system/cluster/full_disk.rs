@@ -91,7 +91,6 @@ fn check_last_line(cluster: &Cluster, node: NodeId) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn full_disks_end_in_an_error_and_everything_acknowledged_is_there_once_there_is_room() {
     alone(every_disk_is_full());
 }
@@ -138,7 +137,6 @@ async fn every_disk_is_full() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn one_node_on_a_full_disk_stops_and_the_others_go_on() {
     // The first node is the coordinator, the last one a follower.
     for small in [1, 3] {

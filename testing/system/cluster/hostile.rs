@@ -208,7 +208,6 @@ async fn nonsense(address: &str, services: &[Service]) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
     alone(async {
         let cluster = Cluster::start(3).await;
@@ -275,7 +274,6 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn answers_beyond_the_queue_of_a_connection_all_arrive() {
     /// How many reads run in parallel: their answers exceed the queue of a connection several times.
     const READS: usize = 4 * QUEUED_ANSWER_BYTES_MAX / VALUE_BYTES;
@@ -313,7 +311,6 @@ fn hashes_everything(times: usize) -> Vec<Compare> {
 
 /// Each of these requests is short, but takes a node much work. Without a limit, each kind would block it for seconds.
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn costly_requests_stop_no_heartbeat() {
     const KEYS: usize = 80;
     alone(async {

@@ -58,7 +58,6 @@ fn concurrent_transactions_lose_no_update() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn transfers_during_twenty_kills_keep_the_total() {
     const ACCOUNTS: usize = 5;
     const EACH: usize = 100;

@@ -17,7 +17,6 @@ use crate::status_monitor::StatusMonitor;
 const SHORT: Duration = Duration::from_millis(300);
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn nodes_join_under_load_and_an_emptied_one_gets_a_new_id() {
     alone(async {
         let mut cluster = Cluster::start(1).await;

@@ -186,7 +186,6 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_trace_shows_the_votes_of_a_write() {
     let dir = tempfile::tempdir().unwrap();
     let up = run_script(dir.path(), &["ledger", "up", "--trace", "trace"], "write a 1\n");

@@ -18,7 +18,6 @@ fn flip(path: &Path, percent: usize) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     let mut parties = Parties::start();
     // Enough for a checkpoint.
@@ -65,7 +64,6 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn clients_get_only_true_answers_whatever_one_machine_says() {
     let mut parties = Parties::start();
     let load = Load::start(&parties);
@@ -88,7 +86,6 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_machine_is_replaced_under_load() {
     let mut parties = Parties::start();
     parties.ok("write early 1 --receipt early");
@@ -135,7 +132,6 @@ fn with_two_of_four_down_weak_reads_work_and_the_rest_says_why_not() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn status_notices_that_no_block_is_decided() {
     let mut parties = Parties::start();
     (2..=3).for_each(|number| parties.kill(number));

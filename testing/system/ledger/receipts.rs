@@ -50,7 +50,6 @@ fn a_receipt_says_what_it_proves() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
     if !Path::new(GO_PATH).join("src/golang.org/x/mod/sumdb").exists() {
         return skip("Debian's golang-go and golang-golang-x-mod-dev are not installed");
@@ -99,7 +98,6 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides() {
     let mut parties = Parties::start();
     let restart = |parties: &mut Parties, change: &dyn Fn(&Path, &Path)| {
@@ -135,7 +133,6 @@ fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides()
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_audit_finds_a_fork_that_undoes_a_replacement() {
     let mut parties = Parties::start();
     parties.ok("write a 1");
@@ -158,7 +155,6 @@ fn the_audit_finds_a_fork_that_undoes_a_replacement() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
     let mut parties = Parties::start();
     (1..=3).for_each(|number| {

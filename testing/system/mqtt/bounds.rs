@@ -79,7 +79,6 @@ async fn subscribe_until_refused(client: &mut Client, filter_bytes: usize) -> us
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_session_has_a_bounded_number_of_subscriptions() {
     let brokers = Brokers::start(1);
     let address = &brokers.addresses[0];
@@ -95,7 +94,6 @@ async fn a_session_has_a_bounded_number_of_subscriptions() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_subscriber_that_never_reads_loses_its_qos_0_or_its_connection_and_holds_up_nobody() {
     const COUNT: u8 = 90;
     let brokers = Brokers::start(1);

@@ -177,7 +177,6 @@ async fn the_list_shows_what_waits_and_a_dead_session_can_be_forgotten() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn each_new_device_begins_with_the_next_gateway() {
     let brokers = Brokers::start(3);
     let mut firsts = Vec::new();

@@ -27,7 +27,6 @@ async fn watch_wills(address: &str) -> Client {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_will_waits_for_its_delay_or_the_end_of_its_session() {
     let brokers = Brokers::start(1);
     let (address, stored) = (&brokers.addresses[0], Stored::of(&brokers.fleet).await);
@@ -51,7 +50,6 @@ async fn a_will_waits_for_its_delay_or_the_end_of_its_session() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_message_expires_while_it_waits_or_is_retained() {
     let brokers = Brokers::start(1);
     let address = &brokers.addresses[0];
@@ -83,7 +81,6 @@ async fn a_message_expires_while_it_waits_or_is_retained() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_silent_device_is_cut_off_and_one_that_pings_is_not() {
     let brokers = Brokers::start(1);
     let address = &brokers.addresses[0];

@@ -49,7 +49,6 @@ async fn write_publishes_a_retained_message_and_delete_an_empty_one() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn the_prefix_is_fixed_by_the_first_device() {
     let mut brokers = Brokers::start(1);
     brokers.fleet.run_ok(&["settings", "set", "mqtt_prefix", "home/"]);

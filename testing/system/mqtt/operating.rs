@@ -39,7 +39,6 @@ fn metric(address: &str, name: &str) -> Option<u64> {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn status_and_metrics_show_devices_and_a_log_that_fills() {
     let (fleet, mqtt, http) = machine();
     let unused = fleet.run_ok(&["status"]) + &fleet.status().to_string();
@@ -96,7 +95,6 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_cursor_is_warned_of_before_it_loses_changes() {
     let (fleet, _, http) = machine();
     fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);

@@ -46,7 +46,6 @@ impl Drop for Mosquitto {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
     let Some(mosquitto) = Mosquitto::start(dir.path(), port, "") else {
@@ -84,7 +83,6 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_home_prints_what_its_page_shows() {
     if Command::new("mosquitto_pub").arg("--help").output().is_err() {
         return skip("Mosquitto's clients are not installed");

@@ -152,7 +152,6 @@ fn addresses_with_the_same_fault_share_its_reason() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn without_a_cluster_the_error_ends_with_what_to_do() {
     let Ended { code, stderr, .. } = run(&["read", "k", "--server", &closed_address()]);
     assert_eq!(code, 5, "{stderr}");

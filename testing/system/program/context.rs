@@ -3,7 +3,6 @@
 use crate::common::{free_pairs, quorate, run_ok, stderr};
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn flags_and_the_environment_override_the_current_context() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path();

@@ -249,7 +249,6 @@ fn enter(browser: &mut Browser, selector: &str, text: &str) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     let mut machines = Machines::start();
     let coordinator = machines.coordinator();
@@ -288,7 +287,6 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_dashboard_browses_and_edits_keys() {
     let (cluster, http) = up();
     let run = |args: &[&str]| run_ok(cluster.dir(), args);
@@ -378,7 +376,6 @@ fn device(address: &str, client_id: &str, filter: &str) -> TcpStream {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_dashboard_shows_devices_their_messages_and_cursors() {
     let [http, mqtt] = free_pairs::<2>().map(|port| format!("127.0.0.1:{port}"));
     let mut fleet = Fleet::new(1);
@@ -438,7 +435,6 @@ fn the_dashboard_shows_devices_their_messages_and_cursors() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_dashboards_of_a_machine_and_of_its_observer_show_the_observer() {
     let [at_machine, at_observer, listen] = free_pairs().map(|port| format!("127.0.0.1:{port}"));
     let mut fleet = Fleet::new(1);

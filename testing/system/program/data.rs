@@ -207,7 +207,6 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let dir = cluster.dir();
@@ -293,7 +292,6 @@ fn a_leader_that_is_killed_takes_its_command_along() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_registered_key_exists_while_its_command_runs() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();

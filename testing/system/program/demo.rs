@@ -36,7 +36,6 @@ fn names(dir: &Path) -> Vec<String> {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_demo_shows_every_step_and_leaves_only_its_timelines() {
     let dir = tempfile::tempdir().unwrap();
     let output = demo(dir.path()).output().unwrap();
@@ -65,7 +64,6 @@ fn the_demo_shows_every_step_and_leaves_only_its_timelines() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_interrupted_demo_leaves_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
     let mut child = demo(dir.path()).spawn().unwrap();

@@ -94,7 +94,6 @@ fn only_a_watch_with_events_sees_them_and_runs_its_command_for_each() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
@@ -120,7 +119,6 @@ async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
     let fleet = Fleet::founded(1);
     watch(&fleet, "0");
@@ -145,7 +143,6 @@ fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_rule_that_is_killed_or_cut_off_ends_its_command_and_the_event_fires_again() {
     let fleet = Fleet::founded(1);
     watch(&fleet, "0");
@@ -220,7 +217,6 @@ async fn the_work_for_a_delivery_is_applied_once_and_only_by_the_holder() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_waiting_reader_moves_its_cursor_by_itself_and_ends_with_its_lease() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
@@ -244,7 +240,6 @@ async fn a_waiting_reader_moves_its_cursor_by_itself_and_ends_with_its_lease() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_backup_and_an_export_keep_headers() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();

@@ -73,7 +73,6 @@ fn exec_runs_once_for_each_revision() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn errors_are_json_if_the_output_is() {
     let dir = tempfile::tempdir().unwrap();
     let closed = format!("127.0.0.1:{}", free_pair());

@@ -44,7 +44,6 @@ fn the_metrics_of_the_last_machine_say_that_the_cluster_does_not_serve() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_idle_connection_of_http_2_is_closed() {
     let mut fleet = Fleet::new(1);
     let http = start(&mut fleet, &[]);

@@ -201,7 +201,6 @@ fn all_keys_are_copied_or_those_of_a_prefix() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn large_values_after_small_ones_are_copied() {
     let Some(both) = Move::start() else { return };
     // The pages have grown when the large values begin, and those exceed what one response may have.

@@ -53,7 +53,6 @@ impl Writer {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
     let mut fleet = Fleet::new(5);
     let all = fleet.addresses.clone();
@@ -218,7 +217,6 @@ fn a_full_store_says_so_and_takes_writes_again_after_a_delete() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_upgrade_is_finished_with_all_machines_and_a_weak_backup_needs_only_one() {
     let mut fleet = Fleet::founded(3);
     let finished = fleet.run(&["upgrade", "finish"]);

@@ -65,7 +65,6 @@ fn history_does_not_count_for_the_alerts_about_size() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
     let (mut fleet, ports) = (Fleet::new(3), [address(), address(), address()]);
     for (machine, port) in ports.iter().enumerate() {
@@ -107,7 +106,6 @@ fn wake_ups(pid: u32) -> u64 {
 
 /// Ticks alone would wake it 150 times a second.
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn idle_machines_come_to_rest() {
     let fleet = Fleet::founded(3);
     let all = || (0..3).map(|machine| wake_ups(fleet.pid(machine))).sum::<u64>();

@@ -4,6 +4,7 @@
 //!   map with a random order.
 //! * Sibling modules do not import one another in a circle.
 //! * Files and functions are short enough to read.
+//! * No system test is ignored.
 //! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
 //!   `docs/guarantees.md` names as proof.
 
@@ -85,6 +86,16 @@ fn files_are_short_enough_to_read() {
         })
         .collect();
     assert!(long.is_empty(), "over {FILE_LINES_MAX} lines:\n{}", long.join("\n"));
+}
+
+#[test]
+fn no_system_test_is_ignored() {
+    let mut files = sources(&root().join("testing/system"));
+    files.retain(|file| {
+        let text = fs::read_to_string(file).unwrap();
+        text.lines().any(|line| line.trim_start().starts_with("#[ignore"))
+    });
+    assert!(files.is_empty(), "make these tests faster instead of ignoring them: {files:?}");
 }
 
 /// The folder of a file's crate, and the path of its module in that crate.

@@ -29,7 +29,6 @@ fn stranger(cluster: &Cluster) -> Credentials {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn users_and_their_rights_hold_in_every_shard() {
     let mut cluster = Cluster::apart_with_tls(3, &["root", "alice", "bob"]);
     let run = |cluster: &Cluster, line: &str| cluster.run_ok(&line.split(' ').collect::<Vec<_>>());

@@ -310,7 +310,6 @@ async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item>
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_bank_keeps_its_total_while_processes_die_and_accounts_move() {
     let (acts, seed) = (variable("QUORATE_ACTS", 2), variable("QUORATE_SEED", 1));
     eprintln!("QUORATE_ACTS={acts} QUORATE_SEED={seed}");

@@ -31,7 +31,6 @@ async fn fill(client: &Client, prefix: u32, numbers: std::ops::Range<usize>) -> 
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn four_shards_of_256_mib_hold_700_mib() {
     let cluster = Cluster::start(4, 1);
     for shard in (1..=4).map(|shard| cluster.operator.shard(shard)) {

@@ -39,7 +39,6 @@ fn puts(keys: impl Iterator<Item = String>, value: &str) -> Txn {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_commands_on_keys_work_over_shards() {
     let cluster = two_shards();
     transactions(&cluster);
@@ -151,7 +150,6 @@ fn cursors(cluster: &Cluster) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
     let cluster = two_shards();
     let client = cluster.client(1);
@@ -179,7 +177,6 @@ fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_backup_of_shards_restores_into_any_number_of_them() {
     let cluster = two_shards();
     let keys = (0..700).map(|number| format!("{}/{number}", ["a", "b", "c"][number % 3]));

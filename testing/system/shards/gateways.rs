@@ -74,7 +74,6 @@ fn publish(address: &str) -> TcpStream {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
     let [etcd, mqtt] = [(); 2].map(|()| free_pairs::<2>().map(|port| format!("127.0.0.1:{port}")));
     let cluster = Cluster::apart_with(2, |shard| {
@@ -112,7 +111,6 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_finds_the_shard_of_its_prefix_and_refuses_several() {
     let Some(postgres) = Postgres::start() else { return };
     let cluster = two_shards();

@@ -30,7 +30,6 @@ async fn write_leased(client: &Client, key: &str, ttl: Duration) -> Lease {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn keys_and_watches_outlast_moves_there_and_back() {
     let cluster = Cluster::apart(3, 1);
     let (client, options) = (cluster.client(1), ReadOptions::default());
@@ -68,7 +67,6 @@ fn keys_and_watches_outlast_moves_there_and_back() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn leases_and_locks_outlast_a_move() {
     let cluster = Cluster::start(2, 1);
     let (client, other) = (cluster.client(1), cluster.client(1));

@@ -65,7 +65,6 @@ fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usize) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_operator_adds_fills_balances_and_removes_shards() {
     let mut cluster = Cluster::apart(4, 1);
     bad_shards_are_refused(&mut cluster);
@@ -122,7 +121,6 @@ fn bad_shards_are_refused(cluster: &mut Cluster) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     let mut cluster = Cluster::start(3, 1);
     fill(&cluster, "a/", 10, 1);
@@ -161,7 +159,6 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     let mut cluster = Cluster::start(3, 1);
     fill(&cluster, "a/", 10, 1);
@@ -185,7 +182,6 @@ fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
     let mut cluster = Cluster::apart(4, 1);
     let restart_after = |cluster: &mut Cluster, script: &str| {
@@ -214,7 +210,6 @@ fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_new_shard_needs_the_same_authority_and_gets_the_users() {
     let cluster = Cluster::apart_with_tls(2, &["root", "alice"]);
     let foreign = Cluster::apart_with_tls(1, &["root"]);
@@ -257,7 +252,6 @@ fn machine(dir: &Path) -> (String, u32) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn up_starts_shards_and_keeps_them_over_restarts() {
     let (cluster, said) = Detached::start_and_listen(&words("--shards 2 --nodes 1"));
     assert!(said.contains("shard 1 owns all keys"), "{said}");

@@ -31,7 +31,6 @@ fn read(cluster: &Cluster, client: &Client, key: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_shard_that_is_down_takes_only_its_own_keys() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
@@ -85,7 +84,6 @@ fn commit(cluster: &Cluster, attempt: Attempt, key: &str) -> Result<Answer, Erro
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
@@ -119,7 +117,6 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_list_gets_through_although_some_key_is_always_locked() {
     let cluster = Cluster::start(2, 1);
     cluster.move_prefix("2/", 2);

@@ -20,7 +20,6 @@ fn get(address: &str, path: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     let http = format!("127.0.0.1:{}", free_pair());
     let args =
@@ -79,7 +78,6 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
     let mut cluster = Cluster::apart_with_tls(2, &["root"]);
     cluster.join(2);
@@ -104,7 +102,6 @@ fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_trace_shows_both_phases_of_a_transaction_on_one_timeline() {
     let dir = tempfile::tempdir().unwrap();
     let traces = dir.path().to_str().unwrap();

@@ -45,7 +45,6 @@ fn catch_up(observer: &Observer) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn up_starts_observers_keeps_them_and_down_stops_them() {
     let (cluster, said) = Detached::start_and_listen(&["--nodes", "1", "--observers", "2"]);
     let observers = |cluster: &Detached| -> Vec<(String, u32)> {
@@ -75,7 +74,6 @@ fn up_starts_observers_keeps_them_and_down_stops_them() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_read_via_an_address_is_answered_there_or_not_at_all() {
     let mut fleet = Fleet::founded(3);
     let observer = Observer::of(&fleet, &[]);
@@ -140,7 +138,6 @@ fn max_age_refuses_an_old_read_and_one_of_unknown_age() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     let [at_machine, at_observer] = [(); 2].map(|()| format!("127.0.0.1:{}", free_pair()));
     let mut fleet = Fleet::new(1);
@@ -210,7 +207,6 @@ fn an_operators_command_says_that_it_needs_a_machine() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     let mut fleet = Fleet::founded(1);
     fleet.run_ok(&["settings", "set", "history_bytes", "7MiB"]);

@@ -62,12 +62,11 @@ struct Scene {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn three_sites_have_each_reading_once_whatever_is_killed() {
     let number = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().unwrap());
     let (seed, acts) = (number("QUORATE_SEED"), number("QUORATE_ACTS"));
     eprintln!(
-        "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- --ignored scene::"
+        "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- scene::"
     );
     let Some(mut scene) = Scene::start(seed) else { return };
     for act in 1..=acts {

@@ -82,7 +82,6 @@ fn any_bytes_are_published_in_order_with_rising_times() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn lines_wait_through_an_outage_a_kill_and_a_signal() {
     let mut fleet = Fleet::new(1);
     let mut device = Device::start(&fleet, "a", &[]);
@@ -135,7 +134,6 @@ fn a_deleted_position_key_repeats_nothing() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_running_spool_goes_on_with_a_cluster_from_an_older_backup() {
     let mut fleet = Fleet::founded(1);
     let mut device = Device::start(&fleet, "a", &QUICK);
@@ -237,7 +235,6 @@ fn an_invalid_line_is_set_aside_and_the_others_are_published() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn no_line_is_given_up_for_an_invalid_key_or_position() {
     let fleet = Fleet::founded(1);
     for (setting, pattern) in [("key_pattern", ".*spool"), ("value_pattern", "[0-9]*")] {

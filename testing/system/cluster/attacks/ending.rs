@@ -98,7 +98,6 @@ fn a_removed_user_gets_nothing_more_even_if_the_name_returns() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
     alone(async {
         let machine = Machine::with_certificates().await;
@@ -136,7 +135,6 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_certificate_of_a_replaced_or_removed_machine_is_revoked() {
     alone(async {
         let mut machines = Machine::with_tls(["first", "removed", "replaced", "new"]);
@@ -162,7 +160,6 @@ fn the_certificate_of_a_replaced_or_removed_machine_is_revoked() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_change_of_rights_holds_on_every_machine_once_it_is_acknowledged() {
     alone(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);

@@ -9,7 +9,6 @@ use crate::alone;
 use crate::process::until;
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_rebuild_keeps_users_and_revoked_certificates() {
     alone(async {
         let mut machine = Machine::with_certificates().await;
@@ -38,7 +37,6 @@ fn a_rebuild_keeps_users_and_revoked_certificates() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_backup_brings_users_roles_and_settings_to_another_cluster() {
     alone(async {
         let old = Machine::with_passwords().await;

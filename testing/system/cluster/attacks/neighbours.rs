@@ -42,7 +42,6 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
     alone(async {
         let mut machines = Machine::with_tls(["first", "second", "third"]);
@@ -70,7 +69,6 @@ fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
     const COSTLY: usize = 100;
     alone(async {
@@ -131,7 +129,6 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
     alone(async {
         let machine = Machine::with_certificates().await;
@@ -149,7 +146,6 @@ fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
     alone(async {
         let machine = Machine::with_passwords().await;
@@ -175,7 +171,6 @@ fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_keys_of_etcd_watches_count_for_their_user() {
     alone(async {
         let machine = Machine::with_passwords().await;
@@ -202,7 +197,6 @@ fn the_keys_of_etcd_watches_count_for_their_user() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
     alone(async {
         let machine = Machine::with_passwords().await;

@@ -70,7 +70,6 @@ fn etcds_usual_set_up_shuts_strangers_out_at_its_last_step() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn idle_connections_block_neither_health_checks_nor_etcd() {
     alone(async {
         let maximum = getrlimit(Resource::Nofile).maximum;
@@ -90,7 +89,6 @@ fn idle_connections_block_neither_health_checks_nor_etcd() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_stranger_gets_no_body_read_and_no_name_logged() {
     alone(async {
         let machine = Machine::with_passwords().await;
@@ -121,7 +119,6 @@ fn a_stranger_gets_no_body_read_and_no_name_logged() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
     alone(async {
         let machine = Machine::with_passwords().await;
@@ -147,7 +144,6 @@ fn a_flood_of_wrong_logins_takes_little_memory_and_keeps_no_other_user_out() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn responses_that_a_stranger_never_reads_are_counted() {
     const STREAMS: u32 = 2_200;
     fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -181,7 +177,6 @@ fn responses_that_a_stranger_never_reads_are_counted() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn who_came_while_access_control_was_off_gets_no_body_read_once_it_is_on() {
     alone(async {
         let machine = Machine::plain().await;

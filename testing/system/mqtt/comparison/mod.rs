@@ -83,7 +83,6 @@ async fn compare(brokers: &Brokers, mosquitto: &Mosquitto, seed: u64) -> Result<
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn clients_get_the_same_as_from_mosquitto() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (first, count): (u64, u64) = (number("QUORATE_SEED", 0), number("QUORATE_SEEDS", 3));
@@ -98,7 +97,6 @@ async fn clients_get_the_same_as_from_mosquitto() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_broker_that_behaves_differently_is_noticed() {
     // This one keeps messages of QoS 0 for sessions that are offline.
     let Some(mosquitto) = Mosquitto::start("queue_qos0_messages true") else { return };

@@ -33,7 +33,6 @@ async fn resign(both: &Both, leader: LeaderKey) {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn elections_and_locks_end_as_those_of_etcd() {
     let Some(both) = Both::start().await else { return };
     let mut random = RandomRequests(SeededRng::new(both.seed));

@@ -130,7 +130,6 @@ async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> 
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn it_answers_as_etcd_does() {
     let Some(both) = Both::start().await else { return };
     let mut random = RandomRequests(SeededRng::new(both.seed));

@@ -263,21 +263,18 @@ async fn check_without_majority(three: &Three, machine: usize) {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_follower_without_a_majority_has_no_leader_and_still_shows_its_past() {
     let three = Three::found().await;
     check_without_majority(&three, (three.fleet.coordinator() + 1) % 3).await;
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_coordinator_without_a_majority_has_no_leader_and_still_shows_its_past() {
     let three = Three::found().await;
     check_without_majority(&three, three.fleet.coordinator()).await;
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_restarted_machine_shows_nothing_until_it_has_caught_up() {
     let mut three = Three::found().await;
     let machine = (three.fleet.coordinator() + 1) % 3;

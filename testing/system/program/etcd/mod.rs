@@ -249,7 +249,6 @@ enum Item {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn progress_comes_after_all_events_up_to_its_revision() {
     const WRITES: i64 = 2_000;
     let (_quorate, channel) = connected().await;

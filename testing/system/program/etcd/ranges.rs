@@ -102,7 +102,6 @@ async fn a_range_of_several_pages_is_the_same_whole_and_as_a_stream() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_range_above_128_mib_is_served_in_little_memory() {
     const COUNT: u8 = 160;
     let (growth, bytes) = (check_ranges(COUNT).await, usize::from(COUNT) * VALUE_BYTES);

@@ -82,7 +82,6 @@ async fn compare<Req: Request, Resp: Answer>(both: &Both, method: &'static str, 
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn users_and_roles_allow_what_they_allow_in_etcd() {
     let Some(mut both) = Both::start().await else { return };
     turn_on(&mut both).await;

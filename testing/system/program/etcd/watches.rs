@@ -30,7 +30,6 @@ async fn during_writes<T>(channel: &Channel, token: &str, work: impl Future<Outp
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_progress_notice_is_never_behind_an_event_nor_ahead_of_one() {
     let (_quorate, channel) = connected().await;
     let work = async {

@@ -210,7 +210,6 @@ async fn post(secured: &Secured, port: u16, who: &str, path: &str, body: &str) -
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
     let etcd = free_pair();
     // A port at 127.0.0.1 uses no TLS. In this form the address counts as any other.
@@ -270,7 +269,6 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn revoking_an_observers_certificate_ends_its_open_connections() {
     let secured = Secured::start(&[]);
     let thief = Thief::of(&secured).await;

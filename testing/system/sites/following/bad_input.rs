@@ -46,7 +46,6 @@ fn an_observer_follows_no_other_cluster() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
     let (mut fleet, mut observer) = observed();
     fleet.kill(0);
@@ -58,7 +57,6 @@ fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_does_not_go_back_with_disks_that_were_rolled_back() {
     let (mut fleet, mut observer) = observed();
     let (data, copy) = (fleet.dir().join("data-0"), fleet.dir().join("copy"));
@@ -134,7 +132,6 @@ fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_with_a_damaged_checkpoint_says_that_it_has_no_data() {
     let (mut fleet, mut observer) = observed();
     observer.stop();

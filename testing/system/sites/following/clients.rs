@@ -78,7 +78,6 @@ async fn a_client_needs_only_the_address_of_an_observer() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
     let mut fleet = Fleet::founded(3);
     let observer = Observer::of(&fleet, &[]);
@@ -117,7 +116,6 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_spares_the_coordinator_and_leaves_a_source_that_hangs() {
     let fleet = Fleet::founded(3);
     let mut observer = Observer::new(fleet.dir(), &fleet.addresses[fleet.coordinator()], &[]);

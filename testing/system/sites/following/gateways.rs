@@ -97,7 +97,6 @@ fn clients_of_etcd_use_an_observer() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn an_observer_is_a_gateway_of_the_one_broker() {
     let (mut fleet, near, far) = (Fleet::new(1), free_address(), free_address());
     fleet.start(0, 1, &["--mqtt", &near]);
@@ -123,7 +122,6 @@ async fn an_observer_is_a_gateway_of_the_one_broker() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn an_observer_refuses_devices_and_says_why_while_no_machine_has_a_gateway() {
     let (mut fleet, mqtt) = (Fleet::founded(1), free_address());
     let observer = Observer::of(&fleet, &["--mqtt", &mqtt]);
@@ -143,7 +141,6 @@ async fn an_observer_refuses_devices_and_says_why_while_no_machine_has_a_gateway
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
     let (etcd, mqtt) = (free_address(), free_address());
     let secured = Secured::start(&["--mqtt", &free_address()]);
@@ -200,7 +197,6 @@ async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_needs_only_the_address_of_an_observer() {
     let fleet = Fleet::founded(1);
     let Some(postgres) = Postgres::start() else { return };

@@ -48,7 +48,6 @@ async fn a_planned_stop_saves_and_the_restart_needs_no_cluster() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn an_observer_that_was_away_for_longer_than_the_log_copies_the_state() {
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--log-segment-bytes", "1048576"]);
@@ -86,7 +85,6 @@ fn assert_older_is_kept(observer: &Observer, revision: Revision) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_follows_a_rebuild_that_has_lost_nothing() {
     let mut fleet = Fleet::founded(1);
     let observer = Observer::of(&fleet, &[]);
@@ -145,13 +143,11 @@ fn follows_a_new_history(command: &str) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn after_abandon_data_an_observer_keeps_what_was_lost_in_a_file() {
     follows_a_new_history("abandon-data");
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn after_a_rebuild_an_observer_keeps_what_was_lost_in_a_file() {
     follows_a_new_history("rebuild");
 }

@@ -7,7 +7,6 @@ use super::secured::{Secured, assert_fails, run_at};
 use crate::common::{quorate, stderr, stdout, wait_until};
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn users_have_their_rights_at_an_observer_until_they_are_removed() {
     let secured = Secured::start(&[]);
     secured.add_users();
@@ -54,7 +53,6 @@ async fn users_have_their_rights_at_an_observer_until_they_are_removed() {
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_its_cluster() {
     let mut secured = Secured::start(&[]);
     secured.add_users();
@@ -80,7 +78,6 @@ async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_i
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn an_observer_whose_certificate_is_revoked_stops_and_keeps_its_data() {
     let secured = Secured::start(&[]);
     let mut observer = secured.observer(&[]);

@@ -24,7 +24,6 @@ fn named_cluster(said: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     let Some(mut site) = Site::start() else { return };
     let (data, copy) = (site.fleet.dir().join("data-0"), site.fleet.dir().join("copy"));
@@ -65,7 +64,6 @@ fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_database_adopts_a_restored_cluster_and_its_siblings_follow() {
     let Some(site) = Site::start() else { return };
     let [first, late, new] = ["first", "late", "added"].map(|it| site.schema(it));

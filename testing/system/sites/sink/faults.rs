@@ -9,7 +9,6 @@ use crate::small_disk::SmallDisk;
 const COUNT: &str = "SELECT count(*) FROM changes";
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
     let Some(mut site) = Site::start() else { return };
     let sink = site.spawn(&site.postgres.url(), &[]);
@@ -37,7 +36,6 @@ fn a_sink_waits_with_one_line_and_goes_on_from_the_databases_position() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_leaves_a_backend_that_hangs() {
     let Some(site) = Site::start() else { return };
     let url = format!("{}?options=-csearch_path%3Dmissing", site.postgres.url());
@@ -58,7 +56,6 @@ fn a_sink_leaves_a_backend_that_hangs() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn two_sinks_on_one_database_write_each_change_once() {
     let Some(site) = Site::start() else { return };
     let url = site.postgres.url();
@@ -80,7 +77,6 @@ fn two_sinks_on_one_database_write_each_change_once() {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_missing_right_or_a_full_disk_is_named_and_nothing_is_skipped() {
     let Some(disk) = SmallDisk::mount(1) else { return };
     let Some(site) = Site::start() else { return };

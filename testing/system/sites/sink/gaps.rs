@@ -18,7 +18,6 @@ fn gaps(site: &Site, schema: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     let Some(site) = Site::start() else { return };
     let [whole, filled, alone, new] = ["whole", "filled", "alone", "new"].map(|it| site.schema(it));
@@ -100,7 +99,6 @@ fn deleted_changes_are_a_gap_for_siblings(site: &Site, whole: &str) {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_new_history_is_a_gap_and_its_rows_name_it() {
     let Some(mut site) = Site::start() else { return };
     let sink = site.spawn(&site.postgres.url(), &[]);

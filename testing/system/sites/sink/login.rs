@@ -9,7 +9,6 @@ const RULES: &str =
     "host all postgres 127.0.0.1/32 trust\nhostssl all sink 127.0.0.1/32 scram-sha-256\n";
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_logs_in_over_tls_with_a_password_that_is_no_argument() {
     let Some(mut site) = Site::start() else { return };
     let dir = site.fleet.dir().to_owned();

@@ -16,7 +16,6 @@ fn blocks(language: &str) -> Vec<&'static str> {
 }
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn the_commands_and_the_sql_of_the_page_work() {
     let Some(site) = Site::start() else { return };
     let sql = blocks("sql");

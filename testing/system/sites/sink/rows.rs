@@ -7,7 +7,6 @@ use crate::common::{free_pair, quorate, stderr, wait_until};
 use crate::fleet::Fleet;
 
 #[test]
-#[ignore = "slow: .ci/long runs it"]
 fn a_sink_writes_every_change_and_no_payload_stops_it() {
     let Some(site) = Site::start() else { return };
     writes_changes_and_current(&site);

@@ -45,13 +45,11 @@ const ETCD_FAILS: &[Fault] = &[
 ];
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn watches_and_reads_are_exact_through_kills_and_compactions() {
     test(Cluster::of_quorate(), &[]).await;
 }
 
 #[tokio::test]
-#[ignore = "slow: .ci/long runs it"]
 async fn etcd_passes_the_same_checks_but_for_its_known_faults() {
     match Cluster::of_etcd() {
         Some(cluster) => test(cluster, ETCD_FAILS).await,
