@@ -76,8 +76,7 @@ fn a_full_queue_leaves_out_whole_spans_and_counts_them() {
     let dir = tempfile::tempdir().unwrap();
     let reports = Arc::new(Mutex::new(Vec::new()));
     let collected = reports.clone();
-    let on_error: OnError =
-        Arc::new(move |message| collected.lock().unwrap().push(message.to_owned()));
+    let on_error: OnError = Arc::new(move |message| collected.lock().push(message.to_owned()));
     let options = SpanOptions { on_error: Some(on_error), ..SpanOptions::default() };
     let (layer, trace) = ChromeTrace::beside(&recorder(dir.path()), options).unwrap();
     let file = trace.file();
@@ -91,12 +90,12 @@ fn a_full_queue_leaves_out_whole_spans_and_counts_them() {
         drop((kept, not_kept));
     });
     assert_eq!(trace.shared.left_out.load(Ordering::Relaxed), 40);
-    wait_for("it is said", || !reports.lock().unwrap().is_empty());
+    wait_for("it is said", || !reports.lock().is_empty());
     drop(trace);
     let entries = entries(&file);
     let count = |phase: &str| entries.iter().filter(|entry| entry["ph"] == phase).count() as u64;
     assert_eq!((count("b"), count("e")), (10, 10));
-    let reports = reports.lock().unwrap();
+    let reports = reports.lock();
     assert!(reports[0].starts_with("n.1: spans are left out"), "{reports:?}");
     assert_eq!(reports[1], "n.1: 40 spans were left out of the trace");
 }
