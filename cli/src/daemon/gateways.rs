@@ -3,6 +3,7 @@
 use std::net::ToSocketAddrs as _;
 
 use quorate_client::Client;
+use quorate_machine::Supervisor;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 
@@ -20,8 +21,9 @@ pub(crate) fn open_endpoints(
     secure: &TlsArgs,
     process: &ProcessArgs,
     node: &mut quorate_node::Config,
+    supervisor: &Supervisor,
 ) -> Result<Option<quorate_mqtt::Monitor>, Failure> {
-    let mqtt = open_mqtt(args, secure, process, node)?;
+    let mqtt = open_mqtt(args, secure, process, node, supervisor)?;
     if let Some(listen) = &args.http {
         let listen = with_port(listen, quorate_http::PORT);
         check_protected(secure, process, &listen)?;
@@ -34,9 +36,10 @@ pub(crate) fn open_endpoints(
                     cluster: node.cluster.clone(),
                     mqtt: mqtt.clone(),
                 };
-                spawn_thread("http", move || async move {
+                let started = supervisor.spawn("http", move || async move {
                     Ok(quorate_http::serve(TcpListener::from_std(listener)?, config).await?)
-                })?;
+                });
+                started.map_err(Failure::cannot("start a thread"))?;
             }
             // `quorate up` offers it only if the port is free.
             Err(failure) if process.child.announce => print_message(&failure.to_string()),
@@ -60,7 +63,7 @@ pub(crate) fn open_endpoints(
         let (servers, own, cluster) =
             (node.servers.clone(), node.own.clone(), node.cluster.clone());
         let mqtt = mqtt.clone();
-        spawn_thread("etcd", move || async move {
+        let started = supervisor.spawn("etcd", move || async move {
             let listener = TcpListener::from_std(listener)?;
             let client = Client::for_gateway(&servers, cluster.credentials().clone(), &own)?;
             let measured = (client.clone(), own.address().to_owned(), mqtt);
@@ -72,7 +75,8 @@ pub(crate) fn open_endpoints(
                 })
             });
             quorate_etcd::serve(listener, cluster, client, own, metrics).await
-        })?;
+        });
+        started.map_err(Failure::cannot("start a thread"))?;
     }
     Ok(mqtt)
 }
@@ -97,6 +101,7 @@ fn open_mqtt(
     secure: &TlsArgs,
     process: &ProcessArgs,
     node: &mut quorate_node::Config,
+    supervisor: &Supervisor,
 ) -> Result<Option<quorate_mqtt::Monitor>, Failure> {
     let Some(address) = &args.mqtt else { return Ok(None) };
     let tls = node.cluster.credentials().tls.clone();
@@ -144,7 +149,7 @@ fn open_mqtt(
     let (servers, own, cluster) = (node.servers.clone(), node.own.clone(), node.cluster.clone());
     let monitor = quorate_mqtt::Monitor::default();
     let shown = monitor.clone();
-    spawn_thread("mqtt", move || async move {
+    let started = supervisor.spawn("mqtt", move || async move {
         let mut listeners = Vec::new();
         for (socket, tls, needs_login) in ports {
             let socket = TcpListener::from_std(socket)?;
@@ -152,24 +157,7 @@ fn open_mqtt(
         }
         let client = Client::for_gateway(&servers, cluster.credentials().clone(), &own)?;
         match quorate_mqtt::serve(listeners, client, own, monitor).await? {}
-    })?;
+    });
+    started.map_err(Failure::cannot("start a thread"))?;
     Ok(Some(shown))
-}
-
-/// Runs `work` on its own thread until the process ends.
-pub(crate) fn spawn_thread<
-    Work: Future<Output = Result<(), Box<dyn std::error::Error + Send + Sync>>>,
->(
-    name: &'static str,
-    work: impl FnOnce() -> Work + Send + 'static,
-) -> Result<(), Failure> {
-    let run = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        let ended = runtime.map_err(Into::into).and_then(|runtime| runtime.block_on(work()));
-        if let Err(error) = ended {
-            tracing::error!(name, %error, "ended");
-        }
-    };
-    let started = std::thread::Builder::new().name(name.to_owned()).spawn(run);
-    started.map(drop).map_err(Failure::cannot("start a thread"))
 }

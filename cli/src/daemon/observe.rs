@@ -1,6 +1,7 @@
 //! `quorate observe`: a copy of the data that has no vote.
 
 use quorate_client::parse_address;
+use quorate_machine::Supervisor;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::RULES;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
@@ -41,10 +42,12 @@ pub(crate) fn observe(args: Observe) -> Result<Code, Failure> {
             mqtt_port: None,
             rules_known: RULES,
         };
-        let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &mut config)?;
+        let supervisor = Supervisor::default();
+        let mqtt =
+            open_endpoints(&args.options, &args.secure, &args.process, &mut config, &supervisor)?;
         config.servers = machines;
         let stop = stop(args.process.child)?;
         announce("observer", bound, args.process.child)?;
-        run_observer(config, listener, stop_gateway(mqtt, stop)).await
+        run_observer(config, listener, supervisor, stop_gateway(mqtt, stop)).await
     })
 }

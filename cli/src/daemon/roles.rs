@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use quorate_client::shards::run_steward;
+use quorate_machine::{Fault, Supervisor};
 use quorate_node::OpenFailed;
 use quorate_protocol::settings::Settings;
 use quorate_transport::trace_context;
 use tokio::net::TcpListener;
 
-use super::gateways::spawn_thread;
 use crate::args::Child;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -32,7 +32,8 @@ pub(crate) fn server_alone(
         }
         let stop = stop(child)?;
         announce("server", bound, child)?;
-        run_server(server, listener, stop).await
+        let ended = Supervisor::default().supervise(run_server(server, listener, stop)).await;
+        ended.map_err(|it| fault_failure(&it))?
     })
 }
 
@@ -51,32 +52,36 @@ pub(crate) async fn run_server(
 pub(crate) async fn run_node(
     config: quorate_node::Config,
     listener: std::net::TcpListener,
+    supervisor: Supervisor,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Code, Failure> {
     let listener = TcpListener::from_std(listener).map_err(Failure::unavailable)?;
     let (servers, credentials, own) =
         (config.servers.clone(), config.cluster.credentials().clone(), config.own.clone());
-    spawn_thread("steward", move || async move {
+    let started = supervisor.spawn("shard-recovery", move || async move {
         match run_steward(servers, credentials, own).await? {}
-    })?;
-    run_spawned(quorate_node::run(config, listener, stop)).await
+    });
+    started.map_err(Failure::cannot("start a thread"))?;
+    run_spawned(supervisor, quorate_node::run(config, listener, stop)).await
 }
 
 /// Runs an observer until `stop` completes.
 pub(crate) async fn run_observer(
     config: quorate_node::Config,
     listener: std::net::TcpListener,
+    supervisor: Supervisor,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> Result<Code, Failure> {
     let listener = TcpListener::from_std(listener).map_err(Failure::unavailable)?;
-    run_spawned(quorate_node::shell::observer::run(config, listener, stop)).await
+    run_spawned(supervisor, quorate_node::shell::observer::run(config, listener, stop)).await
 }
 
 /// Whenever the future of `block_on` itself wakes up, tokio first polls the sockets. That costs a system call each time.
 async fn run_spawned(
+    supervisor: Supervisor,
     role: impl Future<Output = Result<(), quorate_node::Error>> + Send + 'static,
 ) -> Result<Code, Failure> {
-    match tokio::spawn(role).await {
+    match supervisor.supervise(tokio::spawn(role)).await.map_err(|it| fault_failure(&it))? {
         Ok(ended) => ended.map_err(node_failure)?,
         Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
     }
@@ -105,6 +110,10 @@ pub(crate) fn server_failure(error: quorate_server::Error) -> Failure {
         quorate_server::Error::StateFile(error) => Failure::usage(error),
         error => Failure::unavailable(error),
     }
+}
+
+fn fault_failure(fault: &Fault) -> Failure {
+    Failure::unavailable(format!("{fault}; restart this process, and report the bug with its log"))
 }
 
 fn node_failure(error: quorate_node::Error) -> Failure {

@@ -8,6 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs, UdpSocket};
 use std::path::Path;
 
 use quorate_client::{Credentials, DEFAULT_PORT};
+use quorate_machine::Supervisor;
 use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::view::node_beside;
@@ -92,7 +93,8 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
         rules_known: RULES,
     };
     print_message(&format!("quorate serves at {address}, with the node at {advertise}"));
-    let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &mut node)?;
+    let supervisor = Supervisor::default();
+    let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &mut node, &supervisor)?;
     let served = block_on(async {
         // Spawned, so that it still handles signals if the server ends first.
         let stop = tokio::spawn(stop(args.process.child)?);
@@ -103,7 +105,7 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
             }
         };
         announce("node", node_bound, args.process.child)?;
-        run_node(node, node_listener, stop_gateway(mqtt, stop)).await
+        run_node(node, node_listener, supervisor, stop_gateway(mqtt, stop)).await
     });
     // Stop the server last: the node needs the registry to hand over its role.
     drop(stop_server);

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use quorate_client::{DEFAULT_PORT, parse_address};
+use quorate_machine::Supervisor;
 use quorate_protocol::command::RULES;
 use quorate_protocol::ids::ClusterId;
 use quorate_transport::OwnNode;
@@ -87,10 +88,17 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
             mqtt_port: None,
             rules_known: RULES,
         };
-        let mqtt = open_endpoints(&args.options, &args.cluster.secure, &args.process, &mut config)?;
+        let supervisor = Supervisor::default();
+        let mqtt = open_endpoints(
+            &args.options,
+            &args.cluster.secure,
+            &args.process,
+            &mut config,
+            &supervisor,
+        )?;
         let stop = stop(args.process.child)?;
         announce("node", bound, args.process.child)?;
-        run_node(config, listener, stop_gateway(mqtt, stop)).await
+        run_node(config, listener, supervisor, stop_gateway(mqtt, stop)).await
     })
 }
 

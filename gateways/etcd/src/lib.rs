@@ -75,6 +75,7 @@ use quorate_transport::port::serve_each;
 use quorate_transport::sync::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
 
 use self::auth::Auth;
 use self::authority::WithoutAuthority;
@@ -149,8 +150,6 @@ pub async fn serve(
     let auth = Arc::new(Auth::new(Caller::new(Principal::Machine, &client, machine)));
     let (metrics, shared_calls) = (Arc::new(metrics), Arc::new(Budget::new(STRANGER_CALLS_MAX)));
     let (counts, gateway) = (Arc::new(Counts::default()), auth.gateway.clone());
-    tokio::spawn(async move { feed.run().await });
-    tokio::spawn(async move { gateway.follow_ports().await });
     let mut server = auto::Builder::new(TokioExecutor::new());
     server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
     // Without `writev`, hyper would copy each response into a buffer that counts for nobody.
@@ -182,5 +181,11 @@ pub async fn serve(
             );
         }
     });
-    match serving.await {}
+    let mut tasks = JoinSet::new();
+    tasks.spawn(async move { feed.run().await });
+    tasks.spawn(async move { gateway.follow_ports().await });
+    tokio::select! {
+        never = serving => match never {},
+        Some(Err(panicked)) = tasks.join_next() => Err(panicked.into()),
+    }
 }

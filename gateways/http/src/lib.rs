@@ -118,7 +118,6 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
         readers: Semaphore::new(READERS_MAX),
         editors: Semaphore::new(READERS_MAX),
     });
-    tokio::spawn(state.clone().observe());
     let serving =
         quorate_transport::port::serve_each(listener, tls, CONNECTIONS_MAX, |stream, visitor| {
             let connection = Arc::new(Connection { visitor, login: tokio::sync::Mutex::default() });
@@ -149,7 +148,10 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
                 let _ = timeout(CLUSTER_TIMEOUT * 2, serving).await;
             }
         });
-    match serving.await {}
+    tokio::select! {
+        never = serving => match never {},
+        never = state.clone().observe() => match never {},
+    }
 }
 
 /// The metrics of this machine, in the text format of Prometheus. For the etcd port, give the version of etcd that it
@@ -294,7 +296,7 @@ impl HttpState {
     }
 
     /// Polls the cluster forever, for the events and the charts.
-    async fn observe(self: Arc<Self>) {
+    async fn observe(self: Arc<Self>) -> Infallible {
         loop {
             let health = Health::take(&self.client, CLUSTER_TIMEOUT).await;
             self.events.lock().observe(&health);

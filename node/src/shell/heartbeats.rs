@@ -188,7 +188,12 @@ impl HeartbeatThread {
                 let link =
                     Link::to_disk(disk_id, address, Service::Heartbeat, self.cluster.clone());
                 let calls = call(node, link, Arc::clone(&self.beats), self.inbox.clone());
-                (place, self.runtime.spawn(calls))
+                let sentinel = self.inbox.sentinel("a task that sends heartbeats");
+                let caller = self.runtime.spawn(async move {
+                    let _sentinel = sentinel;
+                    calls.await;
+                });
+                (place, caller)
             });
         }
     }

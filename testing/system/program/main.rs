@@ -7,6 +7,7 @@
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
+//! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them.
 //! * [`tidy`]: rules about the source text; [`frozen`]: the formats of the releases.
 
@@ -39,6 +40,7 @@ mod metrics;
 mod recipes;
 mod secure;
 mod terminal;
+mod threads;
 mod tidy;
 mod trace;
 mod up;

@@ -26,6 +26,7 @@ use quorate_protocol::access::Principal;
 use quorate_transport::Tls;
 use quorate_transport::port::serve_devices;
 use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use self::device::Port;
 use self::hub::Gateway;
@@ -49,7 +50,7 @@ pub struct Listener {
 /// of the cluster connects, a gateway writes nothing to the store.
 ///
 /// # Errors
-/// When a port cannot be used.
+/// When a port cannot be used, or the task that accepts its connections panics.
 pub async fn serve(
     listeners: Vec<Listener>,
     client: Client,
@@ -57,6 +58,7 @@ pub async fn serve(
     monitor: Monitor,
 ) -> io::Result<Infallible> {
     let gateway = Gateway::new(client, node, monitor);
+    let mut ports = JoinSet::new();
     for Listener { socket, tls, needs_login, connections_max } in listeners {
         let port = Arc::new(Port {
             gateway: gateway.clone(),
@@ -68,9 +70,10 @@ pub async fn serve(
             },
         });
         let serve = move |socket, visitor| device::serve(port.clone(), socket, visitor);
-        tokio::spawn(serve_devices(socket, tls, connections_max, serve));
+        ports.spawn(serve_devices(socket, tls, connections_max, serve));
     }
     tokio::select! {
+        Some(Err(panicked)) = ports.join_next() => Err(panicked.into()),
         never = gateway.run_timers() => Ok(never),
         never = runs::run_brokers(&gateway) => Ok(never),
     }

@@ -1,0 +1,122 @@
+//! Supervises the long-running threads of one process.
+//!
+//! A machine runs each gateway on a thread of its own, so that no gateway can delay the node. If such a thread ended
+//! unnoticed, the machine would look healthy while one of its ports was dead. The [`Supervisor`] turns the end of any
+//! of these threads into an error, so that the process exits and its service manager can restart it.
+//!
+//! The supervisor never restarts a thread, because the state that the thread shared may be inconsistent. The node and
+//! the server watch their own threads, and return an error if one of them panics.
+
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use quorate_transport::sync::panicked_under_lock;
+use tokio::sync::mpsc;
+
+/// The error with which a supervised task may end.
+pub type TaskError = Box<dyn std::error::Error + Send + Sync>;
+
+/// The reason why the process must exit.
+#[derive(Debug, thiserror::Error)]
+pub enum Fault {
+    #[error("the {name} thread failed: {error}")]
+    Failed { name: &'static str, error: TaskError },
+    #[error("the {name} thread panicked")]
+    Panicked { name: &'static str },
+    #[error("a task panicked while it held shared state")]
+    PanickedUnderLock,
+}
+
+/// Starts named threads, and reports the first one that ends.
+#[derive(Debug)]
+pub struct Supervisor {
+    /// Each thread sends at most one fault.
+    sender: mpsc::UnboundedSender<Fault>,
+    faults: mpsc::UnboundedReceiver<Fault>,
+}
+
+impl Default for Supervisor {
+    fn default() -> Self {
+        let (sender, faults) = mpsc::unbounded_channel();
+        Self { sender, faults }
+    }
+}
+
+impl Supervisor {
+    /// Runs `task` on a new thread with its own runtime. The task is expected to run until the process exits.
+    ///
+    /// Tasks that it spawns are not supervised, which is right for connections. The task must poll its other
+    /// long-running futures itself.
+    ///
+    /// # Errors
+    /// When the operating system cannot start a thread.
+    pub fn spawn<Task: Future<Output = Result<(), TaskError>>>(
+        &self,
+        name: &'static str,
+        task: impl FnOnce() -> Task + Send + 'static,
+    ) -> io::Result<()> {
+        let run = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+            runtime.block_on(task())
+        };
+        let sender = self.sender.clone();
+        let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
+            let fault = match catch_unwind(AssertUnwindSafe(run)) {
+                Ok(Ok(())) => Fault::Failed { name, error: "it ended early".into() },
+                Ok(Err(error)) => Fault::Failed { name, error },
+                Err(_) => Fault::Panicked { name },
+            };
+            // Without a receiver, the process is exiting already.
+            let _ = sender.send(fault);
+        });
+        thread.map(drop)
+    }
+
+    /// Runs the main role of the process until it ends, or until the first fault.
+    ///
+    /// # Errors
+    /// When a supervised thread ends, or any task of the process panics while it holds shared state.
+    pub async fn supervise<T>(mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
+        tokio::select! {
+            biased;
+            ended = role => Ok(ended),
+            Some(fault) = self.faults.recv() => Err(fault),
+            () = panicked_under_lock() => Err(Fault::PanickedUnderLock),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use quorate_transport::sync::Mutex;
+
+    use super::*;
+
+    /// These cases share one test, because a panic under a lock affects the whole process.
+    #[tokio::test]
+    async fn every_fault_ends_the_role_but_the_panic_of_a_connection_does_not() {
+        let supervisor = Supervisor::default();
+        supervisor.spawn("http", || async { Err("no socket".into()) }).unwrap();
+        let fault = supervisor.supervise(pending::<()>()).await.unwrap_err();
+        assert_eq!(fault.to_string(), "the http thread failed: no socket");
+
+        let supervisor = Supervisor::default();
+        supervisor.spawn("etcd", || async { panic!("a bug") }).unwrap();
+        let fault = supervisor.supervise(pending::<()>()).await.unwrap_err();
+        assert_eq!(fault.to_string(), "the etcd thread panicked");
+
+        tokio::spawn(async { panic!("a bug") }).await.unwrap_err();
+        Supervisor::default().supervise(tokio::task::yield_now()).await.unwrap();
+
+        let holding = tokio::spawn(async {
+            static SHARED: Mutex<()> = Mutex::new(());
+            let _guard = SHARED.lock();
+            panic!("a bug")
+        });
+        holding.await.unwrap_err();
+        let ended = Supervisor::default().supervise(tokio::task::yield_now()).await;
+        assert!(matches!(ended, Err(Fault::PanickedUnderLock)), "{ended:?}");
+    }
+}

@@ -1,0 +1,53 @@
+//! A machine exits when one of its long-running threads dies.
+//!
+//! `strace` makes one thread's wait for its sockets fail, and the runtime of that thread then panics.
+
+use std::fs;
+use std::net::TcpStream;
+use std::process::{Command, Stdio};
+
+use crate::common::{free_pairs, wait_until};
+use crate::fleet::Fleet;
+use crate::skip::skip;
+
+/// The id of the thread with this name.
+fn thread_id(pid: u32, name: &str) -> String {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    let ids = threads.map(|thread| thread.unwrap().file_name().into_string().unwrap());
+    let has_name = |id: &String| {
+        fs::read_to_string(format!("/proc/{pid}/task/{id}/comm")).is_ok_and(|it| it.trim() == name)
+    };
+    // A short-lived worker inherits the name of the thread that started it, and has a higher id.
+    ids.filter(has_name).min_by_key(|id| id.parse::<u32>().unwrap()).expect(name)
+}
+
+#[test]
+fn the_death_of_any_long_running_thread_ends_the_process() {
+    // Where ptrace is restricted, only root may attach to a process that is not its child.
+    let has_strace = Command::new("strace").arg("-V").output().is_ok();
+    if !has_strace || !rustix::process::geteuid().is_root() {
+        return skip("killing a thread needs strace and root");
+    }
+    for name in ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt"] {
+        let mut fleet = Fleet::new(1);
+        let ports = free_pairs().map(|port| format!("127.0.0.1:{port}"));
+        let [http, etcd, mqtt] = &ports;
+        fleet.start(0, 1, &["--http", http, "--etcd", etcd, "--mqtt", mqtt]);
+        fleet.wait_whole(1);
+
+        let mut strace = Command::new("strace");
+        strace.args(["-qq", "-o", "/dev/null", "-e", "inject=/^epoll_p?wait:error=EBADF", "-p"]);
+        strace.arg(thread_id(fleet.pid(0), name)).stdin(Stdio::null());
+        let mut strace = strace.spawn().unwrap();
+        wait_until(&format!("the process ends with its {name} thread"), || {
+            // Wake the gateways, which may be idle.
+            for port in &ports {
+                drop(TcpStream::connect(port));
+            }
+            fleet.has_ended(0)
+        });
+        strace.wait().unwrap();
+        let log = fleet.log(0);
+        assert!(log.contains("panicked"), "{name}: {log}");
+    }
+}
