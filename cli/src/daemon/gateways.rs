@@ -20,7 +20,7 @@ pub(crate) fn open_endpoints(
     args: &NodeOptions,
     secure: &TlsArgs,
     process: &ProcessArgs,
-    node: &mut quorate_node::Config,
+    node: &quorate_node::Config,
     supervisor: &Supervisor,
 ) -> Result<Option<quorate_mqtt::Monitor>, Failure> {
     let mqtt = open_mqtt(args, secure, process, node, supervisor)?;
@@ -59,7 +59,7 @@ pub(crate) fn open_endpoints(
             Err(failure) => return Err(failure),
         };
         print_message(&format!("etcd's clients reach it at {listen}"));
-        node.etcd_port = Some(bound.port());
+        node.own.add_status_hook(move |status| status.etcd_port = Some(bound.port()));
         let (servers, own, cluster) =
             (node.servers.clone(), node.own.clone(), node.cluster.clone());
         let mqtt = mqtt.clone();
@@ -100,7 +100,7 @@ fn open_mqtt(
     args: &NodeOptions,
     secure: &TlsArgs,
     process: &ProcessArgs,
-    node: &mut quorate_node::Config,
+    node: &quorate_node::Config,
     supervisor: &Supervisor,
 ) -> Result<Option<quorate_mqtt::Monitor>, Failure> {
     let Some(address) = &args.mqtt else { return Ok(None) };
@@ -128,7 +128,7 @@ fn open_mqtt(
         "MQTT clients reach it at {address}{}",
         if first_tls.is_some() { ", with TLS" } else { "" }
     ));
-    node.mqtt_port = Some(bound.port());
+    node.own.add_status_hook(move |status| status.mqtt_port = Some(bound.port()));
     let mut ports = vec![(first, first_tls, false)];
     if let Some(address) = &args.mqtt_plain {
         if tls.is_none() {

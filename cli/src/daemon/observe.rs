@@ -38,13 +38,11 @@ pub(crate) fn observe(args: Observe) -> Result<Code, Failure> {
             data: args.data,
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
             log_segment_bytes: args.options.log_segment_bytes,
-            etcd_port: None,
-            mqtt_port: None,
             rules_known: RULES,
         };
         let supervisor = Supervisor::default();
         let mqtt =
-            open_endpoints(&args.options, &args.secure, &args.process, &mut config, &supervisor)?;
+            open_endpoints(&args.options, &args.secure, &args.process, &config, &supervisor)?;
         config.servers = machines;
         let stop = stop(args.process.child)?;
         announce("observer", bound, args.process.child)?;

@@ -81,20 +81,18 @@ pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {
     // Its own server first: that one knows the leader even if the list is outdated.
     let mut servers = vec![address.clone()];
     servers.extend(seats.into_iter().filter(|at| *at != address));
-    let mut node = quorate_node::Config {
+    let node = quorate_node::Config {
         servers,
         own: OwnNode::new(advertise.clone()),
         public_address: public_address(&args.options, port.saturating_add(1))?,
         data: args.data.join("node"),
         cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
         log_segment_bytes: args.options.log_segment_bytes,
-        etcd_port: None,
-        mqtt_port: None,
         rules_known: RULES,
     };
     print_message(&format!("quorate serves at {address}, with the node at {advertise}"));
     let supervisor = Supervisor::default();
-    let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &mut node, &supervisor)?;
+    let mqtt = open_endpoints(&args.options, &args.secure, &args.process, &node, &supervisor)?;
     let served = block_on(async {
         // Spawned, so that it still handles signals if the server ends first.
         let stop = tokio::spawn(stop(args.process.child)?);

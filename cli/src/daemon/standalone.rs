@@ -77,15 +77,13 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
         let advertise = advertised(&args.process, bound)?;
         let _trace = logging::start("node", &advertise, &args.process)?;
         let tls = open_tls(&args.cluster.secure, &args.process, &bound.to_string())?;
-        let mut config = quorate_node::Config {
+        let config = quorate_node::Config {
             servers,
             own: OwnNode::new(advertise),
             public_address: public_address(&args.options, bound.port())?,
             data: args.data,
             cluster: KnownCluster::with_credentials(Credentials::machine(tls)),
             log_segment_bytes: args.options.log_segment_bytes,
-            etcd_port: None,
-            mqtt_port: None,
             rules_known: RULES,
         };
         let supervisor = Supervisor::default();
@@ -93,7 +91,7 @@ pub(crate) fn node(args: Node) -> Result<Code, Failure> {
             &args.options,
             &args.cluster.secure,
             &args.process,
-            &mut config,
+            &config,
             &supervisor,
         )?;
         let stop = stop(args.process.child)?;

@@ -65,7 +65,7 @@
 //! * [`service`]: what a connection is for.
 //! * [`hello`]: the handshake before the first frame.
 //! * [`tls`]: certificates, and the identities in them; [`password`]: the other way to log in.
-//! * `pinned`: TLS with bare keys, for a ledger.
+//! * `pinned`: TLS with pinned raw public keys instead of certificates.
 //! * `record_stream`: the socket below TLS.
 //! * [`cluster`]: the process's cluster and its credentials.
 //! * [`frame`]: bounded frames.

@@ -14,7 +14,7 @@ use parking_lot::{RwLock, RwLockReadGuard};
 use postcard::ser_flavors::Size;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
-use quorate_protocol::rpc::kv::{DeviceCounts, KvRequest, KvResponse};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -40,10 +40,11 @@ struct Shared {
     inbox: RwLock<Option<Inbox>>,
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
-    devices: RwLock<Option<DeviceCounts>>,
+    status_hooks: RwLock<Vec<StatusHook>>,
 }
 
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
+type StatusHook = Box<dyn Fn(&mut NodeStatus) + Send + Sync>;
 
 /// What a gateway sends to its node.
 #[derive(Debug)]
@@ -80,7 +81,7 @@ impl OwnNode {
             inbox: RwLock::default(),
             standing: watch::Sender::default(),
             revision: AtomicU64::new(0),
-            devices: RwLock::default(),
+            status_hooks: RwLock::default(),
         }))
     }
 
@@ -107,15 +108,17 @@ impl OwnNode {
         Revision(self.0.revision.load(Ordering::Relaxed))
     }
 
-    /// What the MQTT gateway has last reported for the node's status.
-    #[must_use]
-    pub fn devices(&self) -> Option<DeviceCounts> {
-        *self.0.devices.read()
+    /// Lets a gateway or a layer fill in its own fields of every status that the node reports. `hook` runs on the
+    /// node's thread, so it must not block.
+    pub fn add_status_hook(&self, hook: impl Fn(&mut NodeStatus) + Send + Sync + 'static) {
+        self.0.status_hooks.write().push(Box::new(hook));
     }
 
-    /// The MQTT gateway reports its state, or that it does not run.
-    pub fn set_devices(&self, counts: Option<DeviceCounts>) {
-        *self.0.devices.write() = counts;
+    /// The node calls this before it reports its status.
+    pub fn run_status_hooks(&self, status: &mut NodeStatus) {
+        for hook in self.0.status_hooks.read().iter() {
+            hook(status);
+        }
     }
 
     fn inbox(&self) -> RwLockReadGuard<'_, Option<Inbox>> {

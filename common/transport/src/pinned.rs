@@ -1,4 +1,4 @@
-//! TLS without an authority, for a ledger: each end shows a bare Ed25519 key (RFC 7250), and a dialer accepts only the
+//! TLS without a certificate authority: each end shows a bare Ed25519 key (RFC 7250), and a dialer accepts only the
 //! key that it expects.
 
 use std::sync::Arc;

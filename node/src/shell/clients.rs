@@ -128,15 +128,13 @@ pub(super) struct Clients {
     cluster: KnownCluster,
     own: OwnNode,
     data: PathBuf,
-    etcd_port: Option<u16>,
-    mqtt_port: Option<u16>,
 }
 
 impl Clients {
     pub(super) fn new(config: &Config) -> Self {
-        let Config { cluster, own, data, etcd_port, mqtt_port, .. } = config.clone();
+        let Config { cluster, own, data, .. } = config.clone();
         let cursor_counts = (Instant::now(), CursorCounts::default());
-        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data, etcd_port, mqtt_port }
+        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data }
     }
 
     /// Counts a call for its user. `None`: it was refused or dropped.
@@ -200,9 +198,7 @@ impl Clients {
                     status.certificate = tls.serial();
                     status.revoked = tls.revoked();
                 }
-                status.etcd_port = self.etcd_port;
-                status.mqtt_port = self.mqtt_port;
-                status.devices = self.own.devices();
+                self.own.run_status_hooks(status);
                 status.cursors = self.count_cursors(host.store(), status.history_bytes_max);
             }
             KvResponse::Metrics(metrics) if may_see_metrics(host, &who) => {

@@ -100,10 +100,6 @@ pub struct Config {
     pub cluster: KnownCluster,
     /// The length of a segment of the log. Tests make it small, so that a short run has many.
     pub log_segment_bytes: u64,
-    /// Where this machine answers etcd's clients, if it does.
-    pub etcd_port: Option<u16>,
-    /// The same for its MQTT gateway.
-    pub mqtt_port: Option<u16>,
     /// The newest version of the rules that it applies. Only tests have another one than the program.
     pub rules_known: u32,
 }

@@ -99,7 +99,7 @@ pub enum Command {
     Shrink {
         revision: Revision,
     },
-    /// A transaction of a layer, such as the MQTT gateway. It may also name the keys that begin with
+    /// A transaction of a layer. It may also name the keys that begin with
     /// [`Key::LAYER_PREFIX`]. If a gateway sends it on behalf of a user, those are the gateway's, and all other keys
     /// are checked against the user. Otherwise it needs an administrator.
     Layer {

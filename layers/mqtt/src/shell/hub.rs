@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_client::{Client, OwnNode};
 use quorate_protocol::access::Name;
 use quorate_protocol::metrics::now_ms;
+use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::sync::{Mutex, MutexGuard};
@@ -81,12 +82,16 @@ pub(super) struct Gateway {
     /// A device waits for a broker.
     pub(super) wanted: Notify,
     pub(super) is_running: watch::Sender<bool>,
+    /// A copy of the broker's figures for the node's status, so that the node never waits for the broker's lock.
+    pub(super) reported: watch::Sender<Option<DeviceCounts>>,
     /// What the packets of each user take until they are in the store.
     pub(super) budgets: PerKey<Option<Name>, Budget>,
 }
 
 impl Gateway {
     pub(super) fn new(client: Client, node: OwnNode, hub: Monitor) -> Arc<Self> {
+        let (reported, counts) = watch::channel(None);
+        node.add_status_hook(move |status| status.devices = *counts.borrow());
         Arc::new(Self {
             client,
             node,
@@ -95,6 +100,7 @@ impl Gateway {
             has_input: Notify::new(),
             wanted: Notify::new(),
             is_running: watch::Sender::new(false),
+            reported,
             budgets: PerKey::default(),
         })
     }
@@ -145,7 +151,7 @@ impl Gateway {
         hub.run += 1;
         hub.outboxes.values_mut().for_each(Outbox::give_up);
         self.is_running.send_replace(false);
-        self.node.set_devices(None);
+        self.reported.send_replace(None);
     }
 
     /// Advances the broker after each input, and when its time has come.

@@ -107,7 +107,7 @@ async fn send_away(gateway: &Gateway, leaving: &mut Receiver<bool>) {
 async fn report(gateway: &Gateway) -> Infallible {
     loop {
         let gauges = gateway.lock().broker.as_ref().map(Broker::gauges);
-        gateway.node.set_devices(gauges.map(|it| DeviceCounts {
+        gateway.reported.send_replace(gauges.map(|it| DeviceCounts {
             online: it.connections as u64,
             sessions: it.sessions as u64,
             log_messages: it.log_messages as u64,
