@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::mem;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use super::files::disk_failure;
-use super::segment::LINE_BYTES_MAX;
-use super::shared::Shared;
+use quorate_spool::segment::LINE_BYTES_MAX;
+
+use super::shared::{Shared, disk_failure};
 use crate::args::WhenFull;
 use crate::common::exit::Failure;
 use crate::common::output::print_message;

@@ -1,10 +1,9 @@
 //! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
 //! order. See `docs/sites.md`.
 //!
-//! * `input` reads lines into the `queue`, and `publisher` takes them out. They meet in `shared`.
+//! * `input` reads lines into the queue of [`quorate_spool`], and `publisher` takes them out. They meet in `shared`.
 //! * `hooks`: the commands for going offline and online.
 //! * `status`: what waits.
-//! * `files`, `segment`: the directory, and the format of its files.
 //!
 //! Nothing that the cluster does stops the input: a refusal is waited out like an outage, for as long as lines may come.
 
@@ -13,23 +12,21 @@ mod publisher;
 mod hooks;
 mod status;
 mod shared;
-mod queue;
-mod files;
-mod segment;
 
 use std::cell::Cell;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_spool::files::{self, OpenError};
+use quorate_spool::queue::Queue;
 use rustix::process::Signal;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 use self::hooks::Hooks;
 use self::publisher::{Publisher, Setback};
-use self::queue::Queue;
-use self::shared::Shared;
+use self::shared::{Shared, disk_failure};
 use crate::args::Spool;
 use crate::common::exit::{Code, Failure};
 use crate::common::output::print_message;
@@ -58,8 +55,12 @@ pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
     }
     let cluster = Target::with_login(&args.connect)?;
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-    let (identity, _lock) = files::claim(&args.dir, key)?;
-    let queue = Queue::open(&args.dir, args.bytes_max).map_err(files::disk_failure(&args.dir))?;
+    let (identity, _lock) = files::claim(&args.dir, key).map_err(|error| match error {
+        OpenError::Create(error) => disk_failure(&args.dir)(error),
+        error => Failure::usage(error),
+    })?;
+    let warn = |text: &str| print_message(&format!("warning: {text}"));
+    let queue = Queue::open(&args.dir, args.bytes_max, warn).map_err(disk_failure(&args.dir))?;
     let shared = Shared::new(args.dir.clone(), queue);
     let publisher =
         Publisher::new(shared.clone(), identity, position_key, cluster.clone(), args.timeout)?;

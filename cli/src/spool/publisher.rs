@@ -12,11 +12,11 @@ use quorate_client::command::{Compare, Operation, Publish, Put, Range, Relation,
 use quorate_client::{
     ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time, put_bytes,
 };
+use quorate_spool::files::{self, Identity, REFUSED};
+use quorate_spool::queue::Line;
+use quorate_spool::segment::Mark;
 use serde_json::json;
 
-use super::files::{self, Identity, REFUSED};
-use super::queue::Line;
-use super::segment::Mark;
 use super::shared::Shared;
 use crate::common::exit::Failure;
 use crate::common::output::print_message;

@@ -1,14 +1,13 @@
 //! The queue, shared between the thread that reads the input and the task that publishes.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use quorate_spool::queue::Queue;
 use tokio::sync::Notify;
 
-use super::files::disk_failure;
-use super::queue::Queue;
 use crate::common::exit::Failure;
 
 const NO_PANIC: &str = "no thread panics while it has the queue";
@@ -49,4 +48,8 @@ impl Shared {
         self.room.notify_one();
         result.expect(NO_PANIC).map_err(disk_failure(&self.dir))
     }
+}
+
+pub(super) fn disk_failure(dir: &Path) -> impl FnOnce(io::Error) -> Failure {
+    Failure::cannot(format!("use the spool in {}", dir.display()))
 }

@@ -3,10 +3,11 @@
 use std::io;
 use std::path::Path;
 
+use quorate_spool::files::{self, Identity, Segment};
+use quorate_spool::segment::Mark;
 use serde_json::json;
 
-use super::files::{self, Identity, Segment};
-use super::segment::Mark;
+use super::shared::disk_failure;
 use crate::args::Format;
 use crate::common::exit::Failure;
 use crate::common::output::{print_data, table};
@@ -24,10 +25,10 @@ struct Contents {
 }
 
 pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
-    let Identity { id, key, .. } = Identity::read(dir)?;
+    let Identity { id, key, .. } = Identity::read(dir).map_err(Failure::usage)?;
     let contents =
         (1..ATTEMPTS_MAX).find_map(|_| contents(dir).ok()).map_or_else(|| contents(dir), Ok);
-    let Contents { last, waiting, oldest, bytes } = contents.map_err(files::disk_failure(dir))?;
+    let Contents { last, waiting, oldest, bytes } = contents.map_err(disk_failure(dir))?;
     let oldest = oldest.map(|mark| utc_micros(mark.time_us));
     if format == Format::Json {
         let json = json!({

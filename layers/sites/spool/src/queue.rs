@@ -9,9 +9,8 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use super::files::{self, DAMAGED, DONE, Segment};
-use super::segment::{LINE_BYTES_MAX, Mark, Place, RECORD_HEAD_BYTES, records};
-use crate::common::output::print_message;
+use crate::files::{self, DAMAGED, DONE, Segment};
+use crate::segment::{LINE_BYTES_MAX, Mark, Place, RECORD_HEAD_BYTES, records};
 
 /// The size at which a new segment begins. A small spool has smaller ones, so that it has at least [`SEGMENTS_MIN`].
 const SEGMENT_BYTES_MAX: u64 = 1 << 20;
@@ -21,14 +20,14 @@ const SEGMENTS_MIN: u64 = 8;
 const BATCH_BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Line {
+pub struct Line {
     /// The place after it.
-    pub(super) place: Place,
-    pub(super) bytes: Vec<u8>,
+    pub place: Place,
+    pub bytes: Vec<u8>,
 }
 
 #[derive(Debug)]
-pub(super) struct Queue {
+pub struct Queue {
     dir: PathBuf,
     bytes_max: u64,
     /// Oldest first. Never empty.
@@ -40,11 +39,12 @@ pub(super) struct Queue {
     done_file: File,
     /// How many lines were dropped, refused or damaged since the start.
     left_out: u64,
+    warn: fn(&str),
 }
 
 impl Queue {
-    /// The caller has claimed the directory.
-    pub(super) fn open(dir: &Path, bytes_max: u64) -> io::Result<Self> {
+    /// The caller has claimed the directory. `warn` receives a message whenever lines are lost.
+    pub fn open(dir: &Path, bytes_max: u64, warn: fn(&str)) -> io::Result<Self> {
         let done = files::read_done(dir);
         let mut segments = VecDeque::new();
         for path in files::segment_paths(dir)? {
@@ -53,11 +53,11 @@ impl Queue {
                 None => {
                     fs::rename(&path, dir.join(DAMAGED))?;
                     let path = path.display();
-                    print_message(&format!("warning: {path} is damaged; its lines are lost"));
+                    warn(&format!("{path} is damaged; its lines are lost"));
                 }
             }
         }
-        let last = segments.back_mut().map(|newest| recover(dir, newest)).transpose()?;
+        let last = segments.back_mut().map(|newest| recover(dir, newest, warn)).transpose()?;
         // After damage, the numbers and times of published lines must not be used again.
         let last = match last.filter(|last| last.number >= done.number) {
             Some(last) => last,
@@ -78,37 +78,38 @@ impl Queue {
             done_file: options.open(dir.join(DONE))?,
             segments,
             left_out: 0,
+            warn,
         };
         let place = queue.find(done.number.max(queue.done.mark.number))?;
         queue.advance(place)?;
         Ok(queue)
     }
 
-    pub(super) fn last(&self) -> Mark {
+    pub fn last(&self) -> Mark {
         self.last
     }
 
-    pub(super) fn done(&self) -> Mark {
+    pub fn done(&self) -> Mark {
         self.done.mark
     }
 
-    pub(super) fn waiting(&self) -> u64 {
+    pub fn waiting(&self) -> u64 {
         self.last.number - self.done.mark.number
     }
 
-    pub(super) fn left_out(&self) -> u64 {
+    pub fn left_out(&self) -> u64 {
         self.left_out
     }
 
     /// The newest segment cannot be deleted, so it never makes the queue full on its own.
-    pub(super) fn is_full(&self) -> bool {
+    pub fn is_full(&self) -> bool {
         let bytes: u64 = self.segments.iter().map(|segment| segment.bytes).sum();
         bytes >= self.bytes_max && self.segments.len() > 1
     }
 
     /// Makes the first of `lines` durable, and as many more as fit into its segment, with one sync. Returns how many.
     /// After an error, nothing more may be appended.
-    pub(super) fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
+    pub fn append(&mut self, lines: &[Vec<u8>], now_us: u64) -> io::Result<usize> {
         let segment_bytes = (self.bytes_max / SEGMENTS_MIN).min(SEGMENT_BYTES_MAX);
         if self.newest().bytes >= segment_bytes {
             self.begin_segment()?;
@@ -135,7 +136,7 @@ impl Queue {
     }
 
     /// The oldest lines that wait, at most `lines_max`. Empty only if none waits.
-    pub(super) fn peek(&mut self, lines_max: usize) -> io::Result<Vec<Line>> {
+    pub fn peek(&mut self, lines_max: usize) -> io::Result<Vec<Line>> {
         while self.waiting() > 0 {
             for length in [BATCH_BYTES_MAX, (RECORD_HEAD_BYTES + LINE_BYTES_MAX) as u64] {
                 let bytes = self.segments[0].read(self.done.offset, length)?;
@@ -153,7 +154,7 @@ impl Queue {
     }
 
     /// The lines up to `place` no longer wait. They may have been dropped since they were read.
-    pub(super) fn finish(&mut self, place: Place) -> io::Result<()> {
+    pub fn finish(&mut self, place: Place) -> io::Result<()> {
         if place.mark.number <= self.done.mark.number {
             return Ok(());
         }
@@ -161,7 +162,7 @@ impl Queue {
     }
 
     /// The place after line `number`, which is from `done` to `last`. If that line is damaged, the next place that is known.
-    pub(super) fn find(&self, number: u64) -> io::Result<Place> {
+    pub fn find(&self, number: u64) -> io::Result<Place> {
         let index = self.segments.partition_point(|segment| segment.before.number <= number) - 1;
         let place = self.segments[index].seek(number)?;
         if place.mark.number == number {
@@ -174,22 +175,22 @@ impl Queue {
     }
 
     /// Gives up the lines of the oldest segment.
-    pub(super) fn drop_oldest(&mut self, why: &str) -> io::Result<()> {
+    pub fn drop_oldest(&mut self, why: &str) -> io::Result<()> {
         if self.segments.len() == 1 {
             self.begin_segment()?;
         }
         let next = Place::first(self.segments[1].before);
         let (from, to) = (self.done.mark.number + 1, next.mark.number);
-        print_message(&format!("warning: lines {from} to {to} are dropped: {why}"));
+        (self.warn)(&format!("lines {from} to {to} are dropped: {why}"));
         self.left_out += next.mark.number - self.done.mark.number;
         self.advance(next)
     }
 
     /// Counts a line that will not be published. Reports the 1st, 2nd, 4th, 8th and so on, to bound the log.
-    pub(super) fn leave_out(&mut self, why: &str) {
+    pub fn leave_out(&mut self, why: &str) {
         self.left_out += 1;
         if self.left_out.is_power_of_two() {
-            print_message(&format!("warning: {why} (left out so far: {})", self.left_out));
+            (self.warn)(&format!("{why} (left out so far: {})", self.left_out));
         }
     }
 
@@ -220,13 +221,13 @@ impl Queue {
 }
 
 /// Cuts an incomplete write off the newest segment. Returns its last line.
-fn recover(dir: &Path, newest: &mut Segment) -> io::Result<Mark> {
+fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark> {
     let end = newest.seek(u64::MAX)?;
     let file = File::options().write(true).open(&newest.path)?;
     if end.offset < newest.bytes {
         keep_damaged(dir, newest, end.offset);
-        print_message(&format!(
-            "warning: {} bytes after line {} are incomplete or damaged, and are cut off",
+        warn(&format!(
+            "{} bytes after line {} are incomplete or damaged, and are cut off",
             newest.bytes - end.offset,
             end.mark.number
         ));

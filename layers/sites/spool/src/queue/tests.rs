@@ -1,5 +1,5 @@
 use super::*;
-use crate::spool::segment::MARK_BYTES;
+use crate::segment::MARK_BYTES;
 
 /// Segments of 512 bytes: 20 of the lines below.
 const SMALL: u64 = 4 << 10;
@@ -31,7 +31,7 @@ fn drain(queue: &mut Queue) -> Vec<u64> {
 
 fn filled(last: u64) -> (tempfile::TempDir, Queue) {
     let dir = tempfile::tempdir().unwrap();
-    let mut queue = Queue::open(dir.path(), SMALL).unwrap();
+    let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
     fill(&mut queue, last);
     (dir, queue)
 }
@@ -41,7 +41,7 @@ fn a_restart_continues_after_any_line() {
     for done in [0, 1, 19, 20, 21, 59, 60] {
         let (dir, mut queue) = filled(60);
         queue.finish(queue.find(done).unwrap()).unwrap();
-        let mut queue = Queue::open(dir.path(), SMALL).unwrap();
+        let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
         fill(&mut queue, 70);
         assert_eq!(drain(&mut queue), Vec::from_iter(done + 1..=70));
         assert_eq!(files::segment_paths(dir.path()).unwrap().len(), 1);
@@ -53,7 +53,7 @@ fn times_rise_across_restarts_and_when_the_clock_steps_back() {
     let dir = tempfile::tempdir().unwrap();
     let mut times = Vec::new();
     for now_us in [500, 500, 20, 900] {
-        let mut queue = Queue::open(dir.path(), SMALL).unwrap();
+        let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
         // Each line fills a segment, which is deleted.
         queue.append(&[vec![0; 600]], now_us).unwrap();
         let place = queue.peek(1).unwrap()[0].place;
@@ -74,7 +74,7 @@ fn a_write_that_is_torn_at_any_byte_keeps_the_lines_before_it() {
         let zeros = vec![0; length % 2 * 64];
         fs::write(&path, [&whole[..length], &zeros].concat()).unwrap();
         fs::remove_file(dir.path().join(DONE)).unwrap();
-        let mut queue = Queue::open(dir.path(), SMALL).unwrap();
+        let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
         assert_eq!(queue.waiting() as usize, (length - MARK_BYTES) / record_bytes);
         fill(&mut queue, 3);
         assert_eq!(drain(&mut queue), [1, 2, 3]);
@@ -90,7 +90,7 @@ fn damage_costs_only_the_rest_of_its_segment() {
         let mut bytes = fs::read(path).unwrap();
         bytes[byte] ^= 1;
         fs::write(path, bytes).unwrap();
-        let mut queue = Queue::open(dir.path(), SMALL).unwrap();
+        let mut queue = Queue::open(dir.path(), SMALL, |_| {}).unwrap();
         assert_eq!(drain(&mut queue), Vec::from_iter((1..=50).filter(|it| !lost.contains(it))));
         assert_eq!(queue.left_out(), lost.count() as u64);
         assert!(dir.path().join(DAMAGED).exists());
@@ -111,7 +111,7 @@ fn the_numbers_of_published_lines_are_not_used_again_after_damage() {
     let (dir, mut queue) = filled(5);
     drain(&mut queue);
     File::options().write(true).open(&queue.segments[0].path).unwrap().set_len(80).unwrap();
-    assert_eq!(Queue::open(dir.path(), SMALL).unwrap().last(), queue.last());
+    assert_eq!(Queue::open(dir.path(), SMALL, |_| {}).unwrap().last(), queue.last());
 }
 
 #[test]

@@ -16,13 +16,12 @@ use std::path::{Path, PathBuf};
 use quorate_disk::{DirError, Owner};
 use serde::{Deserialize, Serialize};
 
-use super::segment::{MARK_BYTES, Mark, Place, records};
-use crate::common::exit::Failure;
+use crate::segment::{MARK_BYTES, Mark, Place, records};
 
 const OWNER: Owner = Owner { role: "spool", file: "spool", lock: "lock" };
-pub(super) const DONE: &str = "done";
-pub(super) const REFUSED: &str = "refused";
-pub(super) const DAMAGED: &str = "damaged";
+pub const DONE: &str = "done";
+pub const REFUSED: &str = "refused";
+pub const DAMAGED: &str = "damaged";
 
 /// The version of all these files.
 const FORMAT: u32 = 1;
@@ -32,75 +31,86 @@ const REFUSED_BYTES_MAX: u64 = 1 << 20;
 
 /// The contents of the file `spool`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct Identity {
+pub struct Identity {
     format: u32,
     /// Random, in lowercase hexadecimal.
-    pub(super) id: String,
-    pub(super) key: String,
+    pub id: String,
+    pub key: String,
+}
+
+/// The reason why a directory cannot be used as a spool.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("cannot read a spool in {dir}: {error}; check --dir")]
+    Unreadable { dir: PathBuf, error: io::Error },
+    #[error(
+        "the spool in {0} is damaged, or from a newer release; use that release, or another --dir"
+    )]
+    UnknownFormat(PathBuf),
+    #[error("another spool is using {0}; stop it, or give this one its own --dir")]
+    InUse(PathBuf),
+    #[error("{dir} is the spool of {found}; give that key, or another --dir for {wanted}")]
+    OtherKey { dir: PathBuf, found: String, wanted: String },
+    #[error(transparent)]
+    Directory(DirError),
+    /// The operating system failed while a new spool was created.
+    #[error(transparent)]
+    Create(io::Error),
 }
 
 impl Identity {
-    pub(super) fn read(dir: &Path) -> Result<Self, Failure> {
-        let shown = dir.display();
-        let bytes = fs::read(dir.join(OWNER.file)).map_err(|error| {
-            Failure::usage(format!("cannot read a spool in {shown}: {error}; check --dir"))
-        })?;
+    pub fn read(dir: &Path) -> Result<Self, OpenError> {
+        let bytes = fs::read(dir.join(OWNER.file))
+            .map_err(|error| OpenError::Unreadable { dir: dir.to_owned(), error })?;
         let identity = serde_json::from_slice::<Self>(&bytes).ok();
-        identity.filter(|it| it.format == FORMAT).ok_or_else(|| {
-            Failure::usage(format!(
-                "the spool in {shown} is damaged, or from a newer release; use that release, or another --dir"
-            ))
-        })
+        identity
+            .filter(|it| it.format == FORMAT)
+            .ok_or_else(|| OpenError::UnknownFormat(dir.to_owned()))
     }
 }
 
 /// Locks the directory for as long as the file is open. Makes a new spool if it is empty.
-pub(super) fn claim(dir: &Path, key: &str) -> Result<(Identity, File), Failure> {
-    let shown = dir.display();
+pub fn claim(dir: &Path, key: &str) -> Result<(Identity, File), OpenError> {
     let lock = quorate_disk::claim(dir, OWNER).map_err(|error| match error {
-        DirError::InUse { .. } => Failure::usage(format!(
-            "another spool is using {shown}; stop it, or give this one its own --dir"
-        )),
-        error => Failure::usage(error),
+        DirError::InUse { .. } => OpenError::InUse(dir.to_owned()),
+        error => OpenError::Directory(error),
     })?;
     if !dir.join(OWNER.file).exists() {
-        let id = getrandom::u64().map_err(Failure::cannot("get a random id"))?;
-        let new = Identity { format: FORMAT, id: format!("{id:016x}"), key: key.to_owned() };
-        let json = serde_json::to_vec(&new).expect("strings and numbers are JSON");
-        quorate_disk::replace(dir, OWNER.file, &json).map_err(disk_failure(dir))?;
+        create(dir, key).map_err(OpenError::Create)?;
     }
     let identity = Identity::read(dir)?;
     if identity.key != key {
-        return Err(Failure::usage(format!(
-            "{shown} is the spool of {}; give that key, or another --dir for {key}",
-            identity.key
-        )));
+        let dir = dir.to_owned();
+        return Err(OpenError::OtherKey { dir, found: identity.key, wanted: key.to_owned() });
     }
     Ok((identity, lock))
 }
 
-pub(super) fn disk_failure(dir: &Path) -> impl FnOnce(io::Error) -> Failure {
-    Failure::cannot(format!("use the spool in {}", dir.display()))
+fn create(dir: &Path, key: &str) -> io::Result<()> {
+    let id =
+        getrandom::u64().map_err(|error| io::Error::other(format!("no random id: {error}")))?;
+    let new = Identity { format: FORMAT, id: format!("{id:016x}"), key: key.to_owned() };
+    quorate_disk::replace(dir, OWNER.file, &serde_json::to_vec(&new)?)
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Segment {
-    pub(super) path: PathBuf,
+pub struct Segment {
+    pub path: PathBuf,
     /// The line before its first one.
-    pub(super) before: Mark,
-    pub(super) bytes: u64,
+    pub before: Mark,
+    pub bytes: u64,
 }
 
 impl Segment {
     /// Creates an empty segment, durably.
-    pub(super) fn create(dir: &Path, before: Mark) -> io::Result<Self> {
+    pub fn create(dir: &Path, before: Mark) -> io::Result<Self> {
         let name = format!("{:020}.lines", before.number + 1);
         quorate_disk::replace(dir, &name, &before.encode())?;
         Ok(Self { path: dir.join(name), before, bytes: MARK_BYTES as u64 })
     }
 
     /// `None` if its mark is damaged.
-    pub(super) fn open(path: &Path) -> io::Result<Option<Self>> {
+    pub fn open(path: &Path) -> io::Result<Option<Self>> {
         let file = File::open(path)?;
         let bytes = file.metadata()?.len();
         let mut head = Vec::new();
@@ -109,7 +119,7 @@ impl Segment {
     }
 
     /// Up to `length` bytes from `offset` on.
-    pub(super) fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+    pub fn read(&self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
         let mut file = File::open(&self.path)?;
         file.seek(SeekFrom::Start(offset))?;
         let mut bytes = Vec::new();
@@ -118,7 +128,7 @@ impl Segment {
     }
 
     /// The place after line `number`, or after the last readable line if that comes first.
-    pub(super) fn seek(&self, number: u64) -> io::Result<Place> {
+    pub fn seek(&self, number: u64) -> io::Result<Place> {
         let first = Place::first(self.before);
         let bytes = self.read(first.offset, u64::MAX)?;
         let places = records(&bytes, first).map(|(place, _)| place);
@@ -127,7 +137,7 @@ impl Segment {
 }
 
 /// The paths of all segments, oldest first.
-pub(super) fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let paths = fs::read_dir(dir)?.map(|entry| Ok(entry?.path()));
     let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
     paths.retain(|path| path.extension().is_some_and(|extension| extension == "lines"));
@@ -136,12 +146,12 @@ pub(super) fn segment_paths(dir: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 /// The mark in the file `done`. That file is never synced, so a power loss may leave an old mark, or none.
-pub(super) fn read_done(dir: &Path) -> Mark {
+pub fn read_done(dir: &Path) -> Mark {
     fs::read(dir.join(DONE)).ok().and_then(|bytes| Mark::decode(&bytes)).unwrap_or_default()
 }
 
 /// Appends a line to the file `refused`, durably.
-pub(super) fn keep_refused(dir: &Path, line: &str) -> io::Result<()> {
+pub fn keep_refused(dir: &Path, line: &str) -> io::Result<()> {
     let path = dir.join(REFUSED);
     if fs::metadata(&path).is_ok_and(|file| file.len() >= REFUSED_BYTES_MAX) {
         fs::rename(&path, path.with_extension("old"))?;

@@ -11,27 +11,27 @@
 
 use crc32c::{crc32c, crc32c_append};
 
-pub(super) const MARK_BYTES: usize = 24;
+pub const MARK_BYTES: usize = 24;
 
 /// What a record takes besides its line.
-pub(super) const RECORD_HEAD_BYTES: usize = 16;
+pub const RECORD_HEAD_BYTES: usize = 16;
 
 /// The longest line. The default of the setting `value_bytes_max` allows it.
-pub(super) const LINE_BYTES_MAX: usize = 1 << 20;
+pub const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies a line. The default is the mark before the first line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Mark {
+pub struct Mark {
     /// The first line has number 1.
-    pub(super) number: u64,
+    pub number: u64,
     /// When it was read, in microseconds since 1970. Later than the time of the line before.
-    pub(super) time_us: u64,
+    pub time_us: u64,
     /// The checksum of all lines up to this one.
-    pub(super) sum: u32,
+    pub sum: u32,
 }
 
 impl Mark {
-    pub(super) fn encode(self) -> Vec<u8> {
+    pub fn encode(self) -> Vec<u8> {
         let mut bytes = self.number.to_le_bytes().to_vec();
         bytes.extend(self.time_us.to_le_bytes());
         bytes.extend(self.sum.to_le_bytes());
@@ -40,7 +40,7 @@ impl Mark {
     }
 
     /// The mark at the start of `bytes`; `None` if it is damaged.
-    pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (number, rest) = bytes.split_first_chunk()?;
         let (time, rest) = rest.split_first_chunk()?;
         let mark = Self {
@@ -52,7 +52,7 @@ impl Mark {
     }
 
     /// Adds the record of the next line to `out`, and returns its mark.
-    pub(super) fn append(self, line: &[u8], now_us: u64, out: &mut Vec<u8>) -> Self {
+    pub fn append(self, line: &[u8], now_us: u64, out: &mut Vec<u8>) -> Self {
         assert!(line.len() <= LINE_BYTES_MAX, "the input leaves out longer lines");
         let next = self.next(line, now_us.max(self.time_us + 1));
         out.extend(next.sum.to_le_bytes());
@@ -71,21 +71,21 @@ impl Mark {
 
 /// A place in a segment: just after the line of `mark`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
-    pub(super) mark: Mark,
-    pub(super) offset: u64,
+pub struct Place {
+    pub mark: Mark,
+    pub offset: u64,
 }
 
 impl Place {
     /// Before the first record of the segment that begins with `mark`.
-    pub(super) fn first(mark: Mark) -> Self {
+    pub fn first(mark: Mark) -> Self {
         Self { mark, offset: MARK_BYTES as u64 }
     }
 }
 
 /// The lines in `bytes`, which begin at `from`, each with the place after it. Ends at the first record that is
 /// incomplete or damaged.
-pub(super) fn records(mut bytes: &[u8], mut from: Place) -> impl Iterator<Item = (Place, &[u8])> {
+pub fn records(mut bytes: &[u8], mut from: Place) -> impl Iterator<Item = (Place, &[u8])> {
     std::iter::from_fn(move || {
         let (sum, rest) = bytes.split_first_chunk()?;
         let (length, rest) = rest.split_first_chunk()?;
