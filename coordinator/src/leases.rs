@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::Command;
 use quorate_protocol::ids::{Index, LeaseId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
@@ -76,7 +75,7 @@ impl Leases {
     pub(super) fn expired(&mut self, now: Moment) -> Vec<Command> {
         let mut commands = Vec::new();
         while let Some((expires, id)) = self.by_expiry.first().copied()
-            && (now >= expires || mutant::is_on(Mutant::EndLeasesEarly))
+            && now >= expires
         {
             self.by_expiry.pop_first();
             if let Some(lease) = self.known.get_mut(&id) {

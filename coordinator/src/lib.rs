@@ -40,7 +40,6 @@ use bytes::Bytes;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::rpc::registry::{
@@ -195,11 +194,7 @@ impl Core {
             promise: self.view.promise(),
             prev: EntryId::ZERO,
             batch: Bytes::new(),
-            committed: if self.is_activated() || mutant::is_on(Mutant::CommitByCount) {
-                self.committed
-            } else {
-                self.applied_before
-            },
+            committed: if self.is_activated() { self.committed } else { self.applied_before },
             round: None,
         }
     }
@@ -334,13 +329,12 @@ impl Core {
 
     /// Computes what is committed, and tells our own replica to apply it.
     fn advance(&mut self, step: &mut Step<'_>) {
-        if !self.is_activated() && !mutant::is_on(Mutant::CommitByCount) {
+        if !self.is_activated() {
             return;
         }
         let held = self.streams.held_by_quorum(&self.view.members);
         // Entries of older epochs are committed by the barrier behind them, never by counting copies.
-        let by_count = mutant::is_on(Mutant::CommitByCount);
-        if (held >= self.barrier || by_count) && held > self.committed {
+        if held >= self.barrier && held > self.committed {
             let holds = |node| self.streams.peers.get(&node).is_some_and(|it| it.acked >= held);
             let (holders, members) = (self.view.members.filter(holds), &self.view.members);
             invariant!(

@@ -16,7 +16,6 @@ use std::collections::{BTreeMap, VecDeque};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Fingerprint, NodeId};
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::{Agreement, KeepAliveReply, KvResponse, Level, ReadReply, Refused};
 use quorate_protocol::rpc::replica::{Append, Confirmed, CopyOrder, Holds, RoundReply};
 use quorate_protocol::time::{Millis, Moment};
@@ -78,12 +77,10 @@ pub(super) struct Rounds {
 impl Rounds {
     /// Queues a request for the next round.
     fn enqueue(&mut self, waiting: Waiting, effects: &mut Vec<Effect>) {
-        match self.running.back_mut() {
-            Some(round) if mutant::is_on(Mutant::ReuseRound) => round.waiting.push(waiting),
-            _ if self.waiting.len() >= QUERIES_WAITING_MAX => {
-                effects.push(refuse(&waiting, Refused::Busy));
-            }
-            _ => self.waiting.push_back(waiting),
+        if self.waiting.len() >= QUERIES_WAITING_MAX {
+            effects.push(refuse(&waiting, Refused::Busy));
+        } else {
+            self.waiting.push_back(waiting);
         }
     }
 
@@ -451,22 +448,6 @@ impl Core {
             let agreement = Agreement { agreed, outvoted: Members::default(), members };
             let confirmed = Confirmed { applied: step.replica.applied, fingerprint, agreement };
             step.effects.push(Effect::Confirm { call, reply: Ok(confirmed) });
-        } else if mutant::is_on(Mutant::ReadWithoutRound)
-            && self.is_serving()
-            && let Query::Read(who, txn) = &waiting.query
-            && let Some(store) = step.replica.store
-            && store.authorize(who, Action::Txn(txn)).is_ok()
-        {
-            let (answer, applied, by) = (store.read(txn), step.replica.applied, self.me);
-            let agreement = Agreement::default();
-            let found = ReadReply::Served { answer, applied, by, heard_ms_ago: None, agreement };
-            step.effects.push(Effect::Reply { call, reply: KvResponse::Read(found) });
-        } else if mutant::is_on(Mutant::KeepLeasesDeposed)
-            && let Query::KeepAlive { lease, renew, .. } = waiting.query
-            && let Some(ttl) = self.leases.time_left(step.now, lease, renew)
-        {
-            let reply = KvResponse::KeepAlive(KeepAliveReply::Alive { ttl });
-            step.effects.push(Effect::Reply { call, reply });
         } else {
             self.rounds.enqueue(waiting, step.effects);
         }

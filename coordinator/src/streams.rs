@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::replica::{Append, Appended, CopyOrder};
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::Members;
@@ -243,9 +242,6 @@ impl Streams {
             .iter()
             .map(|node| self.peers.get(&node).map_or(EntryId::ZERO, |stream| stream.acked))
             .collect();
-        if mutant::is_on(Mutant::CountLearner) {
-            acked = self.peers.values().map(|stream| stream.acked).collect();
-        }
         acked.sort_unstable_by(|a, b| b.cmp(a));
         acked.get(members.write_quorum() - 1).copied().unwrap_or(EntryId::ZERO)
     }

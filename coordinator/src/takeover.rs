@@ -16,7 +16,6 @@ use quorate_protocol::entry::decode_batch;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::appoint::Appointment;
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest};
@@ -131,7 +130,7 @@ impl Core {
         let counted: Vec<_> = self
             .prepared
             .iter()
-            .filter(|(node, _)| self.active.contains(**node) || mutant::is_on(Mutant::CountLearner))
+            .filter(|(node, _)| self.active.contains(**node))
             .map(|(node, answer)| (answer.position, *node))
             .collect();
         let Some(own) = self.prepared.get(&self.me).map(|own| own.position) else { return };
@@ -280,8 +279,7 @@ impl Core {
     /// Asks for activation, once a write quorum holds the barrier.
     pub(super) fn try_activate(&mut self, step: &mut Step<'_>) {
         if matches!(self.phase, Phase::Opening)
-            && (self.streams.held_by_quorum(&self.view.members) >= self.barrier
-                || mutant::is_on(Mutant::ActivateBeforeBarrier))
+            && self.streams.held_by_quorum(&self.view.members) >= self.barrier
         {
             self.phase = Phase::Activating;
             self.activate(step);

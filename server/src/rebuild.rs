@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::ClusterId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::settings::REVOKED_MAX;
@@ -32,12 +31,10 @@ pub fn holds(status: &NodeStatus) -> EntryId {
 #[must_use]
 pub fn command(cluster: ClusterId, second_round: &[(String, NodeStatus)]) -> AdminCommand {
     let answers = || second_round.iter().filter(|(_, status)| status.cluster == Some(cluster));
-    let most = answers().map(|(_, it)| holds(it)).max().unwrap_or_default();
     let incarnation = answers().map(|(_, it)| it.incarnation).max().unwrap_or_default();
     let epoch = answers().map(|(_, it)| it.promised.epoch).max().unwrap_or_default();
     let register = |(address, status): &(String, NodeStatus)| {
-        let too_few = mutant::is_on(Mutant::RebuildFromTooFew) && holds(status) == most;
-        let counts = status.incarnation == incarnation && !too_few;
+        let counts = status.incarnation == incarnation;
         let floor = if counts { holds(status) } else { EntryId::ZERO };
         let (address, disk_id, lost_data) = (address.clone(), status.disk_id, status.lost_data);
         // The node gives its public address when it registers.

@@ -5,7 +5,6 @@
 //! server enforces it. The coordinator computes the same, so that it proposes only what the server accepts.
 
 use crate::ids::NodeId;
-use crate::mutant::{self, Mutant};
 use crate::settings::Settings;
 use crate::view::{Directory, MEMBERS_MAX, Members, Registration};
 
@@ -35,7 +34,7 @@ impl<'a> Copies<'a> {
     /// On how many machines a write of that view must be: half of them, rounded up.
     #[must_use]
     pub fn needed(self, members: &Members) -> usize {
-        if self.one_copy || mutant::is_on(Mutant::NoMembersMin) {
+        if self.one_copy {
             return 1;
         }
         self.size(members).div_ceil(2).clamp(1, MEMBERS_MAX / 2)

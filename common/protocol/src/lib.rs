@@ -16,7 +16,7 @@
 //! * [`settings`]: what an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`units`]: durations and sizes as people type them.
-//! * [`mutant`]: deliberate bugs, for the simulator only.
+//! * [`invariant!`]: asserts an invariant of the protocol.
 //! * [`metrics`]: a node's measurements of itself.
 //! * [`rpc`]: the messages, by service.
 
@@ -41,6 +41,6 @@ pub mod settings;
 pub mod time;
 pub mod units;
 pub mod seeded;
-pub mod mutant;
+mod invariant;
 pub mod metrics;
 pub mod rpc;

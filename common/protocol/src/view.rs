@@ -10,7 +10,6 @@ use crate::access::Serial;
 use crate::entry_id::{EntryId, Promise};
 use crate::ids::{DiskId, Epoch, Incarnation, NodeId};
 use crate::list;
-use crate::mutant::{self, Mutant};
 use crate::quorum;
 
 /// The most registered nodes, and the most nodes in a list from a peer. Real clusters have far fewer.
@@ -54,8 +53,7 @@ impl Members {
     /// The takeover quorum, `r(n)`.
     #[must_use]
     pub fn takeover_quorum(&self) -> usize {
-        let wrong = mutant::is_on(Mutant::WrongTakeoverQuorum) && self.len().is_multiple_of(2);
-        quorum::takeover_quorum(self.len()) - usize::from(wrong && self.len() > 2)
+        quorum::takeover_quorum(self.len())
     }
 
     /// The members and this node.

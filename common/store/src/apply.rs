@@ -8,7 +8,6 @@ use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::Timestamp;
 
 use crate::changes::Origin;
@@ -129,10 +128,7 @@ impl Store {
         token: Option<Token>,
         command: &Command,
     ) -> Option<ApplyResult> {
-        let rights = match mutant::is_on(Mutant::ApplyWithoutRights) {
-            true => Ok(()),
-            false => self.authorize_command(author, command),
-        };
+        let rights = self.authorize_command(author, command);
         if let Some(token) = token {
             // A gateway's session is never everybody's: it goes on when access control comes on, with answers for all users.
             let owner = match author.via {
@@ -201,10 +197,7 @@ impl Store {
         self.entry_cost += shares::sending_cost(&answer);
         self.count_work(user.as_ref(), self.entry_cost);
         let stored = Arc::new(StoredAnswer { entry_id, user, answer });
-        let is_moved = || matches!(stored.answer, Answer::Failed(CommandError::Moved(_)));
-        if let Some(token) =
-            token.filter(|_| !(mutant::is_on(Mutant::ShardForgetsMoved) && is_moved()))
-        {
+        if let Some(token) = token {
             self.sessions.keep(token, &stored);
         }
         self.finish_entry(entry_id);
@@ -216,9 +209,6 @@ impl Store {
         self.fingerprints.push_back(self.fingerprint());
         if self.fingerprints.len() > FINGERPRINTS_MAX {
             self.fingerprints.pop_front();
-        }
-        if mutant::is_on(Mutant::CompactAlone) && self.fingerprints.len().is_multiple_of(16) {
-            self.changes.compact(self.revision);
         }
         let needed = self.snapshots.values().filter_map(Snapshot::needs_changes_from).min();
         self.changes.drop_old(needed, self.watched, DROPPED_AT_ONCE);

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use quorate_protocol::access::Name;
 use quorate_protocol::command::{Item, KeyChange, Range, WatchPosition, WatchScope};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -427,9 +426,6 @@ impl Store {
                 at = WatchPosition { revision: before, changes: 0 };
             }
             if bytes >= bytes_max || scanned >= SCANNED_MAX {
-                if mutant::is_on(Mutant::SkipChanges) {
-                    at = WatchPosition { revision: newest, changes: 0 };
-                }
                 return Ok((found, at));
             }
             self.spend(cost::NEXT_CHANGE);

@@ -104,7 +104,6 @@ use quorate_protocol::access::Name;
 use quorate_protocol::command::CommandError;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Fingerprint, Incarnation, Index, LeaseId, Revision};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::StateMemory;
 use quorate_protocol::rpc::source::Position;
@@ -379,7 +378,6 @@ impl Store {
     #[must_use]
     pub fn fingerprint_at(&self, index: Index) -> Option<Fingerprint> {
         let back = usize::try_from(self.applied.index.0.checked_sub(index.0)?).ok()?;
-        let back = if mutant::is_on(Mutant::LaterFingerprint) { 0 } else { back };
         let at = (self.fingerprints.len() - 1).checked_sub(back)?;
         self.fingerprints.get(at).copied()
     }

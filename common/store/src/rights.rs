@@ -7,7 +7,6 @@ use quorate_protocol::access::{
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
 use quorate_protocol::exact;
 use quorate_protocol::ids::LeaseId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use serde::de::DeserializeOwned;
 
@@ -155,7 +154,6 @@ impl Store {
 /// Whether the password or certificate of a login still counts.
 fn is_valid(identity: &Identity, user: &User) -> bool {
     match identity.proof {
-        Proof::Password(_) if mutant::is_on(Mutant::KeepOldLogins) => true,
         Proof::Password(set_at) => user.password.is_some() && set_at == user.password_set_at,
         Proof::Certificate(serial) => {
             serial.issued() >= user.revoked_before && !user.revoked.contains(&serial)

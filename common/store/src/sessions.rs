@@ -23,7 +23,6 @@ use quorate_protocol::command::{Answer, Item, OperationResult};
 use quorate_protocol::entry::{Token, TokenId};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Index, RequestNumber};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{ChangeReply, Refused};
 use serde::{Deserialize, Serialize};
@@ -258,9 +257,7 @@ impl Sessions {
                 self.used.insert(last, client);
                 continue;
             }
-            if !mutant::is_on(Mutant::ForgetSessions) {
-                self.forgotten = self.forgotten.max(last);
-            }
+            self.forgotten = self.forgotten.max(last);
             for stored in place.remove().answers.values() {
                 self.accounts.remove(stored);
             }
@@ -288,9 +285,7 @@ impl Sessions {
             let Some(TokenId { client, request }) = oldest else { continue };
             let session = self.clients.get_mut(&client).expect("each answer is in a session");
             let session = Arc::make_mut(session);
-            if !mutant::is_on(Mutant::ForgetDroppedAnswers) {
-                session.dropped = session.dropped.max(Some(request));
-            }
+            session.dropped = session.dropped.max(Some(request));
             self.accounts.remove(&session.answers.remove(&request).expect("the account has it"));
             largest.extend(
                 self.accounts.users.get(&user).map(|account| (account.bytes, user.clone())),

@@ -17,7 +17,6 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{
     ClientId, Fingerprint, Incarnation, Index, LeaseId, RequestNumber, Revision,
 };
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -131,8 +130,7 @@ impl Snapshot {
             Stage::End => true,
             _ => false,
         };
-        let pins = !mutant::is_on(Mutant::SnapshotWithoutPins);
-        if pins && !was_read && before.seq < self.end {
+        if !was_read && before.seq < self.end {
             self.pins.insert(key.clone(), Arc::clone(before));
         }
     }

@@ -16,7 +16,6 @@ use std::collections::VecDeque;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, Incarnation};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Prepare, Prepared, Pull, Pulled, ReplicaResponse};
 
@@ -172,10 +171,8 @@ impl Replica {
     /// Answers once everything submitted so far is durable.
     fn reply_durably(&mut self, call: CallId, reply: ReplicaResponse, effects: &mut Vec<Effect>) {
         match self.steps.back() {
-            Some((ticket, _)) if !mutant::is_on(Mutant::AcknowledgeBeforePersist) => {
-                self.replies.push_back((*ticket, call, reply));
-            }
-            _ => effects.push(Effect::Reply(call, reply)),
+            Some((ticket, _)) => self.replies.push_back((*ticket, call, reply)),
+            None => effects.push(Effect::Reply(call, reply)),
         }
     }
 
@@ -195,9 +192,7 @@ impl Replica {
     /// Adds the op that raises the promise, if it is new. What the last coordinator proved does not count for the new
     /// one. The caller must [`submit`](Self::submit) the ops.
     fn raise_promise(&mut self, promise: Promise, ops: &mut Vec<LogOp>) {
-        let skipped =
-            mutant::is_on(Mutant::SkipPromise) && !self.log.meta.promised.admits(&promise);
-        if promise != self.log.meta.promised && !skipped {
+        if promise != self.log.meta.promised {
             assert!(self.log.meta.promised.admits(&promise), "promises rise only (INV-3)");
             self.promised_at = Ticket(self.last_ticket.0 + 1);
             self.proven = EntryId::ZERO;
@@ -216,11 +211,11 @@ impl Replica {
     fn refusal(&self, incarnation: Incarnation, promise: Promise) -> Option<ReplicaRefused> {
         if !self.ready {
             Some(ReplicaRefused::NotReady)
-        } else if !self.log.meta.promised.admits(&promise) && !mutant::is_on(Mutant::SkipPromise) {
+        } else if !self.log.meta.promised.admits(&promise) {
             Some(ReplicaRefused::Fenced { promised: self.log.meta.promised })
         } else if incarnation != self.log.meta.incarnation {
             Some(ReplicaRefused::OtherIncarnation { mine: self.log.meta.incarnation })
-        } else if self.log.meta.lost_data && !mutant::is_on(Mutant::CountAmnesiac) {
+        } else if self.log.meta.lost_data {
             Some(ReplicaRefused::LostData)
         } else {
             None

@@ -12,7 +12,6 @@ use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, Frame, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::ChangeReply;
 use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
@@ -132,14 +131,7 @@ impl Driver {
                 self.pause();
                 break;
             }
-            let Some(mut entry) = self.next_entry(store.applied()) else { break };
-            if mutant::is_on(Mutant::ApplyOutOfOrder)
-                && let Some(next) = self.applying.written.front_mut()
-                && next.id <= through
-                && matches!((&entry.command, &next.command), (Command::Txn(_), Command::Txn(_)))
-            {
-                std::mem::swap(&mut entry.command, &mut next.command);
-            }
+            let Some(entry) = self.next_entry(store.applied()) else { break };
             let rules = if let Command::RaiseRules { to } = entry.command { to } else { rules };
             if let Some(fail) = self.unknown_rules(rules) {
                 self.applying.is_paused = true;

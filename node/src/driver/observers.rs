@@ -6,7 +6,6 @@ use bytes::Bytes;
 use quorate_coordinator::event::Query;
 use quorate_protocol::entry::first_frames;
 use quorate_protocol::ids::{Index, NodeId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::{OBSERVERS_MAX, ObserverReport, Refused};
 use quorate_protocol::rpc::source::{Follow, Followed, News, Offer, SourceRequest, SourceResponse};
 use quorate_protocol::time::{Millis, Moment};
@@ -157,9 +156,7 @@ impl Driver {
             known.waiting = None;
             return self.answer_follow(call, Err(Refused::Damaged));
         };
-        let (index, applied) = (after.applied.index, store.applied().index);
-        let last =
-            if mutant::is_on(Mutant::ObserveUncommitted) { log.last().index } else { applied };
+        let (index, last) = (after.applied.index, store.applied().index);
         let waited = self.now.since(came_at);
         let may_wait = waited < WAIT_MAX;
         let differs = log.id_at(index).is_some_and(|ours| ours != after.applied)
@@ -202,9 +199,7 @@ impl Driver {
         batch: Option<Bytes>,
     ) {
         if let Some(mut batch) = batch {
-            if !mutant::is_on(Mutant::ObserveUncommitted) {
-                batch.truncate(first_frames(&batch, answer.source.applied.index.0 - after.0).len());
-            }
+            batch.truncate(first_frames(&batch, answer.source.applied.index.0 - after.0).len());
             answer.offer = Offer::Entries(batch);
         }
         self.answer_follow(call, Ok(answer));

@@ -9,7 +9,6 @@ use bytes::Bytes;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry::{Entry, decode_batch};
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::source::{
     Follow, Followed, News, Offer, Position, SourceRequest, SourceResponse,
 };
@@ -374,7 +373,7 @@ impl Driver {
 
     /// Whether a snapshot of this state may replace ours.
     pub(super) fn may_copy(&self, theirs: &Position) -> bool {
-        theirs.is_ahead_of(&self.store.position()) || mutant::is_on(Mutant::ObserveOlderSnapshot)
+        theirs.is_ahead_of(&self.store.position())
     }
 
     fn take_entries(&mut self, batch: &Bytes) -> Result<(), Problem> {

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Range, SYSTEM_KEYS_ARE_RESERVED, WatchPosition, WatchScope};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::range_index::RangeIndex;
 use quorate_protocol::rpc::kv::{KvResponse, Refused, Watch, WatchReply};
 use quorate_protocol::time::{Millis, Moment};
@@ -174,8 +173,7 @@ impl Reader<'_> {
         let Watcher { who, watch, checked_at, .. } = watcher;
         let has_waited = checked_at.is_some();
         let access_changed = store.access_changed();
-        let may_have_ended =
-            |at: Revision| at < access_changed && !mutant::is_on(Mutant::WatchWithoutRights);
+        let may_have_ended = |at: Revision| at < access_changed;
         if checked_at.is_none_or(may_have_ended) {
             store.authorize(who, Action::Read(&watch.range))?;
             *checked_at = Some(store.revision());

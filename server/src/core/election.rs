@@ -14,7 +14,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::{AppointRefused, Appointment, Survey};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
@@ -193,10 +192,7 @@ impl Core {
     /// Surveys every registered node.
     fn survey(&mut self) {
         let Some(mut election) = self.election.take() else { return };
-        let mut nodes: Vec<NodeId> = self.state.directory.keys().copied().collect();
-        if mutant::is_on(Mutant::ElectOnlyMembers) && self.state.active.is_some() {
-            nodes = self.state.members().iter().collect();
-        }
+        let nodes: Vec<NodeId> = self.state.directory.keys().copied().collect();
         self.last_survey = SurveyId(self.last_survey.0 + 1);
         let places = self.addresses(nodes.iter().copied());
         // It reveals no decision, so it does not wait for the disk.
@@ -378,9 +374,7 @@ impl Core {
         let (election, state) = (self.election.as_mut()?, &self.state);
         let old = state.members();
         let present = election.answered(Standing::counts).filter(|node| old.contains(node));
-        let needed =
-            if mutant::is_on(Mutant::ElectWithoutQuorum) { 1 } else { old.takeover_quorum() };
-        if present.len() < needed {
+        if present.len() < old.takeover_quorum() {
             return None;
         }
         let is_removed = |node| state.directory.is_removed(node);

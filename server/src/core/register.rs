@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, NodeId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::Announcement;
 use quorate_protocol::rpc::registry::{Identity, RegisterRequest, Registered, RegistryError};
 use quorate_protocol::view::{Members, NODES_MAX, Registration};
@@ -40,8 +39,7 @@ impl Core {
         }
         self.challenge(node, &registering)?;
         self.update_addresses(node, &registering);
-        let lost = self.lost_data(node, registering.identity.as_ref())
-            && !mutant::is_on(Mutant::CountAmnesiac);
+        let lost = self.lost_data(node, registering.identity.as_ref());
         if lost {
             self.mark(node);
         }

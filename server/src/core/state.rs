@@ -7,7 +7,6 @@ use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::ids::{ClusterId, Epoch, Incarnation, NodeId, ProcessId};
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, Members, Registration, View, node_beside};
 use serde::{Deserialize, Serialize};
@@ -221,11 +220,7 @@ impl State {
         invariant!(self.copies().allows(&members), "INV-12: {members} are too few");
         let old = self.members();
         let clears = members.filter(|node| self.directory[&node].lost_data && !old.contains(node));
-        let mut epoch = self.newest.epoch.next();
-        let inactive = self.active.as_ref().is_none_or(|view| view.epoch < self.newest.epoch);
-        if mutant::is_on(Mutant::ReuseEpoch) && inactive && self.newest.epoch.0 > 0 {
-            epoch = self.newest.epoch;
-        }
+        let epoch = self.newest.epoch.next();
         let view = View { incarnation: self.incarnation, epoch, coordinator, members };
         invariant!(epoch > self.newest.epoch, "INV-1: {epoch} is issued once");
         self.newest = view.promise();

@@ -1,7 +1,6 @@
 //! Surveys: what the answer of a node shows about it.
 
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::appoint::Survey;
 
 use super::Core;
@@ -71,13 +70,11 @@ impl Core {
         }
         // A position below the floor proves no loss here: the coordinator may have reported a newer
         // floor since. A node that restarted was checked when it registered.
-        if is_news && !mutant::is_on(Mutant::CountAmnesiac) {
+        if is_news {
             self.mark(node);
         }
         Some(match survey.leaving {
-            _ if (lost_data || survey.lost_data) && !mutant::is_on(Mutant::CountAmnesiac) => {
-                Standing::LostData
-            }
+            _ if lost_data || survey.lost_data => Standing::LostData,
             true => Standing::Leaving,
             false => Standing::Fit,
         })

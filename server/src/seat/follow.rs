@@ -6,7 +6,6 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::ids::DiskId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 
 use super::message::{PeerRequest, PeerResponse, PeerStatus};
@@ -128,7 +127,7 @@ impl Seat {
             Role::Candidate(campaign) => campaign.ballot,
             Role::Leader(lead) => lead.ballot,
         };
-        if promised > ballot && !mutant::is_on(Mutant::LeadDeposed) {
+        if promised > ballot {
             self.become_follower();
         }
     }

@@ -7,7 +7,6 @@
 use std::collections::BTreeSet;
 
 use quorate_protocol::ids::DiskId;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 use quorate_protocol::time::Millis;
 
@@ -117,7 +116,7 @@ impl Seat {
         if let Some(old) = old {
             seats.remove(&old);
         }
-        let joins = old.is_none() || mutant::is_on(Mutant::ChangeTwoSeats);
+        let joins = old.is_none();
         if joins {
             seats.insert(disk_id, address);
         }

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::Refusal;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::Moment;
@@ -110,7 +109,7 @@ impl Seat {
         let Role::Leader(lead) = &self.role else { return };
         let is_new = self.now < lead.since + self.campaign_timeout();
         let may_lead = is_new || self.is_majority_there(&lead.seats, None);
-        if !may_lead && !mutant::is_on(Mutant::LeadDeposed) {
+        if !may_lead {
             self.last_leader = None;
             self.become_follower();
         } else if lead.seats.len() > 1 && self.core().is_some_and(Core::reaches_too_few_nodes) {
@@ -151,11 +150,7 @@ impl Seat {
         let has =
             |place: &Place| self.peers.get(place).is_some_and(|peer| peer.step == record.step());
         let others = self.places(seats).iter().filter(|place| has(place)).count();
-        let hasty = match lead.core {
-            None => mutant::is_on(Mutant::LeadBeforeWritten),
-            Some(_) => mutant::is_on(Mutant::AnswerBeforeMajority) && own,
-        };
-        hasty || is_majority(others + usize::from(own), seats)
+        is_majority(others + usize::from(own), seats)
     }
 
     fn finish_write(&mut self) {
@@ -215,8 +210,7 @@ impl Seat {
         newest.sort_unstable_by(|a, b| b.cmp(a));
         // With this seat, these are a majority.
         let needed = lead.seats.len() / 2;
-        let alone = needed == 0 || mutant::is_on(Mutant::LeadDeposed);
-        let confirmed = if alone { AskId(u64::MAX) } else { newest[needed - 1] };
+        let confirmed = if needed == 0 { AskId(u64::MAX) } else { newest[needed - 1] };
         let Role::Leader(lead) = &mut self.role else { return };
         let released = lead.unconfirmed.extract_if(.., |(after, ..)| confirmed > *after);
         self.immediate.extend(released.map(|(_, effect, _)| effect));

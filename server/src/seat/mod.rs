@@ -37,7 +37,6 @@ mod status;
 use std::collections::BTreeMap;
 
 use quorate_protocol::ids::{ClusterId, DiskId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::registry::{
     AdminCommand, Refusal, RegistryError, RegistryRequest, RegistryResponse,
 };
@@ -390,7 +389,7 @@ impl Seat {
     /// Answers the question of another seat.
     fn answer_peer(&mut self, to: DiskId, question: PeerRequest) -> PeerResponse {
         let is_open = matches!(question, PeerRequest::Poll(..) | PeerRequest::Join(..));
-        if !is_open && to != self.disk_id() && !mutant::is_on(Mutant::EmptiedSeatVotes) {
+        if !is_open && to != self.disk_id() {
             if let PeerRequest::Accept(_, Some(state)) = &question {
                 self.learn_servers(state);
             }

@@ -5,8 +5,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use quorate_protocol::mutant::{self, Mutant};
-
 use crate::check::Violation;
 use crate::figures::Figures;
 use crate::{ledger, mqtt, shards, world};
@@ -25,17 +23,6 @@ pub enum Subject {
 }
 
 impl Subject {
-    /// The simulation that must find a bug.
-    #[must_use]
-    pub fn of(bug: Mutant) -> Self {
-        match format!("{bug:?}") {
-            name if name.starts_with("Mqtt") => Self::Mqtt,
-            name if name.starts_with("Shard") => Self::Shards,
-            name if name.starts_with("Ledger") => Self::Ledger,
-            _ => Self::Cluster,
-        }
-    }
-
     /// The command that replays a seed.
     #[must_use]
     pub fn replay(self, seed: u64) -> String {
@@ -86,22 +73,14 @@ pub fn run_one(
     }
 }
 
-/// Runs seeds on `jobs` threads, with a deliberate `bug` if there is one. With `stop_early`, no seed is
-/// started after the first violation.
+/// Runs seeds on `jobs` threads. With `stop_early`, no seed is started after the first violation.
 #[must_use]
-pub fn run_seeds(
-    subject: Subject,
-    seeds: Range<u64>,
-    jobs: usize,
-    bug: Option<Mutant>,
-    stop_early: bool,
-) -> Batch {
+pub fn run_seeds(subject: Subject, seeds: Range<u64>, jobs: usize, stop_early: bool) -> Batch {
     let next = AtomicU64::new(seeds.start);
     let batch = Mutex::new(Batch::default());
     std::thread::scope(|scope| {
         for _ in 0..jobs.max(1) {
             scope.spawn(|| {
-                mutant::switch(bug);
                 loop {
                     let seed = next.fetch_add(1, Ordering::Relaxed);
                     if seed >= seeds.end {

@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
-use quorate_protocol::mutant::Mutant;
 use quorate_sim::{Subject, count_costs, run_one, run_seeds};
 
 /// Simulates whole clusters under faults, one seed each, and checks their guarantees.
@@ -44,17 +43,10 @@ struct Args {
     /// Continue after the first violation.
     #[arg(long)]
     keep_going: bool,
-    /// Turn on deliberate bugs one at a time, all or those named, and look for a seed that finds each.
-    /// With --mqtt, --shards or --ledger, only those of that simulation. Needs a build with the feature `mutants`.
-    #[arg(long, value_name = "NAME", num_args = 0..)]
-    mutants: Option<Vec<String>>,
 }
 
 fn main() -> ExitCode {
     let args = Args::parse();
-    if let Some(names) = &args.mutants {
-        return find_mutants(&args, names);
-    }
     if !args.costs.is_empty() {
         return print_costs(&args.costs, args.seed.unwrap_or(args.start));
     }
@@ -87,37 +79,6 @@ impl Args {
 /// Panics become violations, which are printed at the end. Their own messages would come from all threads at once.
 fn silence_panics() {
     std::panic::set_hook(Box::new(|_| {}));
-}
-
-/// Prints which checker found each bug, and after how many seeds.
-fn find_mutants(args: &Args, names: &[String]) -> ExitCode {
-    if !cfg!(feature = "mutants") {
-        eprintln!("built without deliberate bugs; build it with --features mutants");
-        return ExitCode::from(2);
-    }
-    let named = |mutant: &&Mutant| {
-        let is_named = names.is_empty() || names.iter().any(|name| *name == format!("{mutant:?}"));
-        is_named && [Subject::Cluster, Subject::of(**mutant)].contains(&args.subject())
-    };
-    silence_panics();
-    println!("| bug | found by | after seeds |\n| --- | --- | --- |");
-    let (mut bugs, mut missed) = (0, 0);
-    for mutant in Mutant::ALL.iter().filter(named) {
-        bugs += 1;
-        let batch = run_seeds(Subject::of(*mutant), args.range(), args.jobs(), Some(*mutant), true);
-        match batch.failed.first() {
-            Some(failed) => {
-                let after = failed.seed - args.start + 1;
-                println!("| `{mutant:?}` | {} | {after} |", failed.violation.checker);
-            }
-            None => {
-                missed += 1;
-                println!("| `{mutant:?}` | **nothing** | {} |", args.seeds);
-            }
-        }
-    }
-    println!("{bugs} bugs, {missed} not found");
-    if missed == 0 && bugs > 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn print_costs(counts: &[u32], seed: u64) -> ExitCode {
@@ -165,7 +126,7 @@ fn run_batch(args: &Args) -> ExitCode {
     let (jobs, seeds) = (args.jobs(), args.range());
     let begun = Instant::now();
     silence_panics();
-    let batch = run_seeds(args.subject(), seeds.clone(), jobs, None, !args.keep_going);
+    let batch = run_seeds(args.subject(), seeds.clone(), jobs, !args.keep_going);
     let took = begun.elapsed().as_secs_f64();
     for failed in &batch.failed {
         println!("seed {}: {}: {}", failed.seed, failed.violation.checker, failed.violation.what);

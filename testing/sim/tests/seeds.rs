@@ -16,7 +16,7 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
 
 #[test]
 fn a_few_seeds_run_without_a_violation() {
-    let batch = run_seeds(Subject::Cluster, 1..121, 2, None, false);
+    let batch = run_seeds(Subject::Cluster, 1..121, 2, false);
     let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
     assert!(failed.is_empty(), "cargo run --release -p quorate-sim -- --seed SEED: {failed:?}");
     let figures = &batch.figures;
@@ -50,7 +50,7 @@ fn the_same_mqtt_seed_gives_the_same_trace() {
 
 #[test]
 fn a_few_mqtt_seeds_run_without_a_violation() {
-    let batch = run_seeds(Subject::Mqtt, 1..31, 2, None, false);
+    let batch = run_seeds(Subject::Mqtt, 1..31, 2, false);
     if let Some(failed) = batch.failed.first() {
         panic!("{:?}; replay: {}", failed.violation, Subject::Mqtt.replay(failed.seed));
     }
@@ -73,7 +73,7 @@ fn the_same_seed_of_shards_gives_the_same_trace() {
 
 #[test]
 fn a_few_seeds_of_shards_run_without_a_violation() {
-    let batch = run_seeds(Subject::Shards, 1..101, 2, None, false);
+    let batch = run_seeds(Subject::Shards, 1..101, 2, false);
     if let Some(failed) = batch.failed.first() {
         panic!("{:?}; replay: {}", failed.violation, Subject::Shards.replay(failed.seed));
     }
@@ -111,7 +111,7 @@ fn the_same_seed_of_a_ledger_gives_the_same_trace() {
 
 #[test]
 fn a_few_seeds_of_a_ledger_run_without_a_violation() {
-    let batch = run_seeds(Subject::Ledger, 1..101, 2, None, false);
+    let batch = run_seeds(Subject::Ledger, 1..101, 2, false);
     if let Some(failed) = batch.failed.first() {
         panic!("{:?}; replay: {}", failed.violation, Subject::Ledger.replay(failed.seed));
     }

@@ -214,12 +214,12 @@ fn tests(dir: &Path) -> BTreeSet<String> {
 fn the_proofs_that_the_guarantees_name_exist() {
     let (text, tests) =
         (fs::read_to_string(root().join("docs/guarantees.md")).unwrap(), tests(&root()));
-    let mutants = fs::read_to_string(root().join("common/protocol/src/mutant.rs")).unwrap();
+    let mutants = fs::read_to_string(root().join("testing/mutants/protocol.patch")).unwrap();
     let exists = |word: &str| match word {
         _ if let Some((package, name)) = word.split_once('/') => {
             is_script(package, name) || root().join(word).exists()
         }
-        _ if word.starts_with(char::is_uppercase) => mutants.contains(&format!("    {word},")),
+        _ if word.starts_with(char::is_uppercase) => mutants.contains(&format!("+    {word},")),
         _ => tests.contains(word),
     };
     // Short names count only in the paragraphs that list proofs. Paths and the long names of tests count anywhere.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use quorate_protocol::command::{Answer, Attempt, Command, ShardCommand, Txn, TxnResult};
 use quorate_protocol::ids::ShardId;
-use quorate_protocol::mutant::{self, Mutant};
 
 use super::retry::Retries;
 use super::split::{Owners, Split};
@@ -79,11 +78,7 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
             Ok((entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by))
         }
         // It may have committed. The parts find out from the home.
-        Err(error @ (Error::Unknown { .. } | Error::Expired { .. }))
-            if !mutant::is_on(Mutant::ShardAbortsUnanswered) =>
-        {
-            Err(error)
-        }
+        Err(error @ (Error::Unknown { .. } | Error::Expired { .. })) => Err(error),
         outcome => {
             join_all(results.keys().map(|shard| shards.abort(*shard, attempt.id))).await;
             outcome

@@ -15,7 +15,6 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::rpc::steward::{
     Chores, Decision, NextStep, ShardStatus, StewardQuery, StewardReply,
@@ -245,7 +244,6 @@ async fn finish(
         match sent {
             // It was applied, and has left no part.
             Ok(_) | Err(Error::Failed(_)) => {}
-            Err(_) if mutant::is_on(Mutant::ShardForgetsEarly) => {}
             Err(error) => return Err(error),
         }
     }

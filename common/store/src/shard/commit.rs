@@ -12,7 +12,6 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Index, LeaseId, ShardId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::steward::Decision;
 
@@ -71,7 +70,7 @@ impl Shard {
             // The decision may be among what we have lost.
             return Err(ShardError::Suspended(self.head.id).into());
         }
-        if !commit && !mutant::is_on(Mutant::ShardNoHorizon) {
+        if !commit {
             // Never beyond this entry, or one forged attempt would end all later ones.
             let above =
                 EntryId { index: Index(attempt.born.index.0.saturating_add(1)), ..attempt.born };
@@ -116,10 +115,7 @@ impl Store {
     ) -> Result<Prepared, CommandError> {
         let shard = self.shard()?;
         shard.admits_part(txn, &[attempt.home])?;
-        let mut locks: Vec<_> = needs(txn).collect();
-        locks.retain(|(_, mode)| {
-            *mode == Mode::Exclusive || !mutant::is_on(Mutant::ShardNoSharedLocks)
-        });
+        let locks: Vec<_> = needs(txn).collect();
         let leases: Vec<_> =
             txn.footprints().map(|it| it.lease).filter(|it| *it != LeaseId::NONE).collect();
         let spans = locks.iter().filter(|(range, _)| matches!(range, Range::Span(..))).count();

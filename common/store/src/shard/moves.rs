@@ -11,7 +11,6 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::steward::NextStep;
 use quorate_protocol::shard::{Tenure, TenureEnd, is_of_each_shard};
@@ -365,7 +364,7 @@ impl Store {
         if to != shard.head.id {
             return Err(ShardError::NoShard(to).into());
         }
-        if shard.has_passed(from, number) && !mutant::is_on(Mutant::ShardStaleMove) {
+        if shard.has_passed(from, number) {
             return Ok(Answer::Done);
         }
         let items: BTreeMap<_, _> =
@@ -382,9 +381,7 @@ impl Store {
         if range.is_empty() {
             return Ok(Answer::Done);
         }
-        if !mutant::is_on(Mutant::ShardKeepsRevision) {
-            self.revision = self.revision.max(after);
-        }
+        self.revision = self.revision.max(after);
         for MovedLease { id, ttl, owner, key } in leases {
             self.leases.adopt(
                 id,

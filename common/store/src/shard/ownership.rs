@@ -2,7 +2,6 @@
 
 use quorate_protocol::command::{CommandError, Range, ShardError, Txn};
 use quorate_protocol::ids::{Index, LeaseId, Revision, ShardId};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{Moved, Tenure, TenureEnd, is_in_no_map};
 
@@ -89,9 +88,6 @@ impl Store {
     pub(crate) fn admits(&self, txn: &Txn) -> Result<(), CommandError> {
         match &self.shard {
             None => Ok(()),
-            Some(shard) if mutant::is_on(Mutant::ShardReadIgnoresLocks) && txn.is_read() => {
-                shard.owns_all(txn)
-            }
             Some(shard) => shard.admits(txn),
         }
     }

@@ -18,7 +18,6 @@ mod tally;
 use bytes::Bytes;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 
 pub use session::Session;
@@ -226,7 +225,7 @@ impl Call {
             (_, Task::Submit(_, strength) | Task::Read(_, strength)) => *strength,
             (_, Task::Watch(_)) => Strength::Weak,
         };
-        match strength == Strength::Weak || mutant::is_on(Mutant::LedgerWeakForStrong) {
+        match strength == Strength::Weak {
             true => session.file().weak_quorum(),
             false => session.file().strong_quorum(),
         }
@@ -356,9 +355,6 @@ impl Call {
         let agreed = match &found {
             _ if matches!(self.stage, Stage::Submit(_)) => return None,
             Found::Read(revision, _) if *revision < self.floor => return None,
-            Found::Read(_, Ok(result)) if mutant::is_on(Mutant::LedgerUnequalRevisions) => {
-                self.tally.count(from, &(1u8, &result.results))
-            }
             _ => self.tally.count(from, &(2u8, &found)),
         };
         if let Found::Read(revision, _) = &found {

@@ -23,7 +23,6 @@ mod calls;
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 
 pub use event::{CallId, Effect, Event};
@@ -188,12 +187,6 @@ impl Machine {
         let Some((_, log)) = self.resume.take().filter(|(at, _)| *at == height) else { return };
         for input in log {
             self.run(height, input);
-        }
-        if let Some(voting) =
-            self.voting.as_mut().filter(|_| mutant::is_on(Mutant::LedgerForgetsLock))
-        {
-            let outputs = voting.forget_lock();
-            self.carry_out(outputs);
         }
     }
 

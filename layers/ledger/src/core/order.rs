@@ -156,12 +156,12 @@ impl Machine {
             voting.file().seat_of(&self.config.key.public()) == Some(voting.proposer(round));
         for proposal in voting.proposals(round) {
             let block = *proposal.block.hash();
-            let polka = voting.polka_to_send(round, block);
+            let polka = voting.polka(round, block);
             let is_wanted = its_round == round && !its_proposals.contains(&block);
             let is_worth_it = is_ours || polka.is_some();
             all.extend(polka.map(|polka| Gossip::Votes(Vec::new(), Some(polka))));
             if is_wanted && is_worth_it {
-                let earlier = proposal.polka_round.and_then(|it| voting.polka_to_send(it, block));
+                let earlier = proposal.polka_round.and_then(|it| voting.polka(it, block));
                 all.push(Gossip::Proposal(proposal.clone(), earlier));
             }
         }

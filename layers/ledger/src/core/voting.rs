@@ -10,7 +10,6 @@ use malachite_types::{
     NilOrVal, PolkaCertificate, PolkaSignature, Round, SignedMessage, Timeout, TimeoutKind,
     Validity, VoteType,
 };
-use quorate_protocol::mutant::{self, Mutant};
 use serde::{Deserialize, Serialize};
 
 use super::library::{BareProposal, BareVote, Seats, Types};
@@ -133,16 +132,13 @@ impl Voting {
         self.proposals.get(&round).map_or(&[], Vec::as_slice)
     }
 
+    /// The polka for a block. It is sent with each precommit and repeated proposal. Without it, one machine with two
+    /// prevotes stops the ledger permanently.
     pub(super) fn polka(&self, round: u32, block: Hash) -> Option<Polka> {
         let whole = self.polkas.get(&round).filter(|polka| polka.block == block).cloned();
         whole.or_else(|| {
             Some(Polka { block, prevotes: self.certificate(round, VoteKind::Prevote, block)? })
         })
-    }
-
-    /// The polka to send with a precommit or a proposal. Without it, one machine with two prevotes stops the ledger for good.
-    pub(super) fn polka_to_send(&self, round: u32, block: Hash) -> Option<Polka> {
-        self.polka(round, block).filter(|_| !mutant::is_on(Mutant::LedgerNoPolka))
     }
 
     fn certificate(&self, round: u32, kind: VoteKind, block: Hash) -> Option<Certificate> {
@@ -269,7 +265,7 @@ impl Voting {
         }
         let block = self.block(&bare.block).expect("we gave the library this hash").clone();
         let proposal = Proposal::sign(block, (round, polka_round), self.file.id(), &self.key);
-        let polka = polka_round.and_then(|round| self.polka_to_send(round, bare.block));
+        let polka = polka_round.and_then(|round| self.polka(round, bare.block));
         out.push(Output::Broadcast(Gossip::Proposal(proposal.clone(), polka)));
         Some(self.keep_proposal(proposal, true))
     }
@@ -285,20 +281,9 @@ impl Voting {
         let block = if let NilOrVal::Val(block) = bare.block { Some(block) } else { None };
         let unsigned = Vote { seat: self.seat, round, kind, block, signature: Signature([0; 64]) };
         let vote = unsigned.sign(self.height(), self.file.id(), &self.key);
-        let polka = block.filter(|_| !is_prevote).and_then(|it| self.polka_to_send(round, it));
+        let polka = block.filter(|_| !is_prevote).and_then(|it| self.polka(round, it));
         out.push(Output::Broadcast(Gossip::Votes(vec![vote], polka)));
         Some(self.keep_vote(vote))
-    }
-
-    /// The deliberate bug `LedgerForgetsLock`: the library starts afresh in the current round, with its votes only.
-    pub(super) fn forget_lock(&mut self) -> Vec<Output> {
-        let (round, seats) = (self.round(), self.driver.validator_set().clone());
-        self.driver = Driver::new(Types, self.height(), seats, self.seat, Default::default());
-        let mut outputs = self.run(self.new_round(round));
-        for vote in self.votes(round).copied().collect::<Vec<_>>() {
-            outputs.extend(self.take(Input::Vote(vote)));
-        }
-        outputs
     }
 }
 

@@ -18,7 +18,6 @@ use quorate_protocol::access::Name;
 use quorate_protocol::command::Command;
 use quorate_protocol::exact;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::record::Key;
 use quorate_store::{Loading, Store};
 use serde::{Deserialize, Serialize};
@@ -280,7 +279,6 @@ impl State {
             let is_new = ids.insert(request.id().short());
             match self.standing(request) {
                 Standing::Open { quota_left } if is_new && *used <= quota_left => {}
-                Standing::Applied(_) if mutant::is_on(Mutant::LedgerReplays) => {}
                 _ => return Err(BlockFlaw::Request),
             }
         }
@@ -290,9 +288,7 @@ impl State {
 
     /// Checks a block that others have decided. `f + 1` honest machines have checked its requests.
     pub fn check_decided(&self, decided: &Decided) -> Result<(), BlockFlaw> {
-        let is_certified =
-            || decided.is_certified(self.file()) || mutant::is_on(Mutant::LedgerTrustsCertificates);
-        if decided.block.height != self.next_height() || !is_certified() {
+        if decided.block.height != self.next_height() || !decided.is_certified(self.file()) {
             return Err(BlockFlaw::Uncertified);
         }
         self.check_header(&decided.block)

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::{KeyChange, Range, Txn};
 use quorate_protocol::ids::{LeaseId, NodeId, Revision};
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::kv::PRINCIPALS_MAX;
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::budget::PerKey;
@@ -262,7 +261,6 @@ impl Broker {
             return;
         };
         if online.lease != self.shared.lease
-            || mutant::is_on(Mutant::MqttKeepOrphans)
             || self.connections.contains_key(&ConnectionId(online.record.connection))
         {
             return;

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Operation, Put, Range, SetCursor, Txn};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use super::counts::Dropped;
@@ -221,10 +220,7 @@ impl Router {
             let end = if record.end == End::NotYet { End::Now } else { record.end };
             then.push(records::put(id.key(&Part::Record), &SessionRecord { end, ..record }));
         }
-        let mut compares = vec![records::unchanged(id.key(&Part::Record), revision)];
-        if mutant::is_on(Mutant::MqttSettleBlindly) {
-            compares.clear();
-        }
+        let compares = vec![records::unchanged(id.key(&Part::Record), revision)];
         let caller = Caller::Offline { session: id, revision, has_will: will.is_some() };
         let who = will.map_or(Principal::Machine, |will| will.who);
         self.offline_calls += 1;
@@ -331,9 +327,6 @@ fn with_head(shared: &Shared, head: &Head, mut operations: Vec<Operation>) -> Tx
         from: None,
         to: Some(head.routed.complete()),
     })));
-    if mutant::is_on(Mutant::MqttRouteBlindly) {
-        return Txn::of(operations);
-    }
     let compares = vec![records::unchanged(records::head_key(), shared.mirror.head_revision())];
     Txn { compares, ..Txn::of(operations) }
 }

@@ -5,8 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_protocol::mutant::{self, Mutant};
-
 use super::message::Message;
 use super::mirror::{Mirror, Session};
 use super::records::SessionId;
@@ -32,10 +30,7 @@ impl Sweeper {
         let position = mirror.session(id).map_or(u64::MAX, Session::position);
         let later = kept.split_off(&position.saturating_add(1));
         let passed = std::mem::replace(kept, later);
-        match mutant::is_on(Mutant::MqttSweepTooEarly) {
-            true => self.garbage.extend(passed),
-            false => self.doubtful.extend(passed),
-        }
+        self.doubtful.extend(passed);
         if kept.is_empty() {
             self.kept.remove(id);
         }

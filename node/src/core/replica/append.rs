@@ -7,7 +7,6 @@ use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::Index;
 use quorate_protocol::invariant;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::{Append, Appended, ReplicaResponse};
 
@@ -126,7 +125,7 @@ impl Replica {
     /// are committed and equal everywhere.
     fn holds(&self, entry_id: EntryId) -> bool {
         match self.log.epochs.id_at(entry_id.index) {
-            Some(ours) => ours == entry_id || mutant::is_on(Mutant::TrustPrev),
+            Some(ours) => ours == entry_id,
             None => entry_id.index <= self.applied.index,
         }
     }
@@ -152,10 +151,7 @@ impl Replica {
             .iter()
             .take_while(|frame| {
                 let entry_id = frame.entry.id;
-                let there = self.log.epochs.id_at(entry_id.index).is_some();
-                entry_id.index <= self.applied.index
-                    || self.log.epochs.holds(entry_id)
-                    || there && mutant::is_on(Mutant::KeepConflicts)
+                entry_id.index <= self.applied.index || self.log.epochs.holds(entry_id)
             })
             .count();
         let fresh = frames.split_off(held);
@@ -200,12 +196,7 @@ impl Replica {
     /// get it again.
     pub(super) fn apply(&mut self, effects: &mut Vec<Effect>) {
         let last = self.log.epochs.last().index;
-        let mut index = self.committed.index.min(self.proven.index).min(last);
-        if mutant::is_on(Mutant::ApplyBeforeCommit) {
-            index = self.proven.index.min(last);
-        } else if mutant::is_on(Mutant::ApplyUnproven) {
-            index = self.committed.index.min(last);
-        }
+        let index = self.committed.index.min(self.proven.index).min(last);
         if !self.has_state() || index <= self.applied.index {
             return;
         }

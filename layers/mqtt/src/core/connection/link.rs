@@ -4,7 +4,6 @@ use std::num::NonZeroU32;
 
 use quorate_protocol::access::{Principal, Rights};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use rmqtt_codec::v5::{Disconnect, DisconnectReasonCode, Packet};
 
 use crate::core::io::{ConnectionId, Effect, Version};
@@ -133,10 +132,7 @@ impl Link {
     }
 
     pub(super) fn set_rights(&mut self, rights: Rights, at: Revision) {
-        match &mut self.rights {
-            Some((_, old)) if mutant::is_on(Mutant::MqttKeepOldRights) => *old = at,
-            known => *known = Some((rights, at)),
-        }
+        self.rights = Some((rights, at));
     }
 }
 

@@ -24,7 +24,6 @@ use std::sync::Arc;
 use quorate_protocol::access::{Denial, Principal, Rights};
 use quorate_protocol::command::{Operation, Txn};
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 use rmqtt_codec::v5::{ConnectAckReason, Disconnect, DisconnectReasonCode as Reason, Packet};
 
@@ -407,19 +406,13 @@ impl Connection {
     }
 
     fn fenced(&self, operations: Vec<Operation>) -> Txn {
-        if mutant::is_on(Mutant::MqttWithoutGeneration) {
-            return Txn::of(operations);
-        }
         let compares =
             vec![records::unchanged(self.link.session.key(&Part::Online), self.generation)];
         Txn { compares, ..Txn::of(operations) }
     }
 
     /// The operation that stores the progress. The transaction with it must be the next one.
-    fn put_progress(&mut self, mut received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
-        if mutant::is_on(Mutant::MqttForgetReceived) {
-            received.clear();
-        }
+    fn put_progress(&mut self, received: Vec<NonZeroU16>, shared: &Shared) -> Operation {
         let progress = Progress { received, ..self.outbound.begin_storing(shared) };
         records::put(self.link.session.key(&Part::Progress), &progress)
     }

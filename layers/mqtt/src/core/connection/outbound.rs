@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use quorate_protocol::command::Range;
 use quorate_protocol::ids::Revision;
-use quorate_protocol::mutant::{self, Mutant};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_transport::budget::{Budget, Held};
 use rmqtt_codec::types::{Publish, QoS};
@@ -401,9 +400,6 @@ impl Outbound {
             Some(awaits) if awaits != kind => {}
             Some(_) if wants_release => {
                 self.window.advance(id, Awaits::Complete);
-                if mutant::is_on(Mutant::MqttReleaseBeforeStoring) {
-                    return link.send(release(id), shared);
-                }
                 self.send_after_storing(release(id), link, shared);
             }
             Some(_) => {
@@ -457,7 +453,6 @@ impl Outbound {
 
 fn is_before(message: &Message, barrier: Option<Revision>) -> bool {
     barrier.is_none_or(|barrier| message.place.revision <= barrier)
-        || mutant::is_on(Mutant::MqttRetainedOutOfOrder)
 }
 
 fn release(id: NonZeroU16) -> Packet {
