@@ -1,9 +1,9 @@
 //! Counts the calls of gRPC, under the names that etcd's alerts and dashboards use.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::Duration;
 
+use quorate_metrics::{Buckets, Scrape};
 use quorate_transport::sync::Mutex;
 
 /// The upper ends of the buckets, in seconds.
@@ -51,37 +51,36 @@ impl Counts {
         method.time += took;
     }
 
-    /// In the text format of Prometheus. `kind` gives the `grpc_type` of a path.
-    pub(crate) fn render(&self, text: &mut String, kind: impl Fn(&str) -> &'static str) {
-        let methods = self.0.lock();
-        let labels = |path: &str| {
+    /// Adds the counts to `scrape`. `kind` gives the `grpc_type` of a path.
+    pub(crate) fn render(&self, scrape: &mut Scrape, kind: impl Fn(&str) -> &'static str) {
+        let mut handled = Vec::new();
+        let mut times = Vec::new();
+        for (path, counts) in &*self.0.lock() {
             let (service, method) = path[1..].split_once('/').unwrap_or_default();
-            format!("grpc_method={method:?},grpc_service={service:?},grpc_type={:?}", kind(path))
-        };
-        let name = "grpc_server_handled_total";
-        let _ = writeln!(
-            text,
-            "# HELP {name} Answered calls, and opened streams.\n# TYPE {name} counter"
-        );
-        for (path, method) in &*methods {
-            for (code, count) in CODES.iter().zip(method.by_code).filter(|(_, count)| *count > 0) {
-                let _ = writeln!(text, "{name}{{grpc_code={code:?},{}}} {count}", labels(path));
+            let labels = vec![
+                ("grpc_method", method.to_owned()),
+                ("grpc_service", service.to_owned()),
+                ("grpc_type", kind(path).to_owned()),
+            ];
+            for (code, count) in
+                CODES.into_iter().zip(counts.by_code).filter(|(_, count)| *count > 0)
+            {
+                let mut with_code = vec![("grpc_code", code.to_owned())];
+                with_code.extend_from_slice(&labels);
+                handled.push((with_code, count));
             }
+            times
+                .push((labels, Buckets::new(&BUCKETS, &counts.by_time, counts.time.as_secs_f64())));
         }
-        let name = "grpc_server_handling_seconds";
-        let _ = writeln!(
-            text,
-            "# HELP {name} Calls, until their answer began.\n# TYPE {name} histogram"
+        scrape.counters(
+            "grpc_server_handled_total",
+            "Answered calls, and opened streams.",
+            handled,
         );
-        for (path, method) in &*methods {
-            let (labels, mut total) = (labels(path), 0);
-            for (at, count) in method.by_time.iter().enumerate() {
-                total += count;
-                let end = BUCKETS.get(at).map_or_else(|| "+Inf".to_owned(), f64::to_string);
-                let _ = writeln!(text, "{name}_bucket{{{labels},le={end:?}}} {total}");
-            }
-            let _ = writeln!(text, "{name}_sum{{{labels}}} {}", method.time.as_secs_f64());
-            let _ = writeln!(text, "{name}_count{{{labels}}} {total}");
-        }
+        scrape.histograms(
+            "grpc_server_handling_seconds",
+            "Calls, until their answer began.",
+            times,
+        );
     }
 }

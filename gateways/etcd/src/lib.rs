@@ -68,6 +68,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use quorate_client::feed::Feed;
 use quorate_client::{Client, OwnNode};
+use quorate_metrics::Scrape;
 use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
@@ -115,8 +116,8 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many long lists are sorted, or turned into JSON, at once. Further ones wait, because each takes much memory.
 const LONG_LISTS_MAX: usize = 2;
 
-/// Returns the metrics of this machine, in the format of Prometheus.
-pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = String> + Send>> + Send + Sync>;
+/// Returns the metrics of this machine, for Prometheus.
+pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> + Send + Sync>;
 
 /// Serves etcd's clients until the process ends.
 ///

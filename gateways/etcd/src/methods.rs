@@ -1,6 +1,5 @@
 //! The methods, by their names in gRPC and in the JSON gateway.
 
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -181,8 +180,8 @@ fn check_browser(request: &Request<Incoming>, is_loopback: bool) -> Result<(), &
 }
 
 async fn metrics(connection: &Connection) -> HttpResponse {
-    let mut text = (connection.metrics)().await;
-    connection.counts.render(&mut text, |path| {
+    let mut scrape = (connection.metrics)().await;
+    connection.counts.render(&mut scrape, |path| {
         let method = gateway::method(path);
         match (method.is_client_streaming(), method.is_server_streaming()) {
             (true, _) => "bidi_stream",
@@ -192,7 +191,6 @@ async fn metrics(connection: &Connection) -> HttpResponse {
     });
     let name = "etcd_debugging_mvcc_watcher_total";
     let watches = connection.auth.gateway.machine.feed.watches();
-    let _ = writeln!(text, "# HELP {name} Watches on this port that have caught up.");
-    let _ = writeln!(text, "# TYPE {name} gauge\n{name} {watches}");
-    text_response(StatusCode::OK, text)
+    scrape.gauge(name, "Watches on this port that have caught up.", watches as u64);
+    text_response(StatusCode::OK, scrape.encode())
 }

@@ -148,7 +148,7 @@ pub(crate) fn json_error_response(status: &Status) -> HttpResponse {
 pub(crate) fn text_response(code: StatusCode, text: String) -> HttpResponse {
     let mut response = Response::new(ResponseBody::One(Some(text.into()), None));
     *response.status_mut() = code;
-    let kind = HeaderValue::from_static("text/plain; version=0.0.4");
+    let kind = HeaderValue::from_static(quorate_metrics::CONTENT_TYPE);
     response.headers_mut().insert(CONTENT_TYPE, kind);
     response
 }

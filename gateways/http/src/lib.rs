@@ -34,6 +34,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_client::ConnectError;
 use quorate_client::{Client, Denial, Error, Health, Level, ReadOptions, Refused, ShardsHealth};
+use quorate_metrics::Scrape;
 use quorate_mqtt::Monitor;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
@@ -154,36 +155,36 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
     }
 }
 
-/// The metrics of this machine, in the text format of Prometheus. For the etcd port, give the version of etcd that it
+/// The metrics of this machine, for Prometheus. For the etcd port, give the version of etcd that it
 /// reports: then some figures are there under etcd's names too.
 pub async fn metrics(
     client: &Client,
     node: &str,
     mqtt: Option<&Monitor>,
     etcd_version: Option<&str>,
-) -> String {
+) -> Scrape {
     let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
     let own = client.status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) = tokio::join!(own, metrics, client.status(CLUSTER_TIMEOUT));
     let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
-    let mut text = metrics::render(own, metrics, &cluster);
+    let mut scrape = metrics::render(own, metrics, &cluster);
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = client.cursors(CLUSTER_TIMEOUT).await.unwrap_or_default();
-        metrics::cursors::render(&mut text, own, cursors);
+        metrics::cursors::render(&mut scrape, own, cursors);
     }
     if own.is_some_and(|own| own.shard.is_some())
         && let Ok(at_node) = client.via(node)
         && let Ok(Some(shard)) = at_node.shard_status(CLUSTER_TIMEOUT).await
     {
-        metrics::shard::render(&mut text, &shard);
+        metrics::shard::render(&mut scrape, &shard);
     }
     if let Some(monitor) = mqtt {
-        metrics::mqtt::render(&mut text, monitor);
+        metrics::mqtt::render(&mut scrape, monitor);
     }
     if let Some(version) = etcd_version {
-        metrics::etcd::render(&mut text, version, own, metrics);
+        metrics::etcd::render(&mut scrape, version, own, metrics);
     }
-    text
+    scrape
 }
 
 struct HttpState {
@@ -221,8 +222,8 @@ impl HttpState {
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
                 let _turn = self.scrapers.acquire().await;
-                let text = metrics(&self.client, &self.node, self.mqtt.as_ref(), None).await;
-                page(text, "text/plain; version=0.0.4")
+                let scrape = metrics(&self.client, &self.node, self.mqtt.as_ref(), None).await;
+                page(scrape.encode(), quorate_metrics::CONTENT_TYPE)
             }
             path if path.starts_with("/api/") => {
                 self.answer_api(request, connection).await.unwrap_or_else(failure)

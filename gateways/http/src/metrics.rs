@@ -1,4 +1,4 @@
-//! The metrics of one machine, in the text format of Prometheus. No label has a key.
+//! The metrics of one machine, for Prometheus. No label has a key.
 //!
 //! * `process`: what every program reports about its process.
 //! * `cursors`, `mqtt`, `shard`: only where those are used.
@@ -12,10 +12,9 @@ pub(super) mod shard;
 mod observers;
 mod process;
 
-use std::fmt::{Display, Write as _};
-
 use quorate_client::ClusterStatus;
 use quorate_client::Health;
+use quorate_metrics::{Buckets, Labels, Scrape};
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use serde_json::{Value as Json, json};
@@ -24,13 +23,13 @@ pub(super) fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
     cluster: &ClusterStatus,
-) -> String {
-    let mut text = String::new();
-    process::render(&mut text);
+) -> Scrape {
+    let mut scrape = Scrape::default();
+    process::render(&mut scrape);
     let health = Health::of(cluster.clone());
-    observers::render(&mut text, &health.observers);
+    observers::render(&mut scrape, &health.observers);
     let mut gauge = |name: &str, help: &str, value: u64| {
-        render_one(&mut text, &format!("quorate_{name}"), help, "gauge", value);
+        scrape.gauge(&format!("quorate_{name}"), help, value);
     };
     let server = cluster.server.as_ref().ok().map(|(_, server)| server);
     let view = server.and_then(|server| server.active.as_ref());
@@ -78,7 +77,7 @@ pub(super) fn render(
             gauge("certificate_valid_seconds", "Until its certificate expires.", seconds);
         }
     }
-    let Some(metrics) = metrics else { return text };
+    let Some(metrics) = metrics else { return scrape };
     let Metrics { disk_free_bytes, counts, .. } = metrics;
     gauge(
         "state_bytes_max",
@@ -93,14 +92,13 @@ pub(super) fn render(
         ("denied_total", "Requests that the user may not make.", metrics.denied),
         ("elections_total", "Changes of the coordinator that this node saw.", counts.elections),
     ] {
-        render_one(&mut text, &format!("quorate_{name}"), help, "counter", value);
+        scrape.counter(&format!("quorate_{name}"), help, value);
     }
-    render_costs(&mut text, node, metrics);
-    describe(&mut text, "quorate_requests_total", "Requests that this node answered.", "counter");
-    for (operation, result, count) in &counts.requests {
-        let labels = format!("operation={operation:?},outcome={result:?}");
-        let _ = writeln!(text, "quorate_requests_total{{{labels}}} {count}");
-    }
+    render_costs(&mut scrape, node, metrics);
+    let requests = counts.requests.iter().map(|(operation, outcome, count)| {
+        (vec![("operation", operation.clone()), ("outcome", outcome.clone())], *count)
+    });
+    scrape.counters("quorate_requests_total", "Requests that this node answered.", requests);
     for (name, help, histogram) in [
         ("read_seconds", "Reads, until they were answered.", &metrics.reads),
         ("change_seconds", "Changes, until they were answered.", &metrics.changes),
@@ -109,63 +107,37 @@ pub(super) fn render(
         ("commit_seconds", "Batches, until a majority had them.", &metrics.commit),
         ("apply_seconds", "Applying committed entries.", &metrics.apply),
     ] {
-        render_histogram(&mut text, &format!("quorate_{name}"), help, histogram);
+        render_histogram(&mut scrape, &format!("quorate_{name}"), help, histogram);
     }
-    text
+    scrape
 }
 
 /// What fills the state, and which users cost most.
-fn render_costs(text: &mut String, node: Option<&NodeStatus>, metrics: &Metrics) {
-    describe(
-        text,
+fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metrics) {
+    let parts = node.into_iter().flat_map(|node| node.memory.parts());
+    scrape.gauges(
         "quorate_state_part_bytes",
         "About how much memory each part of the state takes.",
-        "gauge",
+        parts.map(|(part, bytes)| (vec![("part", part.to_owned())], bytes)),
     );
-    for (part, bytes) in node.into_iter().flat_map(|node| node.memory.parts()) {
-        let _ = writeln!(text, "quorate_state_part_bytes{{part={part:?}}} {bytes}");
-    }
-    describe(
-        text,
+    let labels = |cost: &UserCost| vec![("user", cost.user.to_string())];
+    scrape.counters(
         "quorate_user_work_total",
         "The work for the five costliest users, as bytes hashed.",
-        "counter",
+        metrics.costliest.iter().map(|cost| (labels(cost), cost.work)),
     );
-    for UserCost { user, work, .. } in &metrics.costliest {
-        let _ = writeln!(text, "quorate_user_work_total{{user={user:?}}} {work}");
-    }
-    describe(
-        text,
+    scrape.gauges(
         "quorate_user_bytes",
         "The memory for their leases and stored answers.",
-        "gauge",
+        metrics.costliest.iter().map(|cost| (labels(cost), cost.bytes)),
     );
-    for UserCost { user, bytes, .. } in &metrics.costliest {
-        let _ = writeln!(text, "quorate_user_bytes{{user={user:?}}} {bytes}");
-    }
 }
 
-fn describe(text: &mut String, name: &str, help: &str, kind: &str) {
-    let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}");
-}
-
-/// A metric with one value and no labels.
-fn render_one(text: &mut String, name: &str, help: &str, kind: &str, value: impl Display) {
-    describe(text, name, help, kind);
-    let _ = writeln!(text, "{name} {value}");
-}
-
-fn render_histogram(text: &mut String, name: &str, help: &str, histogram: &Histogram) {
-    describe(text, name, help, "histogram");
-    let mut total = 0;
-    for (at, count) in histogram.counts.iter().enumerate() {
-        total += count;
-        let end = BUCKETS_US.get(at).map(|us| (*us as f64 / 1e6).to_string());
-        let end = end.unwrap_or_else(|| "+Inf".to_owned());
-        let _ = writeln!(text, "{name}_bucket{{le=\"{end}\"}} {total}");
-    }
-    let _ = writeln!(text, "{name}_sum {}", histogram.sum_us as f64 / 1e6);
-    let _ = writeln!(text, "{name}_count {total}");
+fn render_histogram(scrape: &mut Scrape, name: &str, help: &str, histogram: &Histogram) {
+    let seconds = |us: u64| us as f64 / 1e6;
+    let buckets =
+        Buckets::new(&BUCKETS_US.map(seconds), &histogram.counts, seconds(histogram.sum_us));
+    scrape.histograms(name, help, [(Labels::new(), buckets)]);
 }
 
 /// What the dashboard shows of one node.

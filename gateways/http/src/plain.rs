@@ -1,7 +1,6 @@
 //! Metrics and health checks over plain HTTP, for a process without a dashboard: a sink, or a machine of a ledger.
 
 use std::convert::Infallible;
-use std::fmt::Write as _;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::server::conn::http1;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use quorate_metrics::Scrape;
 use tokio::net::TcpListener;
 
 /// A further connection takes the place of an old one.
@@ -33,13 +33,11 @@ pub struct Gauges {
 
 impl Gauges {
     fn render(&self) -> String {
-        let mut text = String::new();
+        let mut scrape = Scrape::default();
         for (name, help, value) in &self.values {
-            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
-            let name = format!("{}_{name}", self.prefix);
-            let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}");
+            scrape.counter_or_gauge(&format!("{}_{name}", self.prefix), help, *value);
         }
-        text
+        scrape.encode()
     }
 
     fn answer(&self, path: &str) -> Response<Full<Bytes>> {
@@ -51,7 +49,7 @@ impl Gauges {
         };
         let mut response = Response::new(Full::from(text));
         *response.status_mut() = status;
-        let kind = HeaderValue::from_static("text/plain; version=0.0.4");
+        let kind = HeaderValue::from_static(quorate_metrics::CONTENT_TYPE);
         response.headers_mut().insert(CONTENT_TYPE, kind);
         response
     }

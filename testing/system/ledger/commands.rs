@@ -7,7 +7,8 @@ use quorate_client::{Error, Refused};
 use quorate_ledger::format::{Action, Outcome};
 
 use crate::common::{
-    TIMEOUT, is_alive, pids, quorate, run_ok, run_script, stderr, stdout, wait_until,
+    TIMEOUT, assert_frozen_metrics, is_alive, pids, quorate, run_ok, run_script, stderr, stdout,
+    wait_until,
 };
 use crate::load::block_on;
 use crate::parties::Parties;
@@ -96,6 +97,7 @@ fn the_ordinary_commands_speak_to_a_ledger() {
 
     wait_until("it is ready", || parties.http(1, "/readyz").ends_with("ok\n"));
     assert!(parties.http(1, "/metrics").contains("\nquorate_ledger_machines_heard 3\n"));
+    assert_frozen_metrics(&parties.http(1, "/metrics"), "ledger");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::brokers::Brokers;
 use crate::client::{Client, clean, persistent};
-use crate::common::{free_pair, stdout, wait_until};
+use crate::common::{assert_frozen_metrics, free_pair, stdout, wait_until};
 use crate::fleet::Fleet;
 
 /// One machine with an MQTT port and an HTTP port, and the addresses of both.
@@ -79,6 +79,8 @@ async fn status_and_metrics_show_devices_and_a_log_that_fills() {
     switch.publish("lamp/firmware", vec![0; 900 << 10], false).await;
     wait_until("the log is cut", || metric(&http, "mqtt_log_cut_total") == Some(1));
 
+    assert_frozen_metrics(&scrape(&http), "mqtt");
+
     // The alerts and the panels use no metric that does not exist.
     let text = scrape(&http);
     let alerts = include_str!("../../../deploy/prometheus/alerts.yaml");
@@ -100,6 +102,7 @@ fn a_cursor_is_warned_of_before_it_loses_changes() {
     fleet.run_ok(&["settings", "set", "history_bytes", "1MiB"]);
     let mut reader = fleet.command(&["watch", "big", "--cursor", "archive"]).spawn().unwrap();
     wait_until("it exists", || metric(&http, "cursor_held{cursor=\"archive\"}") == Some(1));
+    assert_frozen_metrics(&scrape(&http), "cursors");
     reader.kill().unwrap();
     reader.wait().unwrap();
     let publish = |count| {

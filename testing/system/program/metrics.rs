@@ -1,10 +1,10 @@
-//! The metrics that have the names of others: those of the process, and etcd's. And what an idle process costs.
+//! The frozen names of the metrics, the metrics of the process and of etcd, and the cost of an idle process.
 
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Instant, SystemTime};
 
-use crate::common::{TIMEOUT, free_pair, wait_until};
+use crate::common::{TIMEOUT, assert_frozen_metrics, free_pair, wait_until};
 use crate::fleet::Fleet;
 
 /// The metrics at an address; empty if it does not listen yet.
@@ -40,6 +40,20 @@ fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
         assert!((1e6..process("virtual_memory_bytes")).contains(&process("resident_memory_bytes")));
         assert!((5.0..process("max_fds")).contains(&process("open_fds")), "{text}");
         assert_eq!(text.contains("\netcd_"), has_etcd, "{text}");
+    }
+}
+
+#[test]
+fn the_metrics_of_version_1_0_keep_their_names_types_and_labels() {
+    let (mut fleet, http, etcd) = (Fleet::new(1), address(), address());
+    fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
+    fleet.wait_whole(1);
+    fleet.run_ok(&["write", "k", "v"]);
+    // The tests of TLS, cursors, MQTT, shards, observers, gRPC, the sink and the ledger check the other groups.
+    assert_frozen_metrics(&scrape(&http), "machine");
+    let text = scrape(&etcd);
+    for group in ["machine", "observers", "etcd", "grpc"] {
+        assert_frozen_metrics(&text, group);
     }
 }
 

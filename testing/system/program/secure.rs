@@ -8,7 +8,9 @@ use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
+use crate::common::{
+    assert_frozen_metrics, free_pair, quorate, run_ok, stderr, stdout, wait_until,
+};
 use crate::fleet::Fleet;
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{
@@ -459,6 +461,7 @@ fn the_http_port_speaks_every_version_that_its_tls_offers() {
         let text = stdout(&output);
         assert!(text.contains("\nquorate_may_lose 0\n"), "{flag}: {}", stderr(&output));
         assert!(text.ends_with(&format!("version {version}")), "{flag}");
+        assert_frozen_metrics(&text, "tls");
     }
 }
 

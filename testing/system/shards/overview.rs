@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::browser::{self, Browser};
 use crate::cluster::Cluster;
 use crate::commands::{fails, json_lines, ok};
-use crate::common::{free_pair, stderr, stdout, wait_until};
+use crate::common::{assert_frozen_metrics, free_pair, stderr, stdout, wait_until};
 
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
@@ -59,6 +59,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     assert_eq!(shards[0]["parts"], json!([{ "home": 2, "count": 1 }]));
     assert_eq!(shards[1]["state"], "down");
     let metrics = get(&http, "/metrics");
+    assert_frozen_metrics(&metrics, "shard");
     for line in ["quorate_shards 2", "quorate_shard_moving 1", "quorate_shard_parts{home=\"2\"} 1"]
     {
         assert!(metrics.lines().any(|it| it == line), "{line}");

@@ -7,8 +7,8 @@ use std::process::Output;
 use serde_json::Value as Json;
 
 use crate::common::{
-    Detached, TIMEOUT, free_pair, is_alive, quorate, run_ok, run_script, runtime, stderr, stdout,
-    wait_until,
+    Detached, TIMEOUT, assert_frozen_metrics, free_pair, is_alive, quorate, run_ok, run_script,
+    runtime, stderr, stdout, wait_until,
 };
 use crate::fleet::Fleet;
 use crate::observers::{Observer, signal};
@@ -157,6 +157,7 @@ fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
     expect(&fleet.run(&["status"]), 0, &format!("{id}  {}  following  n1", observer.address));
     assert!(stdout(&fleet.run(&["doctor"])).contains(&format!("ok  {name} follows")));
     assert_eq!(metric(&at_machine, "quorate_observer_lag"), Some(0.0));
+    assert_frozen_metrics(&get(&at_machine, "/metrics"), "observers");
     // It is no machine, even if it is named with them.
     let both = format!("{},{}", fleet.addresses[0], observer.address);
     let status = json(&fleet.run(&["status", "--json", "--server", &both]));

@@ -1,30 +1,33 @@
 //! Metrics under etcd's names, so that its standard alerts keep working. A figure without an equivalent is left out.
 
-use std::fmt::Write as _;
-
+use quorate_metrics::Scrape;
 use quorate_protocol::metrics::Metrics;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 
-use super::{describe, render_histogram, render_one};
+use super::render_histogram;
 
 /// `version` is the one that the etcd port reports.
 pub(crate) fn render(
-    text: &mut String,
+    scrape: &mut Scrape,
     version: &str,
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
 ) {
-    describe(text, "etcd_server_version", "The version of etcd whose API is served.", "gauge");
-    let _ = writeln!(text, "etcd_server_version{{server_version={version:?}}} 1");
+    let help = "The version of etcd whose API is served.";
+    scrape.gauges(
+        "etcd_server_version",
+        help,
+        [(vec![("server_version", version.to_owned())], 1_u64)],
+    );
     // Also if the node does not answer: the alert for this needs a zero.
-    let has_leader = u8::from(node.is_some_and(has_leader));
+    let has_leader = u64::from(node.is_some_and(has_leader));
     let help = "Whether this node hears a coordinator that serves.";
-    render_one(text, "etcd_server_has_leader", help, "gauge", has_leader);
+    scrape.gauge("etcd_server_has_leader", help, has_leader);
     if let Some(node) = node {
-        render_status(text, node);
+        render_status(scrape, node);
     }
     if let Some(metrics) = metrics {
-        render_measurements(text, metrics);
+        render_measurements(scrape, metrics);
     }
 }
 
@@ -32,12 +35,16 @@ fn has_leader(node: &NodeStatus) -> bool {
     !node.is_behind
 }
 
-fn render_status(text: &mut String, node: &NodeStatus) {
+fn render_status(scrape: &mut Scrape, node: &NodeStatus) {
     if let Some(id) = node.node {
-        describe(text, "etcd_server_id", "The number of this node, in hexadecimal.", "gauge");
-        let _ = writeln!(text, "etcd_server_id{{server_id=\"{:x}\"}} 1", id.0);
+        let labels = vec![("server_id", format!("{:x}", id.0))];
+        scrape.gauges(
+            "etcd_server_id",
+            "The number of this node, in hexadecimal.",
+            [(labels, 1_u64)],
+        );
     }
-    let mut gauge = |name, help, value: u64| render_one(text, name, help, "gauge", value);
+    let mut gauge = |name, help, value: u64| scrape.gauge(name, help, value);
     let leads = node.role == Role::Coordinator && has_leader(node);
     let learns = matches!(node.role, Role::Learner | Role::Joining);
     gauge("etcd_server_is_leader", "Whether this node coordinates and serves.", leads.into());
@@ -68,8 +75,8 @@ fn render_status(text: &mut String, node: &NodeStatus) {
     gauge("etcd_debugging_mvcc_current_revision", "The revision of its state.", node.revision.0);
 }
 
-fn render_measurements(text: &mut String, metrics: &Metrics) {
-    let mut counter = |name, help, value: u64| render_one(text, name, help, "counter", value);
+fn render_measurements(scrape: &mut Scrape, metrics: &Metrics) {
+    let mut counter = |name, help, value: u64| scrape.counter(name, help, value);
     counter(
         "etcd_server_leader_changes_seen_total",
         "Changes of the coordinator that this node saw.",
@@ -82,7 +89,7 @@ fn render_measurements(text: &mut String, metrics: &Metrics) {
         failed.map(|(_, _, count)| count).sum(),
     );
     let help = "Writes of the log, synced.";
-    render_histogram(text, "etcd_disk_wal_fsync_duration_seconds", help, &metrics.log);
+    render_histogram(scrape, "etcd_disk_wal_fsync_duration_seconds", help, &metrics.log);
     let help = "Applying committed entries to the state. That is in memory, not on the disk.";
-    render_histogram(text, "etcd_disk_backend_commit_duration_seconds", help, &metrics.apply);
+    render_histogram(scrape, "etcd_disk_backend_commit_duration_seconds", help, &metrics.apply);
 }

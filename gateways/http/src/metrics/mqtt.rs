@@ -1,13 +1,10 @@
 //! The metrics of this machine's MQTT gateway.
 
-use std::fmt::Write as _;
-
+use quorate_metrics::Scrape;
 use quorate_mqtt::Monitor;
 use quorate_mqtt::core::{Dropped, Gauges};
 
-use super::{describe, render_one};
-
-pub(crate) fn render(text: &mut String, monitor: &Monitor) {
+pub(crate) fn render(scrape: &mut Scrape, monitor: &Monitor) {
     let (counts, gauges) = monitor.measure();
     for (name, help, value) in [
         ("connected", "Connections that were accepted.", counts.connected),
@@ -17,21 +14,23 @@ pub(crate) fn render(text: &mut String, monitor: &Monitor) {
         ("delivered", "Messages that were sent to devices.", counts.delivered),
         ("wills", "Wills that were published.", counts.wills),
     ] {
-        render_one(text, &format!("quorate_mqtt_{name}_total"), help, "counter", value);
+        scrape.counter(&format!("quorate_mqtt_{name}_total"), help, value);
     }
-    let name = "quorate_mqtt_dropped_total";
-    describe(text, name, "Messages that were dropped, by reason.", "counter");
-    for why in Dropped::ALL {
-        let _ = writeln!(text, "{name}{{reason=\"{}\"}} {}", why.name(), counts.dropped(why));
-    }
+    let dropped =
+        Dropped::ALL.map(|why| (vec![("reason", why.name().to_owned())], counts.dropped(why)));
+    scrape.counters(
+        "quorate_mqtt_dropped_total",
+        "Messages that were dropped, by reason.",
+        dropped,
+    );
     let help = "Whether the gateway runs. It begins with the first device of the cluster.";
-    render_one(text, "quorate_mqtt_up", help, "gauge", u8::from(gauges.is_some()));
+    scrape.gauge("quorate_mqtt_up", help, u64::from(gauges.is_some()));
     if let Some(gauges) = gauges {
-        render_gauges(text, gauges);
+        render_gauges(scrape, gauges);
     }
 }
 
-fn render_gauges(text: &mut String, it: Gauges) {
+fn render_gauges(scrape: &mut Scrape, it: Gauges) {
     for (name, help, value) in [
         ("connections", "The devices at this gateway.", it.connections as u64),
         (
@@ -46,12 +45,12 @@ fn render_gauges(text: &mut String, it: Gauges) {
         ("log_bytes", "The size of the message log.", it.log_bytes as u64),
         ("log_bytes_max", "The size at which the log loses its oldest messages.", it.log_bytes_max),
     ] {
-        render_one(text, &format!("quorate_mqtt_{name}"), help, "gauge", value);
+        scrape.gauge(&format!("quorate_mqtt_{name}"), help, value);
     }
     for (name, help, value) in [
         ("log_cut", "Messages that the log lost while a session needed them.", it.cut),
         ("gaps", "How often history was dropped before a router had read it.", it.gaps),
     ] {
-        render_one(text, &format!("quorate_mqtt_{name}_total"), help, "counter", value);
+        scrape.counter(&format!("quorate_mqtt_{name}_total"), help, value);
     }
 }

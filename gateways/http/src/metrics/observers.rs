@@ -1,34 +1,25 @@
 //! How far the observers are. A machine reports all that it knows of, and an observer itself.
 
-use std::fmt::Write as _;
-
 use quorate_client::{Observer, ObserverState};
-
-use super::{describe, render_one};
+use quorate_metrics::Scrape;
 
 /// Only so many observers have series of their own: first those that do not follow.
 const NAMED_MAX: usize = 64;
 
-pub(super) fn render(text: &mut String, all: &[Observer]) {
-    render_one(
-        text,
-        "quorate_observers",
-        "How many observers have reported lately.",
-        "gauge",
-        all.len(),
-    );
+pub(super) fn render(scrape: &mut Scrape, all: &[Observer]) {
+    scrape.gauge("quorate_observers", "How many observers have reported lately.", all.len() as u64);
     let follows = |it: &Observer| it.state == ObserverState::Following;
     let mut named: Vec<_> = all.iter().collect();
     named.sort_by_key(|it| follows(it));
     named.truncate(NAMED_MAX);
     let mut gauge = |name: &str, help: &str, value_of: &dyn Fn(&Observer) -> Option<f64>| {
-        describe(text, name, help, "gauge");
-        for it in &named {
-            let Some(value) = value_of(it) else { continue };
-            // The observer chooses its address.
-            let (id, address) = (it.report.observer, it.report.address.replace(['\\', '"'], ""));
-            let _ = writeln!(text, "{name}{{observer=\"{id}\",address=\"{address}\"}} {value}");
-        }
+        let labels = |it: &Observer| {
+            vec![
+                ("observer", it.report.observer.to_string()),
+                ("address", it.report.address.clone()),
+            ]
+        };
+        scrape.gauges(name, help, named.iter().filter_map(|it| Some((labels(it), value_of(it)?))));
     };
     gauge("quorate_observer_following", "Whether an observer keeps up with the cluster.", &|it| {
         Some(follows(it).into())

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::render_one;
+use quorate_metrics::Scrape;
 
 /// The unit of times in `/proc`. It does not depend on the kernel's own tick.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -12,7 +12,7 @@ const USER_TICKS: usize = 14;
 const SYSTEM_TICKS: usize = 15;
 const START_TICKS: usize = 22;
 
-pub(super) fn render(text: &mut String) {
+pub(super) fn render(scrape: &mut Scrape) {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let (stat, status) = (read("/proc/self/stat"), read("/proc/self/status"));
     let ticks = |field| stat_field(&stat, field);
@@ -24,16 +24,16 @@ pub(super) fn render(text: &mut String) {
     let started = started.map(|(booted, later)| booted + later / TICKS_PER_SECOND);
     let open = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
     let open_max = number_after(&read("/proc/self/limits"), "Max open files");
-    for (name, kind, help, value) in [
-        ("cpu_seconds_total", "counter", "The user and system time of this process.", cpu),
-        ("resident_memory_bytes", "gauge", "Its resident memory.", bytes("VmRSS:")),
-        ("virtual_memory_bytes", "gauge", "Its virtual memory.", bytes("VmSize:")),
-        ("open_fds", "gauge", "How many file descriptors it has open.", open),
-        ("max_fds", "gauge", "How many file descriptors it may open.", open_max),
-        ("start_time_seconds", "gauge", "When it started, in seconds since 1970.", started),
+    for (name, help, value) in [
+        ("cpu_seconds_total", "The user and system time of this process.", cpu),
+        ("resident_memory_bytes", "Its resident memory.", bytes("VmRSS:")),
+        ("virtual_memory_bytes", "Its virtual memory.", bytes("VmSize:")),
+        ("open_fds", "How many file descriptors it has open.", open),
+        ("max_fds", "How many file descriptors it may open.", open_max),
+        ("start_time_seconds", "When it started, in seconds since 1970.", started),
     ] {
         if let Some(value) = value {
-            render_one(text, &format!("process_{name}"), help, kind, value);
+            scrape.counter_or_gauge(&format!("process_{name}"), help, value);
         }
     }
 }

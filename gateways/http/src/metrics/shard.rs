@@ -1,14 +1,11 @@
 //! This machine's shard. A cluster that is not sharded has none of these metrics.
 
-use std::fmt::Write as _;
-
+use quorate_metrics::Scrape;
 use quorate_protocol::rpc::steward::ShardStatus;
 
-use super::{describe, render_one};
-
-pub(crate) fn render(text: &mut String, shard: &ShardStatus) {
+pub(crate) fn render(scrape: &mut Scrape, shard: &ShardStatus) {
     let mut gauge = |name: &str, help: &str, value: u64| {
-        render_one(text, &format!("quorate_{name}"), help, "gauge", value);
+        scrape.gauge(&format!("quorate_{name}"), help, value);
     };
     let is_moving = shard.order.is_some() || shard.outgoing.is_some();
     gauge("shard", "The number of this machine's shard.", shard.id.0.into());
@@ -23,8 +20,9 @@ pub(crate) fn render(text: &mut String, shard: &ShardStatus) {
     let help = "Committed transactions whose parts in other shards may be unfinished.";
     gauge("shard_decisions", help, shard.decisions.into());
     let help = "Prepared parts of transactions, by the shard that decides them. They hold locks.";
-    describe(text, "quorate_shard_parts", help, "gauge");
-    for (home, count) in &shard.parts {
-        let _ = writeln!(text, "quorate_shard_parts{{home=\"{}\"}} {count}", home.0);
-    }
+    let parts = shard
+        .parts
+        .iter()
+        .map(|(home, count)| (vec![("home", home.0.to_string())], u64::from(*count)));
+    scrape.gauges("quorate_shard_parts", help, parts);
 }

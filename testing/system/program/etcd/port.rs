@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use super::calls::{connect, http, range, range_of, write};
 use super::start_quorate;
-use crate::common::{TIMEOUT, free_pair, stderr, stdout};
+use crate::common::{TIMEOUT, assert_frozen_metrics, free_pair, stderr, stdout};
 
 #[tokio::test]
 async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
@@ -38,6 +38,7 @@ async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
         let (code, body) = http(port, "GET", path, "");
         assert!(code == 200 && body.contains(said), "{path}: {code} {body}");
     }
+    assert_frozen_metrics(&http(port, "GET", "/metrics", "").1, "grpc");
     let post = |path: &str, body: &str| {
         let (code, body) = http(port, "POST", path, body);
         assert_eq!(code, 200, "{path}: {body}");

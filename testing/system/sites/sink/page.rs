@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 
 use super::site::{Running, Site, put, reading};
-use crate::common::{free_pair, quorate, stderr};
+use crate::common::{assert_frozen_metrics, free_pair, quorate, stderr};
 
 const PAGE: &str = include_str!("../../../../docs/sites.md");
 
@@ -99,6 +99,7 @@ fn the_page_and_the_alerts_name_metrics_that_exist() {
     let sink = Running::start(quorate(dir.path(), &args), dir.path());
     sink.wait_for_log("waiting for the database");
     let metrics = sink.get("/metrics");
+    assert_frozen_metrics(&metrics, "sink");
     for file in [PAGE, include_str!("../../../../deploy/prometheus/sink-alerts.yaml")] {
         let words = file.split(|it: char| !it.is_ascii_alphanumeric() && it != '_');
         for name in words.filter(|word| word.starts_with("quorate_sink_")) {
