@@ -8,11 +8,10 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use crate::args::{ContextCommand, Format};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, table};
+use crate::common::output::{json_line, print_data, print_message, table};
 
 /// The contents of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -28,6 +27,16 @@ pub(crate) struct Context {
     /// An absolute path.
     pub(crate) tls: Option<PathBuf>,
     pub(crate) user: Option<String>,
+}
+
+#[derive(Serialize)]
+struct ContextJson<'a> {
+    name: &'a str,
+    current: bool,
+    in_use: bool,
+    server: &'a [String],
+    tls: Option<&'a PathBuf>,
+    user: Option<&'a str>,
 }
 
 impl Contexts {
@@ -96,11 +105,14 @@ impl Contexts {
                 user.as_ref().map(|user| format!("user {user}")).unwrap_or_default(),
                 tls.as_ref().map(|dir| format!("TLS {}", dir.display())).unwrap_or_default(),
             ]);
-            let line = json!({
-                "name": name, "current": is_current, "in_use": is_used, "server": server,
-                "tls": tls, "user": user,
+            lines += &json_line(ContextJson {
+                name,
+                current: is_current,
+                in_use: is_used,
+                server,
+                tls: tls.as_ref(),
+                user: user.as_deref(),
             });
-            lines += &format!("{line}\n");
         }
         match format {
             Format::Json => print_data(lines),

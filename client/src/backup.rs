@@ -25,10 +25,12 @@ use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::settings::Settings;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use crate::client::Client;
 use crate::error::Error;
+use crate::json::{BytesField, to_json};
 use crate::options::ReadOptions;
 use crate::read::Listing;
 
@@ -43,6 +45,13 @@ pub enum AsOf {
     Shards(BTreeMap<ShardId, Revision>),
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum AsOfJson {
+    Revision(u64),
+    Revisions(BTreeMap<String, u64>),
+}
+
 impl AsOf {
     /// No key of the backup has a higher revision.
     #[must_use]
@@ -53,14 +62,15 @@ impl AsOf {
         }
     }
 
-    /// Sets the field `revision` or `revisions`.
-    pub fn put(&self, fields: &mut Json) {
-        match self {
-            Self::Revision(revision) => fields["revision"] = json!(revision.0),
+    /// The field `revision` or `revisions`.
+    #[must_use]
+    pub fn json(&self) -> Json {
+        to_json(match self {
+            Self::Revision(revision) => AsOfJson::Revision(revision.0),
             Self::Shards(all) => {
-                fields["revisions"] = all.iter().map(|(id, it)| (id.0.to_string(), it.0)).collect();
+                AsOfJson::Revisions(all.iter().map(|(id, it)| (id.0.to_string(), it.0)).collect())
             }
-        }
+        })
     }
 
     fn take(fields: &Json) -> Option<Self> {
@@ -267,12 +277,35 @@ impl Backup {
     }
 }
 
+#[derive(Serialize)]
+struct FirstLine {
+    quorate_backup: u32,
+    #[serde(flatten)]
+    as_of: Json,
+}
+
+#[derive(Serialize)]
+struct SystemLine<'a> {
+    system: &'a str,
+    value_base64: String,
+}
+
+#[derive(Serialize)]
+struct SettingsLine {
+    settings: BTreeMap<&'static str, String>,
+    revoked: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct LastLine {
+    keys: u64,
+    crc32c: String,
+}
+
 impl BackupWriter {
     /// The first line.
     pub fn begin(&mut self, as_of: &AsOf) {
-        let mut fields = json!({ "quorate_backup": 1 });
-        as_of.put(&mut fields);
-        self.line(&fields);
+        self.line(&to_json(FirstLine { quorate_backup: 1, as_of: as_of.json() }));
     }
 
     /// The next keys. Leaves out those with a lease.
@@ -292,21 +325,20 @@ impl BackupWriter {
         // The version of the rules belongs to this cluster.
         for item in items.iter().filter(|item| SystemKey::of(&item.key) != Some(SystemKey::Rules)) {
             let path = String::from_utf8_lossy(&item.key.as_bytes()[Key::SYSTEM_PREFIX.len()..]);
-            self.line(
-                &json!({ "system": path, "value_base64": BASE64.encode(item.value.as_bytes()) }),
-            );
+            let value_base64 = BASE64.encode(item.value.as_bytes());
+            self.line(&to_json(SystemLine { system: &path, value_base64 }));
         }
     }
 
     /// The settings, with the revoked certificates.
     pub fn settings(&mut self, settings: &Settings) {
         let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
-        self.line(&json!({ "settings": Json::from_iter(settings.iter()), "revoked": revoked }));
+        self.line(&to_json(SettingsLine { settings: settings.iter().collect(), revoked }));
     }
 
     /// The last line.
     pub fn end(&mut self) {
-        self.line(&json!({ "keys": self.keys, "crc32c": format!("{:08x}", self.checksum) }));
+        self.line(&to_json(LastLine { keys: self.keys, crc32c: format!("{:08x}", self.checksum) }));
     }
 
     /// The lines since the last call.
@@ -457,21 +489,32 @@ impl BackupSetup {
     }
 }
 
+#[derive(Serialize)]
+struct ItemJson<'a> {
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    #[serde(flatten)]
+    value: Option<BytesField<'a>>,
+    revision: u64,
+    created: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+}
+
 /// A key as JSON, perhaps with its value: the format of backups and of the command line.
 #[must_use]
 pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
-    let mut fields = json!({ "revision": item.modified.0, "created": item.created.0 });
-    put_bytes(&mut fields, "key", item.key.as_bytes());
-    if let Some(value) = value {
-        put_bytes(&mut fields, "value", value.as_bytes());
-        if !item.headers.is_empty() {
-            fields["headers_base64"] = json!(BASE64.encode(item.headers.as_bytes()));
-        }
-    }
-    if item.lease != LeaseId::NONE {
-        fields["lease"] = json!(item.lease.to_string());
-    }
-    fields
+    let has_headers = value.is_some() && !item.headers.is_empty();
+    to_json(ItemJson {
+        key: BytesField::new("key", item.key.as_bytes()),
+        value: value.map(|value| BytesField::new("value", value.as_bytes())),
+        revision: item.modified.0,
+        created: item.created.0,
+        headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
+        lease: (item.lease != LeaseId::NONE).then(|| item.lease.to_string()),
+    })
 }
 
 /// The write that restores what [`item_json`] has made, without a lease. `None` if the fields are invalid.
@@ -487,8 +530,8 @@ pub fn put_from_json(fields: &Json) -> Option<Put> {
 /// Sets a field to these bytes. If they are not UTF-8, the field is called `NAME_base64`.
 pub fn put_bytes(fields: &mut Json, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
-        Ok(text) => fields[name] = json!(text),
-        Err(_) => fields[format!("{name}_base64")] = json!(BASE64.encode(bytes)),
+        Ok(text) => fields[name] = text.into(),
+        Err(_) => fields[format!("{name}_base64")] = BASE64.encode(bytes).into(),
     }
 }
 
@@ -521,8 +564,7 @@ mod tests {
     #[test]
     fn bytes_that_are_no_text_come_back_as_they_were() {
         for bytes in [&b"text\n"[..], b"\xff\x00", b""] {
-            let mut fields = json!({});
-            put_bytes(&mut fields, "value", bytes);
+            let fields = to_json(BytesField::new("value", bytes));
             assert_eq!(take_bytes(&fields, "value").as_deref(), Some(bytes));
         }
     }

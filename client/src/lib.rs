@@ -43,6 +43,7 @@
 //! * `read`, `watch`, `cursor`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
 //! * [`feed`]: the watches of a gateway.
 //! * [`device_time`]: the header with the time at which a device took a reading.
+//! * [`json`]: the shared parts of JSON output.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
 //! * `backend`: another store behind the same calls.
@@ -69,6 +70,7 @@ mod transaction;
 mod cursor;
 pub mod shards;
 mod backup;
+pub mod json;
 mod access;
 mod options;
 mod results;

@@ -16,11 +16,11 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::password::{self, PasswordKey};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::args::{DeviceCommand, Format, NewDevice, OperatorArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{escaped, print_data, print_message, table};
+use crate::common::output::{escaped, json_line, print_data, print_message, table};
 use crate::connect::{STATUS_TIMEOUT, Target};
 use crate::data::shards;
 use crate::data::time::span;
@@ -55,6 +55,27 @@ struct Admin {
     client: Client,
     timeout: Duration,
     format: Format,
+}
+
+#[derive(Serialize)]
+struct TopicsJson<'a> {
+    prefix: &'a str,
+    read: bool,
+    write: bool,
+}
+
+#[derive(Serialize)]
+struct NewDeviceJson<'a> {
+    user: &'a str,
+    password: &'a str,
+    topics: Vec<TopicsJson<'a>>,
+    gateways: &'a [String],
+}
+
+#[derive(Serialize)]
+struct PasswordJson<'a> {
+    user: String,
+    password: &'a str,
 }
 
 impl Admin {
@@ -132,16 +153,18 @@ impl Admin {
         gateways: &[String],
     ) -> Result<(), Failure> {
         if self.format == Format::Json {
-            let topics = topics.iter().map(
-                |(prefix, it)| json!({ "prefix": prefix, "read": it.read, "write": it.write }),
-            );
-            let json = json!({
-                "user": name.as_str(),
-                "password": password,
-                "topics": topics.collect::<Vec<_>>(),
-                "gateways": gateways,
+            let topics = topics.iter().map(|(prefix, it)| TopicsJson {
+                prefix,
+                read: it.read,
+                write: it.write,
             });
-            return print_data(format!("{json}\n"));
+            let json = NewDeviceJson {
+                user: name.as_str(),
+                password,
+                topics: topics.collect::<Vec<_>>(),
+                gateways,
+            };
+            return print_data(json_line(json));
         }
         let row = |label: &str, text: String| [label.to_owned(), text];
         let mut rows = vec![row("user", name.to_string()), row("password", password.to_owned())];
@@ -156,12 +179,12 @@ impl Admin {
         let user = self.client.user(&name, self.read_options()).await?;
         check_is_device(&name, user.as_ref())?;
         let (text, password) = new_password(&self.client.status(STATUS_TIMEOUT).await, &name)?;
-        let json = json!({ "user": name.as_str(), "password": text });
+        let json = PasswordJson { user: name.as_str().to_owned(), password: &text };
         let change = AccessChange::SetPassword { user: name, password: Some(password) };
         self.change_access(vec![change]).await?;
         print_data(match self.format {
             Format::Text => format!("{text}\n"),
-            Format::Json => format!("{json}\n"),
+            Format::Json => json_line(json),
         })
     }
 

@@ -7,12 +7,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_client::json::to_json;
 use quorate_client::{Client, ConnectError, Health, ShardsHealth};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::view::View;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 use tokio::task::JoinSet;
 
 use super::ledger;
@@ -98,6 +100,13 @@ pub(crate) async fn costliest(
     all.into_iter().filter(|cost| seen.insert(cost.user.clone())).take(COSTLIEST_MAX).collect()
 }
 
+#[derive(Serialize)]
+struct CostJson<'a> {
+    user: &'a str,
+    work: u64,
+    bytes: u64,
+}
+
 /// Prints the summary as text, or everything as JSON.
 pub(crate) fn print(
     health: &Health,
@@ -107,7 +116,9 @@ pub(crate) fn print(
 ) -> Result<(), Failure> {
     print_data(match format {
         Format::Json => {
-            let cost = |it: &UserCost| json!({ "user": it.user.as_str(), "work": it.work, "bytes": it.bytes });
+            let cost = |it: &UserCost| {
+                to_json(CostJson { user: it.user.as_str(), work: it.work, bytes: it.bytes })
+            };
             let mut all = health.json();
             all["costliest"] = costliest.iter().map(cost).collect();
             if let Some(shards) = shards {

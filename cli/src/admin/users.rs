@@ -4,16 +4,17 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_client::command::{CommandError, Range};
-use quorate_client::{Client, Error, Health, ReadOptions, put_bytes};
+use quorate_client::json::RangeFields;
+use quorate_client::{Client, Error, Health, ReadOptions};
 use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
 
 use crate::args::{AuthCommand, Format, OperatorArgs, RoleCommand, UserCommand, UserRole};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message};
+use crate::common::output::{json_line, print_data, print_message};
 use crate::common::password::ask_password;
 use crate::connect::{STATUS_TIMEOUT, Target};
 use crate::data::shards;
@@ -190,31 +191,39 @@ fn login(user: &User) -> &'static str {
     if user.password.is_some() { "password" } else { "certificate" }
 }
 
+#[derive(Serialize)]
+struct UserJson<'a> {
+    user: &'a str,
+    login: &'static str,
+    roles: Vec<&'a str>,
+}
+
 fn user_line((name, user): &(Name, User)) -> String {
     let roles: Vec<_> = user.roles.iter().map(Name::as_str).collect();
-    format!("{}\n", json!({ "user": name.as_str(), "login": login(user), "roles": roles }))
+    json_line(UserJson { user: name.as_str(), login: login(user), roles })
+}
+
+#[derive(Serialize)]
+struct RoleJson<'a> {
+    role: &'a str,
+    grants: Vec<GrantJson<'a>>,
 }
 
 fn role_line((name, role): &(Name, Role)) -> String {
     let grants: Vec<_> = role.grants.iter().map(grant_json).collect();
-    format!("{}\n", json!({ "role": name.as_str(), "grants": grants }))
+    json_line(RoleJson { role: name.as_str(), grants })
 }
 
-fn grant_json(grant: &Grant) -> Json {
-    let mut json = json!({ "read": grant.read, "write": grant.write });
-    let first = grant.keys.first();
-    let field = match &grant.keys {
-        keys if *keys == Range::prefix(first) => "prefix",
-        Range::Key(_) => "key",
-        Range::Span(_, end) => {
-            if let Some(end) = end {
-                put_bytes(&mut json, "to", end.as_bytes());
-            }
-            "from"
-        }
-    };
-    put_bytes(&mut json, field, first.as_bytes());
-    json
+#[derive(Serialize)]
+struct GrantJson<'a> {
+    read: bool,
+    write: bool,
+    #[serde(flatten)]
+    keys: RangeFields<'a>,
+}
+
+fn grant_json(grant: &Grant) -> GrantJson<'_> {
+    GrantJson { read: grant.read, write: grant.write, keys: RangeFields::of(&grant.keys) }
 }
 
 fn list(users: &[(Name, User)], roles: &[(Name, Role)]) -> String {

@@ -1,10 +1,13 @@
 //! Counts requests, errors and latencies, and reports them for people and as JSON.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
 use quorate_client::Error;
-use serde_json::{Value as Json, json};
+use quorate_client::json::to_json;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::PREFIX;
 use crate::args::{Bench, Workload};
@@ -107,6 +110,42 @@ pub(crate) struct Report {
     pub(crate) interrupted: bool,
 }
 
+#[derive(Serialize)]
+struct ReportJson<'a> {
+    quorate: &'static str,
+    workload: WorkloadJson,
+    clients: u32,
+    connections: u32,
+    level: String,
+    timeout_ms: u64,
+    warmup_ms: u64,
+    duration_ms: u64,
+    measured_ms: u64,
+    interrupted: bool,
+    rate: Option<u32>,
+    never_sent: u64,
+    requests: BTreeMap<String, RequestsJson>,
+    unanswered: u64,
+    last_error: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct WorkloadJson {
+    name: String,
+    reads_percent: u8,
+    value_bytes: u32,
+    keys: u32,
+    key_prefix: &'static str,
+}
+
+#[derive(Serialize)]
+struct RequestsJson {
+    answered: u64,
+    per_second: u64,
+    failed: u64,
+    latency_us: Option<LatencyJson>,
+}
+
 impl Report {
     /// Unavailable if all requests failed.
     pub(crate) fn code(&self) -> Code {
@@ -201,51 +240,56 @@ impl Report {
         let name = |of: &dyn std::fmt::Debug| format!("{of:?}").to_lowercase();
         let requests = self.kinds().into_iter().map(|(name, counted)| {
             let per_second = self.per_second(counted.answered_in_time);
-            let requests = json!({
-                "answered": counted.latency.len(),
-                "per_second": per_second,
-                "failed": counted.failed,
-                "latency_us": latency_us(counted),
-            });
+            let requests = RequestsJson {
+                answered: counted.latency.len(),
+                per_second,
+                failed: counted.failed,
+                latency_us: latency_us(counted),
+            };
             (name.to_owned(), requests)
         });
-        json!({
-            "quorate": env!("CARGO_PKG_VERSION"),
-            "workload": {
-                "name": name(&plan.workload),
-                "reads_percent": plan.reads_percent(),
-                "value_bytes": plan.value_bytes,
-                "keys": plan.keys,
-                "key_prefix": PREFIX,
+        to_json(ReportJson {
+            quorate: env!("CARGO_PKG_VERSION"),
+            workload: WorkloadJson {
+                name: name(&plan.workload),
+                reads_percent: plan.reads_percent(),
+                value_bytes: plan.value_bytes,
+                keys: plan.keys,
+                key_prefix: PREFIX,
             },
-            "clients": plan.clients,
-            "connections": plan.connections(),
-            "level": name(&plan.consistency.level),
-            "timeout_ms": ms(plan.timeout),
-            "warmup_ms": ms(plan.warmup),
-            "duration_ms": ms(plan.duration),
-            "measured_ms": ms(tally.time()),
-            "interrupted": interrupted,
-            "rate": plan.rate,
-            "never_sent": self.never_sent(),
-            "requests": requests.collect::<serde_json::Map<_, _>>(),
-            "unanswered": tally.unanswered,
-            "last_error": tally.last_error,
+            clients: plan.clients,
+            connections: plan.connections(),
+            level: name(&plan.consistency.level),
+            timeout_ms: ms(plan.timeout),
+            warmup_ms: ms(plan.warmup),
+            duration_ms: ms(plan.duration),
+            measured_ms: ms(tally.time()),
+            interrupted: *interrupted,
+            rate: plan.rate,
+            never_sent: self.never_sent(),
+            requests: requests.collect(),
+            unanswered: tally.unanswered,
+            last_error: tally.last_error.as_deref(),
         })
     }
 }
 
-/// `null` if there are none.
-fn latency_us(KindTally { latency, .. }: &KindTally) -> Json {
-    if latency.is_empty() {
-        return Json::Null;
-    }
+#[derive(Serialize)]
+struct LatencyJson {
+    mean: f64,
+    max: f64,
+    #[serde(flatten)]
+    quantiles: BTreeMap<&'static str, f64>,
+}
+
+/// `None` if there are none.
+fn latency_us(KindTally { latency, .. }: &KindTally) -> Option<LatencyJson> {
     let us = |ns| ns as f64 / 1_000.0;
-    let mut all = json!({ "mean": latency.mean() / 1_000.0, "max": us(latency.max()) });
-    for (name, at) in QUANTILES {
-        all[name] = json!(us(latency.value_at_quantile(at)));
-    }
-    all
+    (!latency.is_empty()).then(|| LatencyJson {
+        mean: latency.mean() / 1_000.0,
+        max: us(latency.max()),
+        quantiles: QUANTILES.map(|(name, at)| (name, us(latency.value_at_quantile(at)))).into(),
+    })
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use quorate_client::json::to_json;
+use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::exit::{Code, Failure};
@@ -25,22 +27,22 @@ pub(crate) struct CommandOutput {
 
 impl CommandOutput {
     /// Done, without data.
-    pub(crate) fn done(note: impl Into<String>, json: Json) -> Self {
+    pub(crate) fn done(note: impl Into<String>, json: impl Serialize) -> Self {
         let (note, origin) = (note.into(), String::new());
-        Self { data: None, note, json, code: Code::Done, origin }
+        Self { data: None, note, json: to_json(json), code: Code::Done, origin }
     }
 
     /// Done, with this text as data.
-    pub(crate) fn text(text: impl Into<Vec<u8>>, json: Json) -> Self {
+    pub(crate) fn text(text: impl Into<Vec<u8>>, json: impl Serialize) -> Self {
         Self { data: Some(text.into()), ..Self::done("", json) }
     }
 
-    pub(crate) fn missing(key: &str, json: Json) -> Self {
+    pub(crate) fn missing(key: &str, json: impl Serialize) -> Self {
         Self { code: Code::Missing, ..Self::done(format!("no such key: {key}"), json) }
     }
 
     /// A condition does not hold.
-    pub(crate) fn unmet(why: String, json: Json) -> Self {
+    pub(crate) fn unmet(why: String, json: impl Serialize) -> Self {
         Self { code: Code::Unmet, ..Self::done(why, json) }
     }
 
@@ -90,6 +92,11 @@ pub(crate) fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
     })
 }
 
+/// One line of JSON, with its line break.
+pub(crate) fn json_line(value: impl Serialize) -> String {
+    format!("{}\n", to_json(value))
+}
+
 /// Prints a message on standard error. Ignores errors.
 pub(crate) fn print_message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
@@ -110,10 +117,16 @@ pub(crate) fn print_json_error(code: Code, message: &str) {
     print_named_error(error, code as u8, message);
 }
 
+#[derive(Serialize)]
+struct ErrorJson<'a> {
+    error: &'a str,
+    code: u8,
+    message: &'a str,
+}
+
 /// The same for any name and exit status.
 pub(crate) fn print_named_error(error: &str, code: u8, message: &str) {
-    let json = serde_json::json!({ "error": error, "code": code, "message": message });
-    print_message(&json.to_string());
+    print_message(&to_json(ErrorJson { error, code, message }).to_string());
 }
 
 /// Prints an error on standard error, as text or as JSON.

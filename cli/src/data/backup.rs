@@ -8,11 +8,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Operation, Put, Range, Txn};
+use quorate_client::json::BytesField;
 use quorate_client::{
     AsOf, BackupReader, BackupSetup, BadBackup, ChangeOptions, Client, Error, Level, ReadOptions,
-    Refused, Revision, Value, put_bytes, put_from_json,
+    Refused, Revision, Value, put_from_json,
 };
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::backup_file::{BackupFile, left_out};
 use super::keys::{LOCK_LOST, fenced, first, prefix_range, read_options, unfenced};
@@ -21,7 +23,7 @@ use super::setup::Setup;
 use super::{shards, time};
 use crate::args::{self, Format};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, progress, progress_bar};
+use crate::common::output::{json_line, print_data, print_message, progress, progress_bar};
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
 pub(super) const BATCH_KEYS: u64 = 500;
@@ -157,6 +159,15 @@ fn bad(file: &Path, why: &BadBackup) -> Failure {
     }
 }
 
+#[derive(Serialize)]
+struct VerifiedJson<'a> {
+    #[serde(flatten)]
+    file: BytesField<'a>,
+    keys: u64,
+    #[serde(flatten)]
+    as_of: Json,
+}
+
 /// Checks that a backup is complete and undamaged.
 pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     let (opened, file) = open(path)?;
@@ -166,11 +177,9 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     };
     while reader.next_key().map_err(|why| bad(file, &why))?.is_some() {}
     let (keys, as_of) = (reader.keys(), reader.as_of());
-    let mut result = json!({ "keys": keys });
-    as_of.put(&mut result);
-    put_bytes(&mut result, "file", path.as_os_str().as_encoded_bytes());
+    let file = BytesField::new("file", path.as_os_str().as_encoded_bytes());
     print_data(match format {
-        Format::Json => format!("{result}\n"),
+        Format::Json => json_line(VerifiedJson { file, keys, as_of: as_of.json() }),
         Format::Text => format!("complete: {keys} keys as of {as_of}\n"),
     })?;
     Ok(Code::Done)

@@ -6,16 +6,17 @@ use futures::FutureExt;
 use quorate_client::command::{
     CommandError, CursorError, CursorInfo, CursorName, KeyChange, Range,
 };
-use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, Revision, put_bytes};
+use quorate_client::json::RangeFields;
+use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, Revision, ShardId};
 use rustix::process::Signal;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
 use super::watch::{Run, print, watched_range};
 use super::{shards, time};
 use crate::args::{self, CursorCommand, Format, RequestArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, escaped, print_data, print_message, table};
+use crate::common::output::{CommandOutput, escaped, json_line, print_data, print_message, table};
 use crate::common::signals::Signals;
 
 /// The pause before a command that failed runs again. It doubles with each failure.
@@ -101,6 +102,13 @@ async fn take(
         Err(_) => {}
     }
     client.cursor(name, range, ttl).await
+}
+
+#[derive(Serialize)]
+struct LossJson {
+    change: &'static str,
+    first: u64,
+    revision: u64,
 }
 
 impl Watcher<'_> {
@@ -212,11 +220,18 @@ impl Watcher<'_> {
             self.name
         ));
         if self.args.exec.is_none() && self.args.common.request.format() == Format::Json {
-            let line = json!({ "change": "lost", "first": first.0, "revision": last.0 });
-            print_data(format!("{line}\n"))?;
+            let line = LossJson { change: "lost", first: first.0, revision: last.0 };
+            print_data(json_line(line))?;
         }
         Ok(())
     }
+}
+
+#[derive(Serialize)]
+struct RemovedJson<'a> {
+    cursor: &'a str,
+    removed: bool,
+    revision: u64,
 }
 
 pub(crate) async fn cursor(
@@ -227,7 +242,7 @@ pub(crate) async fn cursor(
         CursorCommand::List { common } => list(client, common.request).await.map(|()| None),
         CursorCommand::Remove { name, common } => {
             let revision = remove(client, &name, common.request.timeout).await?;
-            let json = json!({ "cursor": name.as_str(), "removed": true, "revision": revision.0 });
+            let json = RemovedJson { cursor: name.as_str(), removed: true, revision: revision.0 };
             Ok(Some(CommandOutput::done("removed", json)))
         }
     }
@@ -266,11 +281,7 @@ async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
     }
     if request.format() == Format::Json {
         for (shard, info) in &cursors {
-            let mut fields = as_json(info);
-            if let Some(shard) = shard {
-                fields["shard"] = json!(shard.0);
-            }
-            print_data(format!("{fields}\n"))?;
+            print_data(json_line(as_json(info, *shard)))?;
         }
         return outcome;
     }
@@ -310,30 +321,36 @@ fn as_row(info: &CursorInfo) -> [String; 9] {
     ]
 }
 
-fn as_json(info: &CursorInfo) -> Json {
+#[derive(Serialize)]
+struct CursorJson<'a> {
+    cursor: &'a str,
+    held: bool,
+    revision: u64,
+    behind: u64,
+    history_bytes: u64,
+    lost_through: Option<u64>,
+    owner: Option<String>,
+    time: Option<String>,
+    #[serde(flatten)]
+    range: RangeFields<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    shard: Option<u32>,
+}
+
+fn as_json(info: &CursorInfo, shard: Option<ShardId>) -> CursorJson<'_> {
     let cursor = &info.cursor;
-    let mut fields = json!({
-        "cursor": cursor.name.as_str(),
-        "held": info.is_held,
-        "revision": cursor.revision.0,
-        "behind": info.behind,
-        "history_bytes": info.history_bytes,
-        "lost_through": info.lost_through.map(|last| last.0),
-        "owner": cursor.owner.as_ref().map(ToString::to_string),
-        "time": time::utc(info.set_at),
-    });
-    let first = cursor.range.first().as_bytes();
-    match &cursor.range {
-        Range::Key(_) => put_bytes(&mut fields, "key", first),
-        range if is_prefix(range) => put_bytes(&mut fields, "prefix", first),
-        Range::Span(_, to) => {
-            put_bytes(&mut fields, "from", first);
-            if let Some(to) = to {
-                put_bytes(&mut fields, "to", to.as_bytes());
-            }
-        }
+    CursorJson {
+        cursor: cursor.name.as_str(),
+        held: info.is_held,
+        revision: cursor.revision.0,
+        behind: info.behind,
+        history_bytes: info.history_bytes,
+        lost_through: info.lost_through.map(|last| last.0),
+        owner: cursor.owner.as_ref().map(ToString::to_string),
+        time: time::utc(info.set_at),
+        range: RangeFields::of(&cursor.range),
+        shard: shard.map(|id| id.0),
     }
-    fields
 }
 
 fn is_prefix(range: &Range) -> bool {

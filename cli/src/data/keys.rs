@@ -6,11 +6,14 @@ use std::time::Duration;
 use quorate_client::command::{
     Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
+use quorate_client::json::BytesField;
 use quorate_client::{
     AGE_UNKNOWN, ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions,
-    Revision, Value, held_condition, item_json, put_bytes,
+    Revision, Value, held_condition, item_json,
 };
-use serde_json::{Value as Json, json};
+use quorate_protocol::view::Members;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::origin::origin;
 use super::{hints, shards, time};
@@ -41,6 +44,32 @@ pub(crate) fn prefix_range(prefix: &str) -> Range {
     Range::prefix(&prefix.into())
 }
 
+/// A key that does not exist. `()` is `null`.
+#[derive(Serialize)]
+struct NoValueJson<'a> {
+    key: &'a str,
+    value: (),
+    revision: (),
+}
+
+#[derive(Serialize)]
+struct ReadJson<'a> {
+    #[serde(flatten)]
+    item: Json,
+    #[serde(flatten)]
+    verbose: Option<VerboseJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct VerboseJson<'a> {
+    time: Option<String>,
+    agreed: &'a Members,
+    outvoted: &'a Members,
+    /// Absent if the answer has no age, and `null` if its age is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    age_ms: Option<Option<u64>>,
+}
+
 pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOutput, Failure> {
     let args::Read { key, at, consistency, common, .. } = args;
     let options = read_options(common.request, consistency);
@@ -51,22 +80,20 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
     let found = client.query(txn, options).await?;
     let newest = format!("its data is at revision {}", found.result.revision);
     let Some(item) = found.result.item() else {
-        let json = json!({ "key": key, "value": null, "revision": null });
+        let json = NoValueJson { key: &key, value: (), revision: () };
         return Ok(CommandOutput::missing(&key, json)
             .with_origin(origin(&found, &format!("nothing there; {newest}"))));
     };
     let when = time::utc(item.time).map(|_| format!(", written {}", time::local(item.time)));
     let written = format!("revision {}{}", item.modified, when.unwrap_or_default());
     let origin = origin(&found, &format!("{written}; {newest}"));
-    let mut json = item_json(item, Some(&item.value));
-    if common.request.verbose {
-        json["time"] = json!(time::utc(item.time));
-        json["agreed"] = json!(found.agreement.agreed);
-        json["outvoted"] = json!(found.agreement.outvoted);
-        if let Some(ms) = found.heard_ms_ago {
-            json["age_ms"] = json!((ms != AGE_UNKNOWN.0).then_some(ms));
-        }
-    }
+    let verbose = common.request.verbose.then(|| VerboseJson {
+        time: time::utc(item.time),
+        agreed: &found.agreement.agreed,
+        outvoted: &found.agreement.outvoted,
+        age_ms: found.heard_ms_ago.map(|ms| (ms != AGE_UNKNOWN.0).then_some(ms)),
+    });
+    let json = ReadJson { item: item_json(item, Some(&item.value)), verbose };
     Ok(CommandOutput::text(item.value.as_bytes(), json).with_origin(origin))
 }
 
@@ -97,6 +124,15 @@ pub(crate) fn unfenced(committed: &Committed) -> Option<(bool, &[OperationResult
 }
 
 pub(crate) const LOCK_LOST: &str = "not done: the lock is lost";
+
+#[derive(Serialize)]
+struct UnmetJson<'a> {
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    done: bool,
+    revision: Option<u64>,
+    lock_lost: bool,
+}
 
 /// Applies an operation if the conditions hold. Otherwise the inner error says at which revision the key is.
 async fn change(
@@ -132,8 +168,8 @@ async fn change(
         None => format!("not done: there is no {key}"),
     };
     let revision = found.map(|item| item.modified.0);
-    let mut json = json!({ "done": false, "revision": revision, "lock_lost": is_lost });
-    put_bytes(&mut json, "key", key.as_bytes());
+    let key = BytesField::new("key", key.as_bytes());
+    let json = UnmetJson { key, done: false, revision, lock_lost: is_lost };
     Ok(Err(CommandOutput::unmet(why, json)))
 }
 
@@ -141,13 +177,20 @@ fn compare(key: &Key, target: Target) -> Compare {
     Compare { range: Range::Key(key.clone()), relation: Relation::Equal, target }
 }
 
+#[derive(Serialize)]
+struct CommittedJson<T> {
+    #[serde(flatten)]
+    fields: T,
+    revision: u64,
+}
+
 pub(crate) fn reply_to(
     committed: &Committed,
     note: impl Into<String>,
-    mut json: Json,
+    fields: impl Serialize,
 ) -> CommandOutput {
     let (revision, by) = (committed.result.revision, committed.by);
-    json["revision"] = json!(revision.0);
+    let json = CommittedJson { fields, revision: revision.0 };
     CommandOutput::done(note, json).with_origin(format!("{by} answered: revision {revision}"))
 }
 
@@ -161,6 +204,11 @@ pub(crate) async fn lease_for(
     // `lease_for` takes no deadline. So first wait for a coordinator, at most until ours.
     client.committed(request.timeout).await?;
     Ok(client.lease_for(key.clone(), ttl).await?)
+}
+
+#[derive(Serialize)]
+struct KeyJson<'a> {
+    key: &'a str,
 }
 
 pub(crate) async fn write(
@@ -184,7 +232,7 @@ pub(crate) async fn write(
     let id = lease.as_ref().map_or(LeaseId::NONE, Lease::id);
     let put = Operation::Put(Put { lease: Some(id), ..Put::of(key.clone(), value) });
     match change(client, common.request, (&key, &holding), compares, put).await? {
-        Ok(committed) => Ok(reply_to(&committed, "written", json!({ "key": name }))),
+        Ok(committed) => Ok(reply_to(&committed, "written", KeyJson { key: &name })),
         Err(unmet) => {
             if let Some(lease) = lease {
                 // The lease has no key. If this fails, it expires by itself.
@@ -204,9 +252,21 @@ pub(crate) async fn publish(
     let key = Key::from(name.as_str());
     let event = Operation::Publish(Publish::of(key.clone(), value.into()));
     Ok(match change(client, common.request, (&key, &holding), Vec::new(), event).await? {
-        Ok(committed) => reply_to(&committed, "published", json!({ "key": name })),
+        Ok(committed) => reply_to(&committed, "published", KeyJson { key: &name }),
         Err(unmet) => unmet,
     })
+}
+
+#[derive(Serialize)]
+struct DeletedPrefixJson<'a> {
+    prefix: &'a str,
+    deleted: u64,
+}
+
+#[derive(Serialize)]
+struct DeletedKeyJson<'a> {
+    key: &'a str,
+    deleted: bool,
 }
 
 pub(crate) async fn delete(
@@ -242,18 +302,24 @@ pub(crate) async fn delete(
             if count == 0 {
                 hints::print_wildcard("delete --prefix", &name);
             }
-            let reply = reply_to(&committed, "", json!({ "prefix": name, "deleted": count }));
+            let reply =
+                reply_to(&committed, "", DeletedPrefixJson { prefix: &name, deleted: count });
             Ok(CommandOutput { data: Some(count.to_string().into()), ..reply })
         }
         Range::Key(_) => {
             let reply =
-                reply_to(&committed, "deleted", json!({ "key": name, "deleted": count > 0 }));
+                reply_to(&committed, "deleted", DeletedKeyJson { key: &name, deleted: count > 0 });
             if count > 0 {
                 return Ok(reply);
             }
             Ok(CommandOutput::missing(&name, reply.json).with_origin(reply.origin))
         }
     }
+}
+
+#[derive(Serialize)]
+struct CountJson {
+    count: usize,
 }
 
 /// Prints page by page, to keep only one page in memory.
@@ -308,24 +374,31 @@ pub(crate) async fn list(
     if let Some(prefix) = prefix.filter(|_| counted == 0) {
         hints::print_wildcard("list", &prefix);
     }
-    Ok(count.then(|| CommandOutput::text(counted.to_string(), json!({ "count": counted }))))
+    Ok(count.then(|| CommandOutput::text(counted.to_string(), CountJson { count: counted })))
+}
+
+#[derive(Serialize)]
+struct TtlJson<'a> {
+    key: &'a str,
+    ttl_ms: Option<u64>,
+    stays: bool,
 }
 
 pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandOutput, Failure> {
     let args::KeyArgs { key, common } = args;
     let missing =
-        || CommandOutput::missing(&key, json!({ "key": key, "ttl_ms": null, "stays": false }));
+        || CommandOutput::missing(&key, TtlJson { key: &key, ttl_ms: None, stays: false });
     let found = first(client, common.request, Range::Key(key.as_str().into())).await?;
     let Some(item) = found.result.item() else { return Ok(missing()) };
     if item.lease == LeaseId::NONE {
-        let json = json!({ "key": key, "ttl_ms": null, "stays": true });
+        let json = TtlJson { key: &key, ttl_ms: None, stays: true };
         return Ok(CommandOutput::text("does not expire", json));
     }
     let ends = client.lease_ends_at(item.lease, &item.key, common.request.timeout).await?;
     Ok(ends.map_or_else(missing, |ends| {
         let left = ends.saturating_duration_since(tokio::time::Instant::now());
         let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
-        let json = json!({ "key": key, "ttl_ms": ms, "stays": false });
+        let json = TtlJson { key: &key, ttl_ms: Some(ms), stays: false };
         CommandOutput::text(time::span(ms), json)
     }))
 }
@@ -345,6 +418,13 @@ pub(crate) async fn keep(client: &Client, args: args::Keep) -> Result<CommandOut
     set_lease(client, args.common.request, (&args.key, &args.holding), LeaseId::NONE).await
 }
 
+/// `()` is `null`.
+#[derive(Serialize)]
+struct NoKeyJson<'a> {
+    key: &'a str,
+    revision: (),
+}
+
 /// Changes the lease of an existing key, and keeps its value.
 async fn set_lease(
     client: &Client,
@@ -356,10 +436,10 @@ async fn set_lease(
     let note = if lease == LeaseId::NONE { "kept" } else { "will expire" };
     let put = Put { lease: Some(lease), ..Put::touch(key.clone()) };
     match change(client, request, (&key, holding), Vec::new(), Operation::Put(put)).await {
-        Ok(Ok(committed)) => Ok(reply_to(&committed, note, json!({ "key": name }))),
+        Ok(Ok(committed)) => Ok(reply_to(&committed, note, KeyJson { key: name })),
         Ok(Err(unmet)) => Ok(unmet),
         Err(failure) if failure.is(Code::Missing) => {
-            Ok(CommandOutput::missing(name, json!({ "key": name, "revision": null })))
+            Ok(CommandOutput::missing(name, NoKeyJson { key: name, revision: () }))
         }
         Err(failure) => Err(failure),
     }

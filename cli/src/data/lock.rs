@@ -15,13 +15,13 @@ use rustix::process::{
     set_parent_process_death_signal, waitpgid,
 };
 use rustix::system::uname;
-use serde_json::json;
+use serde::Serialize;
 
 use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
 use super::shards;
 use crate::args::{self, Format, LeaseTime, RequestArgs};
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, escaped, print_data, print_message};
+use crate::common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use crate::common::signals::Signals;
 
 /// Prefixes of the keys of locks and elections.
@@ -68,6 +68,19 @@ pub(crate) async fn elect(
     hold(client, &key, &what, &value, lease, &command).await.map(|()| None)
 }
 
+/// `()` is `null`.
+#[derive(Serialize)]
+struct NotHeldJson {
+    by: (),
+}
+
+#[derive(Serialize)]
+struct ReleasedJson {
+    by: String,
+    token: u64,
+    forced: bool,
+}
+
 /// `lock --break` and `elect --resign`.
 async fn take_away(
     client: &Client,
@@ -86,7 +99,7 @@ async fn take_away(
         }
     };
     let Some(Broken { holder, is_forced }) = broken? else {
-        return Ok(CommandOutput::unmet(format!("nobody has {what}"), json!({ "by": null })));
+        return Ok(CommandOutput::unmet(format!("nobody has {what}"), NotHeldJson { by: () }));
     };
     let (by, token) = (escaped(holder.value.as_bytes()), holder.created.0);
     if is_forced {
@@ -94,7 +107,7 @@ async fn take_away(
             "warning: {what} was taken by force; the command of {by} may still run"
         ));
     }
-    Ok(CommandOutput::done("released", json!({ "by": by, "token": token, "forced": is_forced })))
+    Ok(CommandOutput::done("released", ReleasedJson { by, token, forced: is_forced }))
 }
 
 /// The default name of this process in the queue of a lock.
@@ -364,6 +377,22 @@ impl RunningCommand {
     }
 }
 
+#[derive(Serialize)]
+struct TurnJson<'a> {
+    #[serde(flatten)]
+    queue: Queue<'a>,
+    by: String,
+    holds: bool,
+    token: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Queue<'a> {
+    Lock(&'a str),
+    Election(&'a str),
+}
+
 /// Prints the holder of each lock, or the leader of each election, and the queue behind it. With
 /// `only`, just the one of this name.
 async fn list(
@@ -372,7 +401,7 @@ async fn list(
     only: Option<&str>,
     request: RequestArgs,
 ) -> Result<(), Failure> {
-    let (kind, has) = if prefix == LOCKS { ("lock", "held by") } else { ("election", "led by") };
+    let has = if prefix == LOCKS { "held by" } else { "led by" };
     let options = ReadOptions::default().timeout(request.timeout);
     let within = only.map_or_else(|| prefix.to_owned(), |name| format!("{prefix}{name}/"));
     let mut all = client.list(Get::of(prefix_range(&within)), options).all().await?;
@@ -399,9 +428,9 @@ async fn list(
                 format!("{name}\t{what} {holder}\ttoken {}\n", item.created)
             }
             Format::Json => {
-                let token = item.created.0;
-                let line = json!({ kind: name, "by": holder, "holds": holds, "token": token });
-                format!("{line}\n")
+                let queue =
+                    if prefix == LOCKS { Queue::Lock(&name) } else { Queue::Election(&name) };
+                json_line(TurnJson { queue, by: holder, holds, token: item.created.0 })
             }
         };
         print_data(line)?;

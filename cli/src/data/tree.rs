@@ -1,15 +1,16 @@
 //! Keys as a tree, with `/` as the separator: for `ls`, and for completion in the shell.
 
 use quorate_client::command::{CommandError, Get, Item, Range};
+use quorate_client::json::BytesField;
 use quorate_client::shards::Cut;
-use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision, put_bytes};
-use serde_json::json;
+use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision};
+use serde::Serialize;
 
 use super::keys::read_options;
 use super::{hints, time};
 use crate::args::{self, Format};
 use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, escaped, print_data};
+use crate::common::output::{CommandOutput, escaped, json_line, print_data};
 
 /// How many keys one request reads. If they end inside a directory, the next request skips the rest of it.
 const PAGE_KEYS_MAX: u32 = 256;
@@ -101,6 +102,14 @@ fn end_of(prefix: &Key) -> Option<Key> {
     }
 }
 
+/// `directory` is `null` if there is no such key or directory.
+#[derive(Serialize)]
+struct ChildJson<'a> {
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    directory: Option<bool>,
+}
+
 /// Prints whole paths, so that each line can be given to `read` or `ls`.
 pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<CommandOutput>, Failure> {
     let args::Ls { directory, at, consistency, common, .. } = args;
@@ -111,11 +120,10 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
     let at = time::revision(client, at, &Range::prefix(&prefix.as_str().into()), options).await?;
     let print = |child: &Key| {
         let is_directory = child.len() > prefix.len() && child.as_bytes().ends_with(b"/");
-        let mut json = json!({ "directory": is_directory });
-        put_bytes(&mut json, "key", child.as_bytes());
+        let key = BytesField::new("key", child.as_bytes());
         print_data(match common.request.format() {
             Format::Text => format!("{}\n", escaped(child.as_bytes())),
-            Format::Json => format!("{json}\n"),
+            Format::Json => json_line(ChildJson { key, directory: Some(is_directory) }),
         })
     };
     let mut children = Children::of(client, &prefix, at, options);
@@ -143,6 +151,7 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
         return Ok(None);
     }
     hints::print_wildcard("list", &name);
-    let missing = CommandOutput::missing(&name, json!({ "key": name, "directory": null }));
+    let json = ChildJson { key: BytesField::new("key", name.as_bytes()), directory: None };
+    let missing = CommandOutput::missing(&name, json);
     Ok(Some(CommandOutput { note: format!("no such key or directory: {name}"), ..missing }))
 }

@@ -11,7 +11,8 @@ use quorate_client::command::{
     Txn,
 };
 use quorate_client::{Client, Committed, Key, Lease, ReadOptions, Revision, item_json};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::keys::{LOCK_LOST, fenced, lease_for, prefix_range, reply_to, unfenced};
 use super::shards;
@@ -259,6 +260,19 @@ fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static 
     }
 }
 
+#[derive(Serialize)]
+struct NotAddedJson {
+    key: String,
+    done: bool,
+    lock_lost: bool,
+}
+
+#[derive(Serialize)]
+struct AddedJson {
+    key: String,
+    value: i64,
+}
+
 pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
     let args::Add { key: name, number, ttl, holding, common, .. } = args;
     let key = Key::from(name.as_str());
@@ -267,12 +281,34 @@ pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutpu
     let statements = Statements { then, ..Statements::default() };
     let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
     if let Err(why) = result(&committed) {
-        let json = json!({ "key": name, "done": false, "lock_lost": why == LOCK_LOST });
+        let json = NotAddedJson { key: name, done: false, lock_lost: why == LOCK_LOST };
         return Ok(CommandOutput::unmet(why.to_owned(), json));
     }
     let new = sum(&numbers, &key, number)?;
-    let reply = reply_to(&committed, "", json!({ "key": name, "value": new }));
+    let reply = reply_to(&committed, "", AddedJson { key: name, value: new });
     Ok(CommandOutput { data: Some(new.to_string().into()), ..reply })
+}
+
+#[derive(Serialize)]
+struct NotAppliedJson {
+    held: bool,
+    lock_lost: bool,
+}
+
+#[derive(Serialize)]
+struct TxnJson {
+    held: bool,
+    revision: u64,
+    results: Vec<ResultJson>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ResultJson {
+    Items(Vec<Json>),
+    Delete { deleted: u64 },
+    Put { written: bool },
+    Publish { published: bool },
 }
 
 pub(crate) async fn txn(
@@ -288,7 +324,7 @@ pub(crate) async fn txn(
     let (succeeded, results_in) = match result(&committed) {
         Ok(result) => result,
         Err(why) => {
-            let json = json!({ "held": false, "lock_lost": why == LOCK_LOST });
+            let json = NotAppliedJson { held: false, lock_lost: why == LOCK_LOST };
             return Ok(CommandOutput::unmet(why.to_owned(), json).with_origin(origin));
         }
     };
@@ -297,19 +333,21 @@ pub(crate) async fn txn(
         match done {
             OperationResult::Get(got) => {
                 let json = |item| item_json(item, Some(&item.value));
-                results.push(got.items.iter().map(json).collect());
+                results.push(ResultJson::Items(got.items.iter().map(json).collect()));
                 let items = got.items.iter();
                 lines.extend(items.map(|item| {
                     format!("{}\t{}", escaped(item.key.as_bytes()), escaped(item.value.as_bytes()))
                 }));
             }
-            OperationResult::Delete { count, .. } => results.push(json!({ "deleted": count })),
-            OperationResult::Put { .. } => results.push(json!({ "written": true })),
-            OperationResult::Publish => results.push(json!({ "published": true })),
+            OperationResult::Delete { count, .. } => {
+                results.push(ResultJson::Delete { deleted: *count })
+            }
+            OperationResult::Put { .. } => results.push(ResultJson::Put { written: true }),
+            OperationResult::Publish => results.push(ResultJson::Publish { published: true }),
             OperationResult::Txn { .. } | OperationResult::Cursor(_) => {}
         }
     }
-    let json = json!({ "held": succeeded, "revision": revision.0, "results": results });
+    let json = TxnJson { held: succeeded, revision: revision.0, results };
     if !succeeded && !has_else {
         let why = "not done: a condition does not hold".to_owned();
         return Ok(CommandOutput::unmet(why, json).with_origin(origin));

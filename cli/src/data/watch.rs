@@ -6,18 +6,19 @@ use std::process::Command;
 
 use futures::FutureExt;
 use quorate_client::command::{self, Get, Item, KeyChange, Range, Txn};
+use quorate_client::json::BytesField;
 use quorate_client::shards::Part;
 use quorate_client::shards::core::one_revision;
-use quorate_client::{Client, Error, Listing, Revision, device_time, put_bytes};
+use quorate_client::{Client, Error, Listing, Revision, device_time};
 use quorate_protocol::access::Name;
-use serde_json::json;
+use serde::Serialize;
 use tempfile::NamedTempFile;
 
 use super::keys::{prefix_range, read_options};
 use super::time;
 use crate::args::{self, Format, RequestArgs};
 use crate::common::exit::Failure;
-use crate::common::output::{escaped, print_data, print_message};
+use crate::common::output::{escaped, json_line, print_data, print_message};
 
 pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;
@@ -210,6 +211,20 @@ pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), F
     print_data(lines(changes, request))
 }
 
+#[derive(Serialize)]
+struct ChangeJson<'a> {
+    revision: u64,
+    change: &'static str,
+    time: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    device_time: Option<String>,
+    user: Option<&'a str>,
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    #[serde(flatten)]
+    value: Option<BytesField<'a>>,
+}
+
 fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
     let mut text = String::new();
     for change in changes {
@@ -223,18 +238,16 @@ fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
                 format!("{revision}\t{time}\t{user}\t{}\t{key}{value}\n", what(change))
             }
             Format::Json => {
-                let mut line = json!({ "revision": change.revision.0, "change": what(change) });
-                line["time"] = json!(time::utc(change.time));
                 let headers = change.item.as_ref().map(|item| &item.headers);
-                if let Some(micros) = headers.and_then(device_time::decode) {
-                    line["device_time"] = json!(time::utc_micros(micros));
-                }
-                line["user"] = json!(user);
-                put_bytes(&mut line, "key", change.key.as_bytes());
-                if let Some(value) = value {
-                    put_bytes(&mut line, "value", value);
-                }
-                format!("{line}\n")
+                json_line(ChangeJson {
+                    revision: change.revision.0,
+                    change: what(change),
+                    time: time::utc(change.time),
+                    device_time: headers.and_then(device_time::decode).map(time::utc_micros),
+                    user,
+                    key: BytesField::new("key", change.key.as_bytes()),
+                    value: value.map(|value| BytesField::new("value", value)),
+                })
             }
         };
     }

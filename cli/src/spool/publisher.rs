@@ -9,13 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::command::{Compare, Operation, Publish, Put, Range, Relation, Target, Txn};
+use quorate_client::json::{BytesField, to_json};
 use quorate_client::{
-    ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time, put_bytes,
+    ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time,
 };
 use quorate_spool::files::{self, Identity, REFUSED};
 use quorate_spool::queue::Line;
 use quorate_spool::segment::Mark;
-use serde_json::json;
+use serde::Serialize;
 
 use super::shared::Shared;
 use crate::common::exit::Failure;
@@ -97,6 +98,15 @@ pub(super) struct Publisher {
     refused: u64,
     /// The line at which we last warned that the position key is behind.
     warned_at: u64,
+}
+
+#[derive(Serialize)]
+struct RefusedJson<'a> {
+    line: u64,
+    device_time: String,
+    why: &'a str,
+    #[serde(flatten)]
+    value: BytesField<'a>,
 }
 
 impl Publisher {
@@ -212,8 +222,9 @@ impl Publisher {
         if std::mem::replace(&mut self.refused, number) == number {
             return Ok(());
         }
-        let mut json = json!({ "line": number, "device_time": utc_micros(time_us), "why": why });
-        put_bytes(&mut json, "value", &line.bytes);
+        let value = BytesField::new("value", &line.bytes);
+        let json =
+            to_json(RefusedJson { line: number, device_time: utc_micros(time_us), why, value });
         let dir = self.shared.dir.clone();
         self.shared.with(move |_| files::keep_refused(&dir, &json.to_string())).await
     }

@@ -5,12 +5,12 @@ use std::path::Path;
 
 use quorate_spool::files::{self, Identity, Segment};
 use quorate_spool::segment::Mark;
-use serde_json::json;
+use serde::Serialize;
 
 use super::shared::disk_failure;
 use crate::args::Format;
 use crate::common::exit::Failure;
-use crate::common::output::{print_data, table};
+use crate::common::output::{json_line, print_data, table};
 use crate::data::time::utc_micros;
 
 /// How often to look again, if a running spool deletes a segment while we read.
@@ -24,6 +24,16 @@ struct Contents {
     bytes: u64,
 }
 
+#[derive(Serialize)]
+struct StatusJson {
+    key: String,
+    id: String,
+    read: u64,
+    waiting: u64,
+    oldest: Option<String>,
+    bytes: u64,
+}
+
 pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
     let Identity { id, key, .. } = Identity::read(dir).map_err(Failure::usage)?;
     let contents =
@@ -31,10 +41,8 @@ pub(super) fn status(dir: &Path, format: Format) -> Result<(), Failure> {
     let Contents { last, waiting, oldest, bytes } = contents.map_err(disk_failure(dir))?;
     let oldest = oldest.map(|mark| utc_micros(mark.time_us));
     if format == Format::Json {
-        let json = json!({
-            "key": key, "id": id, "read": last.number, "waiting": waiting, "oldest": oldest, "bytes": bytes,
-        });
-        return print_data(format!("{json}\n"));
+        let json = StatusJson { key, id, read: last.number, waiting, oldest, bytes };
+        return print_data(json_line(json));
     }
     let since = oldest.map(|time| format!(", since {time}")).unwrap_or_default();
     let rows = [

@@ -1,67 +1,175 @@
 //! The health of a cluster as JSON, for `quorate status --json` and the dashboard.
 
+use std::collections::BTreeMap;
+
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::view::View;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::{Health, Observer};
+use crate::json::to_json;
+
+#[derive(Serialize)]
+struct HealthJson<'a> {
+    #[serde(flatten)]
+    view: ViewJson,
+    serves: bool,
+    may_lose: usize,
+    machines: Option<u32>,
+    copies: Option<u32>,
+    full: bool,
+    access_control: Option<bool>,
+    risk: Option<String>,
+    warnings: Vec<String>,
+    degraded: Option<String>,
+    cluster: Option<String>,
+    server: ServerJson<'a>,
+    nodes: Vec<Json>,
+    observers: Vec<Json>,
+    only_observers: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursors: Option<CursorsJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mqtt: Option<MqttJson>,
+}
+
+/// The default stands for no view.
+#[derive(Default, Serialize)]
+struct ViewJson {
+    epoch: Option<u64>,
+    coordinator: Option<u32>,
+    members: Vec<u32>,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ServerJson<'a> {
+    Reachable {
+        reachable: bool,
+        address: &'a str,
+        proposed: Option<ViewJson>,
+        reporters: Vec<u32>,
+        waiting_for: Option<&'a str>,
+        leads: bool,
+        all: Vec<SeatJson<'a>>,
+    },
+    Unreachable {
+        reachable: bool,
+        why: String,
+    },
+}
+
+#[derive(Serialize)]
+struct SeatJson<'a> {
+    address: &'a str,
+    heard: bool,
+    votes: bool,
+}
+
+#[derive(Serialize)]
+struct CursorsJson {
+    all: u32,
+    far_behind: u32,
+    lost: u32,
+    history_bytes_max: u64,
+}
+
+#[derive(Serialize)]
+struct MqttJson {
+    addresses: Vec<String>,
+    online: u64,
+    sessions: u64,
+    log_messages: u64,
+    log_bytes: u64,
+    log_bytes_max: u64,
+    cut: u64,
+}
+
+#[derive(Serialize)]
+struct NodeJson<'a> {
+    id: Option<u32>,
+    role: &'static str,
+    address: Option<&'a String>,
+    version: Option<&'a String>,
+    pid: Option<u32>,
+    reachable: bool,
+    why: Option<&'a String>,
+    position: Option<String>,
+    applied: Option<String>,
+    lag: Option<u64>,
+    last_heard_ms: Option<u64>,
+    marked: Option<bool>,
+    suspects: Option<Vec<u32>>,
+    log_bytes: Option<u64>,
+    revision: Option<u64>,
+    keys: Option<u64>,
+    state_bytes: Option<u64>,
+    memory: Option<BTreeMap<&'static str, u64>>,
+    rules: Option<u32>,
+    rules_known: Option<u32>,
+    certificate: Option<String>,
+    needs_copy: Option<bool>,
+    certificate_days: Option<u64>,
+}
 
 impl Health {
     /// Everything as JSON.
     pub fn json(&self) -> Json {
-        let mut all = match &self.view {
-            Some(view) => view_json(view),
-            None => json!({ "epoch": null, "coordinator": null, "members": [] }),
-        };
         let server = match &self.found.server {
-            Ok((address, server)) => json!({
-                "address": address,
-                "reachable": true,
-                "proposed": server.proposed.as_ref().map(view_json),
-                "reporters": numbers(server.reporters.iter().copied()),
-                "waiting_for": server.waiting_for,
-                "leads": server.leads,
-                "all": server.servers.iter().map(|seat| {
-                    json!({ "address": seat.address, "heard": seat.heard, "votes": seat.votes })
-                }).collect::<Vec<_>>(),
-            }),
-            Err(why) => json!({ "reachable": false, "why": why.to_string() }),
+            Ok((address, server)) => ServerJson::Reachable {
+                reachable: true,
+                address,
+                proposed: server.proposed.as_ref().map(view_json),
+                reporters: numbers(server.reporters.iter().copied()),
+                waiting_for: server.waiting_for.as_deref(),
+                leads: server.leads,
+                all: server
+                    .servers
+                    .iter()
+                    .map(|seat| SeatJson {
+                        address: &seat.address,
+                        heard: seat.heard,
+                        votes: seat.votes,
+                    })
+                    .collect(),
+            },
+            Err(why) => ServerJson::Unreachable { reachable: false, why: why.to_string() },
         };
-        all["serves"] = json!(self.outage().is_none());
-        all["may_lose"] = json!(self.may_lose());
-        all["machines"] = json!(self.server().map(|server| server.size));
-        all["copies"] = json!(self.server().map(|server| server.copies));
-        all["full"] = json!(self.full().is_some());
-        all["access_control"] = json!(self.newest_state().map(|state| state.access_is_on));
-        all["risk"] = json!(self.one_copy_risk());
-        all["warnings"] = json!(self.warnings());
-        all["degraded"] = json!(self.degraded());
-        all["cluster"] = json!(self.found.cluster.map(|cluster| cluster.to_string()));
-        all["server"] = server;
-        all["nodes"] = json!(self.nodes_json());
-        all["observers"] = self.observers.iter().map(Observer::json).collect();
-        all["only_observers"] = json!(self.is_of_observers());
-        if let Some(state) = self.newest_state().filter(|state| state.cursors.all > 0) {
-            all["cursors"] = json!({
-                "all": state.cursors.all,
-                "far_behind": state.cursors.far_behind,
-                "lost": state.cursors.lost,
-                "history_bytes_max": state.history_bytes_max,
-            });
-        }
-        if let Some(it) = self.devices() {
-            all["mqtt"] = json!({
-                "addresses": self.mqtt_addresses(),
-                "online": it.online,
-                "sessions": it.sessions,
-                "log_messages": it.log_messages,
-                "log_bytes": it.log_bytes,
-                "log_bytes_max": it.log_bytes_max,
-                "cut": it.cut,
-            });
-        }
-        all
+        let with_cursors = self.newest_state().filter(|state| state.cursors.all > 0);
+        to_json(HealthJson {
+            view: self.view.as_ref().map(view_json).unwrap_or_default(),
+            serves: self.outage().is_none(),
+            may_lose: self.may_lose(),
+            machines: self.server().map(|server| server.size),
+            copies: self.server().map(|server| server.copies),
+            full: self.full().is_some(),
+            access_control: self.newest_state().map(|state| state.access_is_on),
+            risk: self.one_copy_risk(),
+            warnings: self.warnings(),
+            degraded: self.degraded(),
+            cluster: self.found.cluster.map(|cluster| cluster.to_string()),
+            server,
+            nodes: self.nodes_json(),
+            observers: self.observers.iter().map(Observer::json).collect(),
+            only_observers: self.is_of_observers(),
+            cursors: with_cursors.map(|state| CursorsJson {
+                all: state.cursors.all,
+                far_behind: state.cursors.far_behind,
+                lost: state.cursors.lost,
+                history_bytes_max: state.history_bytes_max,
+            }),
+            mqtt: self.devices().map(|it| MqttJson {
+                addresses: self.mqtt_addresses(),
+                online: it.online,
+                sessions: it.sessions,
+                log_messages: it.log_messages,
+                log_bytes: it.log_bytes,
+                log_bytes_max: it.log_bytes_max,
+                cut: it.cut,
+            }),
+        })
     }
 
     /// One object for each of `found.nodes`.
@@ -77,33 +185,33 @@ impl Health {
         };
         let nodes = self.found.nodes.iter().map(|node| {
             let known = node.status.as_ref().ok();
-            json!({
-                "id": node.node.map(|id| id.0),
-                "role": self.role(node.node, known),
-                "address": Some(&node.address).filter(|address| !address.is_empty()),
-                "version": known.map(|status| &status.version).filter(|it| !it.is_empty()),
-                "pid": known.map(|status| status.pid),
-                "reachable": known.is_some(),
-                "why": node.status.as_ref().err(),
-                "position": known.map(|status| status.position.to_string()),
-                "applied": known.map(|status| status.applied.to_string()),
-                "lag": log_end.zip(known).map(|(end, s)| end.saturating_sub(s.applied.index.0)),
-                "last_heard_ms": last_heard_ms(node.node),
-                "marked": known.map(|status| status.lost_data),
-                "suspects": known.map(|status| numbers(status.suspects.iter().copied())),
-                "log_bytes": known.map(|status| status.log_bytes),
-                "revision": known.map(|status| status.revision.0),
-                "keys": known.map(|status| status.keys),
-                "state_bytes": known.map(|status| status.state_bytes),
-                "memory": known.map(|status| Json::from_iter(status.memory.parts())),
-                "rules": known.map(|status| status.rules),
-                "rules_known": known.map(|status| status.rules_known),
-                "certificate": known.and_then(|status| Some(status.certificate?.to_string())),
-                "needs_copy": known.map(|status| status.needs_copy),
-                "certificate_days": known.and_then(NodeStatus::certificate_days),
-            })
+            NodeJson {
+                id: node.node.map(|id| id.0),
+                role: self.role(node.node, known),
+                address: Some(&node.address).filter(|address| !address.is_empty()),
+                version: known.map(|status| &status.version).filter(|it| !it.is_empty()),
+                pid: known.map(|status| status.pid),
+                reachable: known.is_some(),
+                why: node.status.as_ref().err(),
+                position: known.map(|status| status.position.to_string()),
+                applied: known.map(|status| status.applied.to_string()),
+                lag: log_end.zip(known).map(|(end, s)| end.saturating_sub(s.applied.index.0)),
+                last_heard_ms: last_heard_ms(node.node),
+                marked: known.map(|status| status.lost_data),
+                suspects: known.map(|status| numbers(status.suspects.iter().copied())),
+                log_bytes: known.map(|status| status.log_bytes),
+                revision: known.map(|status| status.revision.0),
+                keys: known.map(|status| status.keys),
+                state_bytes: known.map(|status| status.state_bytes),
+                memory: known.map(|status| BTreeMap::from(status.memory.parts())),
+                rules: known.map(|status| status.rules),
+                rules_known: known.map(|status| status.rules_known),
+                certificate: known.and_then(|status| Some(status.certificate?.to_string())),
+                needs_copy: known.map(|status| status.needs_copy),
+                certificate_days: known.and_then(NodeStatus::certificate_days),
+            }
         });
-        nodes.collect()
+        nodes.map(to_json).collect()
     }
 
     /// The role of a node in the view shown. The view overrides what the node reports: a deposed coordinator may not
@@ -125,12 +233,12 @@ impl Health {
     }
 }
 
-fn view_json(view: &View) -> Json {
-    json!({
-        "epoch": view.epoch.0,
-        "coordinator": view.coordinator.0,
-        "members": numbers(view.members.iter()),
-    })
+fn view_json(view: &View) -> ViewJson {
+    ViewJson {
+        epoch: Some(view.epoch.0),
+        coordinator: Some(view.coordinator.0),
+        members: numbers(view.members.iter()),
+    }
 }
 
 fn numbers(nodes: impl Iterator<Item = NodeId>) -> Vec<u32> {

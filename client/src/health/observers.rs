@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport, Role};
 use quorate_protocol::time::Millis;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::Health;
 use super::margin::Warning;
+use crate::json::to_json;
 use crate::operator::{ClusterStatus, NodeReport};
 
 /// An observer reports about once a second. After this long without a report, it is silent.
@@ -65,6 +67,20 @@ impl ObserverState {
     }
 }
 
+#[derive(Serialize)]
+struct ObserverJson<'a> {
+    id: String,
+    address: &'a str,
+    state: &'static str,
+    source: Option<u32>,
+    revision: u64,
+    lag: Option<u64>,
+    age_ms: Option<u64>,
+    last_heard_ms: u64,
+    problem: Option<&'a str>,
+    rules_known: u32,
+}
+
 impl Observer {
     /// How old its state may be. `None` if it does not know, or is silent.
     #[must_use]
@@ -92,17 +108,17 @@ impl Observer {
 
     pub(super) fn json(&self) -> Json {
         let report = &self.report;
-        json!({
-            "id": report.observer.to_string(),
-            "address": report.address,
-            "state": self.state.name(),
-            "source": report.source.map(|node| node.0),
-            "revision": report.revision.0,
-            "lag": self.lag,
-            "age_ms": self.age().map(|age| age.0),
-            "last_heard_ms": report.heard_ago.0,
-            "problem": report.problem,
-            "rules_known": report.rules_known,
+        to_json(ObserverJson {
+            id: report.observer.to_string(),
+            address: &report.address,
+            state: self.state.name(),
+            source: report.source.map(|node| node.0),
+            revision: report.revision.0,
+            lag: self.lag,
+            age_ms: self.age().map(|age| age.0),
+            last_heard_ms: report.heard_ago.0,
+            problem: report.problem.as_deref(),
+            rules_known: report.rules_known,
         })
     }
 }

@@ -7,12 +7,14 @@ use quorate_protocol::command::Range;
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::ShardMap;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::Health;
 use super::margin::Warning;
 use crate::client::Client;
 use crate::error::Error;
+use crate::json::to_json;
 
 /// The most ranges of one shard that are named.
 const NAMED_MAX: usize = 3;
@@ -106,16 +108,44 @@ impl ShardsHealth {
 
     /// Adds the fields `shard` and `shards` to [`Health::json`], and the warnings.
     pub fn put(&self, all: &mut Json) {
-        all["shard"] = json!(self.own.0);
+        all["shard"] = self.own.0.into();
         all["shards"] = match &self.all {
-            Ok(shards) => shards.iter().map(ShardHealth::json).collect(),
+            Ok(shards) => shards.iter().map(ShardHealth::json).map(to_json).collect(),
             Err(_) => Json::Null,
         };
         if let Some(warnings) = all["warnings"].as_array_mut() {
             let own = self.warnings().into_iter();
-            warnings.extend(own.map(|it| json!(format!("{}; {}", it.what, it.remedy))));
+            warnings.extend(own.map(|it| Json::from(format!("{}; {}", it.what, it.remedy))));
         }
     }
+}
+
+#[derive(Serialize)]
+struct PartsJson {
+    home: u32,
+    count: u32,
+}
+
+#[derive(Serialize)]
+struct MoveJson {
+    range: String,
+    to: u32,
+}
+
+#[derive(Serialize)]
+struct ShardJson<'a> {
+    id: u32,
+    addresses: &'a [String],
+    state: &'static str,
+    outage: Option<String>,
+    may_lose: usize,
+    revision: Option<u64>,
+    keys: Option<u64>,
+    live_bytes: Option<u64>,
+    ranges: String,
+    moving: Option<MoveJson>,
+    parts: Vec<PartsJson>,
+    notes: Vec<String>,
 }
 
 impl ShardHealth {
@@ -191,24 +221,25 @@ impl ShardHealth {
         moving.into_iter().chain(parts).chain(failure).collect()
     }
 
-    fn json(&self) -> Json {
+    fn json(&self) -> ShardJson<'_> {
         let state = self.health.newest_state();
         let parts = self.status.iter().flat_map(|status| &status.parts);
-        let parts: Json =
-            parts.map(|(home, count)| json!({ "home": home.0, "count": count })).collect();
-        json!({
-            "id": self.id.0,
-            "addresses": self.addresses,
-            "state": self.state(),
-            "outage": self.outage(),
-            "may_lose": self.health.may_lose(),
-            "revision": state.map(|it| it.revision.0),
-            "keys": state.map(|it| it.keys),
-            "live_bytes": state.map(|it| it.live_bytes),
-            "ranges": self.keys_text(),
-            "moving": self.moving().map(|(range, to)| json!({ "range": range.to_string(), "to": to.0 })),
-            "parts": parts,
-            "notes": self.notes(),
-        })
+        let parts = parts.map(|&(home, count)| PartsJson { home: home.0, count }).collect();
+        ShardJson {
+            id: self.id.0,
+            addresses: &self.addresses,
+            state: self.state(),
+            outage: self.outage(),
+            may_lose: self.health.may_lose(),
+            revision: state.map(|it| it.revision.0),
+            keys: state.map(|it| it.keys),
+            live_bytes: state.map(|it| it.live_bytes),
+            ranges: self.keys_text(),
+            moving: self
+                .moving()
+                .map(|(range, to)| MoveJson { range: range.to_string(), to: to.0 }),
+            parts,
+            notes: self.notes(),
+        }
     }
 }

@@ -8,7 +8,7 @@ use quorate_ledger::audit::Audit;
 use quorate_ledger::client::{AuditReport, Finding};
 use quorate_ledger::format::{Hash, Height};
 use quorate_ledger::{LedgerFile, PublicKey};
-use serde_json::json;
+use serde::Serialize;
 
 use super::verify;
 use crate::args::LedgerAudit;
@@ -16,6 +16,17 @@ use crate::common::exit::{Code, Failure};
 use crate::common::ledger_files::NewFile;
 use crate::common::output::{CommandOutput, progress, progress_bar};
 use crate::connect::FoundLedger;
+
+#[derive(Serialize)]
+struct AuditJson<'a> {
+    verdict: &'static str,
+    from: u64,
+    blocks: u64,
+    requests: u64,
+    root: String,
+    findings: Vec<String>,
+    proven_liars: BTreeSet<&'a PublicKey>,
+}
 
 pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> {
     let found = FoundLedger::require(&args.options.which)?;
@@ -75,10 +86,15 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
         Finding::Evidence(evidence) => Some(&evidence.key),
         _ => None,
     });
-    let json = json!({
-        "verdict": verdict, "from": from.0, "blocks": height.0, "requests": requests, "root": state.head().root.to_string(),
-        "findings": found, "proven_liars": liars.collect::<BTreeSet<_>>(),
-    });
+    let json = AuditJson {
+        verdict,
+        from: from.0,
+        blocks: height.0,
+        requests,
+        root: state.head().root.to_string(),
+        findings: found,
+        proven_liars: liars.collect::<BTreeSet<_>>(),
+    };
     Ok(CommandOutput { code, ..CommandOutput::text(lines.join("\n"), json) })
 }
 

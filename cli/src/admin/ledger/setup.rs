@@ -4,8 +4,8 @@ use std::path::Path;
 
 use quorate_ledger::format::{Action, Member, Seat};
 use quorate_ledger::shell::make_key;
-use quorate_ledger::{Ledger, LedgerFile, SecretKey};
-use serde_json::json;
+use quorate_ledger::{Ledger, LedgerFile, PublicKey, SecretKey};
+use serde::Serialize;
 
 use super::{SURVEY_TIMEOUT, administer};
 use crate::args::LedgerOptions;
@@ -16,6 +16,11 @@ use crate::connect::FoundLedger;
 
 /// A new machine counts as caught up if it lacks at most so many blocks.
 const LAG_BLOCKS_MAX: u64 = 2_000;
+
+#[derive(Serialize)]
+struct KeyJson {
+    key: PublicKey,
+}
 
 pub(super) fn keygen(file: Option<&Path>, data: Option<&Path>) -> Result<CommandOutput, Failure> {
     let key = match (file, data) {
@@ -29,7 +34,7 @@ pub(super) fn keygen(file: Option<&Path>, data: Option<&Path>) -> Result<Command
             make_key(dir.expect("one of the two is required")).map_err(Failure::usage)?
         }
     };
-    Ok(CommandOutput::text(key.to_string(), json!({ "key": key })))
+    Ok(CommandOutput::text(key.to_string(), KeyJson { key }))
 }
 
 pub(super) fn init(
@@ -61,10 +66,17 @@ pub(super) fn init(
     Ok(describe(&note, &file))
 }
 
+#[derive(Serialize)]
+struct FileJson<'a> {
+    id: String,
+    file: u32,
+    fingerprint: &'a str,
+}
+
 fn describe(note: &str, file: &LedgerFile) -> CommandOutput {
     let fingerprint = file.fingerprint();
     let json =
-        json!({ "id": file.id().to_string(), "file": file.number(), "fingerprint": fingerprint });
+        FileJson { id: file.id().to_string(), file: file.number(), fingerprint: &fingerprint };
     CommandOutput::done(
         format!(
             "{note}\nits fingerprint is {fingerprint}; each party should compare that with its copy's"

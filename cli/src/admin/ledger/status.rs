@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use quorate_ledger::Ledger;
 use quorate_ledger::client::{Sighting, Survey};
-use quorate_ledger::format::{Height, Status};
-use serde_json::json;
+use quorate_ledger::format::{Evidence, Height, Status};
+use quorate_ledger::{Ledger, PublicKey};
+use serde::Serialize;
 
 use crate::args::Format;
 use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, size, table};
+use crate::common::output::{json_line, print_data, size, table};
 
 /// A machine that lacks more blocks than this is catching up.
 const LAG_BLOCKS_MAX: u64 = 200;
@@ -33,7 +33,7 @@ pub(crate) async fn show(
     // One machine that hears enough can decide blocks, and the others fetch them.
     let serves = able >= file.strong_quorum() && able > count(&["isolated"]) && !is_stalled;
     print_data(match format {
-        Format::Json => format!("{}\n", to_json(&survey, &states, serves)),
+        Format::Json => json_line(status_json(&survey, &states, serves)),
         Format::Text => to_text(&survey, &states, given),
     })?;
     if !serves {
@@ -139,22 +139,62 @@ fn to_text(survey: &Survey, states: &[(&str, String)], given: u32) -> String {
     format!("{text}\n{}", table(&rows))
 }
 
-fn to_json(survey: &Survey, states: &[(&str, String)], serves: bool) -> serde_json::Value {
-    let machine = |(Sighting { seat, member, status, .. }, (state, detail)): (
-        &Sighting,
-        &(&str, String),
-    )| {
+#[derive(Serialize)]
+struct MachineJson<'a> {
+    machine: String,
+    address: &'a str,
+    key: PublicKey,
+    state: &'a str,
+    detail: &'a str,
+    block: Option<u64>,
+    round: Option<u32>,
+    waiting: Option<u64>,
+    evidence: Option<&'a Evidence>,
+}
+
+#[derive(Serialize)]
+struct StatusJson<'a> {
+    ledger: String,
+    name: &'a str,
+    file: u32,
+    fingerprint: String,
+    liars_max: usize,
+    serves: bool,
+    block: Option<u64>,
+    revision: Option<u64>,
+    machines: Vec<MachineJson<'a>>,
+}
+
+fn status_json<'a>(
+    survey: &'a Survey,
+    states: &'a [(&str, String)],
+    serves: bool,
+) -> StatusJson<'a> {
+    let machines = survey.machines.iter().zip(states).map(|(sighting, (state, detail))| {
+        let Sighting { seat, member, status, .. } = sighting;
         let status = status.as_ref().ok();
-        json!({
-            "machine": seat.to_string(), "address": member.address, "key": member.key, "state": state, "detail": detail,
-            "block": status.map(|it| it.height.0), "round": status.and_then(|it| it.round), "waiting": status.map(|it| it.waiting),
-            "evidence": survey.evidence.get(&member.key),
-        })
-    };
+        MachineJson {
+            machine: seat.to_string(),
+            address: &member.address,
+            key: member.key,
+            state,
+            detail,
+            block: status.map(|it| it.height.0),
+            round: status.and_then(|it| it.round),
+            waiting: status.map(|it| it.waiting),
+            evidence: survey.evidence.get(&member.key),
+        }
+    });
     let (file, vouched) = (&survey.file, survey.vouched());
-    json!({
-        "ledger": file.id().to_string(), "name": file.name(), "file": file.number(), "fingerprint": file.fingerprint(), "liars_max": file.liars_max(), "serves": serves,
-        "block": vouched.map(|(height, _)| height.0), "revision": vouched.map(|(_, revision)| revision.0),
-        "machines": survey.machines.iter().zip(states).map(machine).collect::<Vec<_>>(),
-    })
+    StatusJson {
+        ledger: file.id().to_string(),
+        name: file.name(),
+        file: file.number(),
+        fingerprint: file.fingerprint(),
+        liars_max: file.liars_max(),
+        serves,
+        block: vouched.map(|(height, _)| height.0),
+        revision: vouched.map(|(_, revision)| revision.0),
+        machines: machines.collect(),
+    }
 }

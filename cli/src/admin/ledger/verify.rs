@@ -2,13 +2,15 @@
 
 use std::path::Path;
 
+use quorate_client::Revision;
 use quorate_client::command::{
     Compare, Get, GetResult, Operation, OperationResult, Range, Relation, Target, Txn,
 };
-use quorate_client::{Revision, put_bytes};
+use quorate_client::json::{BytesField, to_json};
 use quorate_ledger::format::{Action, Outcome, Seat};
-use quorate_ledger::{LedgerFile, Receipt};
-use serde_json::{Value as Json, json};
+use quorate_ledger::{LedgerFile, PublicKey, Receipt};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use crate::args::LedgerOptions;
 use crate::common::exit::{Code, Failure};
@@ -27,6 +29,20 @@ pub(super) fn read(path: &Path, trusted: &LedgerFile) -> Result<(Receipt, Vec<Se
     let (signers, receipt) = checked
         .map_err(|why| Failure::refused(format!("{} proves nothing: {why}", path.display())))?;
     Ok((receipt, signers))
+}
+
+#[derive(Serialize)]
+struct ReceiptJson {
+    valid: bool,
+    strong: bool,
+    retired: Vec<String>,
+    fingerprint: String,
+    ledger: String,
+    block: u64,
+    index: u64,
+    writer: PublicKey,
+    signers: Vec<String>,
+    facts: Vec<Json>,
 }
 
 pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutput, Failure> {
@@ -77,10 +93,18 @@ pub(super) fn verify(path: &Path, options: &LedgerOptions) -> Result<CommandOutp
     if !file.extends(&receipt.file) {
         text += "\nIt names a newer file than yours, so only the machines in both count; run `quorate ledger update`.";
     }
-    let json = json!({
-        "valid": stands_alone, "strong": is_strong, "retired": retired, "fingerprint": file.fingerprint(), "ledger": file.id().to_string(), "block": receipt.height.0,
-        "index": receipt.index, "writer": writer, "signers": names(&signers), "facts": facts.json,
-    });
+    let json = ReceiptJson {
+        valid: stands_alone,
+        strong: is_strong,
+        retired,
+        fingerprint: file.fingerprint(),
+        ledger: file.id().to_string(),
+        block: receipt.height.0,
+        index: receipt.index,
+        writer,
+        signers: names(&signers),
+        facts: facts.json,
+    };
     let code = if stands_alone { Code::Done } else { Code::Degraded };
     Ok(CommandOutput { code, ..CommandOutput::text(text, json) })
 }
@@ -96,10 +120,34 @@ struct Facts {
     read_at: Option<u64>,
 }
 
+#[derive(Serialize)]
+#[serde(tag = "fact", rename_all = "snake_case")]
+enum Fact<'a> {
+    Failed { why: String },
+    Allowed { writer: &'a PublicKey },
+    Revoked { writer: &'a PublicKey },
+    Replaced { machine: String },
+    Conditions { held: bool, conditions: Vec<String> },
+    Deleted { revision: u64, range: String, count: u64 },
+    ReadBetweenChanges { range: String },
+    Listed { revision: u64, range: String, count: usize },
+}
+
+/// A fact about one key.
+#[derive(Serialize)]
+struct KeyFact<'a> {
+    fact: &'a str,
+    revision: u64,
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    #[serde(flatten)]
+    value: Option<BytesField<'a>>,
+}
+
 impl Facts {
-    fn add(&mut self, line: &str, json: Json) {
+    fn add(&mut self, line: &str, fact: impl Serialize) {
         self.text += &format!("  {line}\n");
-        self.json.push(json);
+        self.json.push(to_json(fact));
     }
 
     fn action(&mut self, action: &Action, outcome: &Outcome) {
@@ -110,7 +158,7 @@ impl Facts {
                         "it was refused, and changed nothing: {}",
                         why.to_string().escape_debug()
                     ),
-                    json!({ "fact": "failed", "why": why.to_string() }),
+                    Fact::Failed { why: why.to_string() },
                 );
             }
             (Action::Txn(txn), Outcome::Txn(result)) => {
@@ -119,17 +167,16 @@ impl Facts {
                 self.txn(txn, result.succeeded, &result.results);
             }
             (Action::Txn(_), Outcome::Done) => {}
-            (Action::Allow(key, _), _) => self.add(
-                &format!("it set the rights of {key}"),
-                json!({ "fact": "allowed", "writer": key }),
-            ),
+            (Action::Allow(key, _), _) => {
+                self.add(&format!("it set the rights of {key}"), Fact::Allowed { writer: key })
+            }
             (Action::Revoke(key), _) => {
-                self.add(&format!("it revoked {key}"), json!({ "fact": "revoked", "writer": key }));
+                self.add(&format!("it revoked {key}"), Fact::Revoked { writer: key });
             }
             (Action::Replace(it), _) => {
                 self.add(
                     &format!("it replaced {}", it.seat),
-                    json!({ "fact": "replaced", "machine": it.seat.to_string() }),
+                    Fact::Replaced { machine: it.seat.to_string() },
                 );
             }
         }
@@ -140,10 +187,7 @@ impl Facts {
             let conditions: Vec<_> = txn.compares.iter().map(condition).collect();
             let verdict = if succeeded { "held" } else { "did not hold" };
             let line = format!("this condition {verdict}: {}", conditions.join(", and "));
-            self.add(
-                &line,
-                json!({ "fact": "conditions", "held": succeeded, "conditions": conditions }),
-            );
+            self.add(&line, Fact::Conditions { held: succeeded, conditions });
         }
         let operations = if succeeded { &txn.then } else { &txn.otherwise };
         for pair in operations.iter().zip(results) {
@@ -171,7 +215,7 @@ impl Facts {
                     let (range, revision) = (keys(&delete.range), self.revision);
                     let line =
                         format!("at revision {revision}, it deleted {count} key(s): {range}");
-                    self.add(&line, json!({ "fact": "deleted", "revision": revision, "range": range, "count": count }));
+                    self.add(&line, Fact::Deleted { revision, range, count: *count });
                 }
                 (Operation::Get(get), OperationResult::Get(got)) => self.read(get, got),
                 _ => {}
@@ -183,8 +227,7 @@ impl Facts {
     fn read(&mut self, get: &Get, got: &GetResult) {
         let Some(at) = get.at.map(|at| at.0).or(self.read_at) else {
             let line = format!("it read {} between its own changes", keys(&get.range));
-            return self
-                .add(&line, json!({ "fact": "read_between_changes", "range": keys(&get.range) }));
+            return self.add(&line, Fact::ReadBetweenChanges { range: keys(&get.range) });
         };
         for item in &got.items {
             let value = (!get.keys_only).then(|| ("with the value", item.value.as_bytes()));
@@ -199,10 +242,7 @@ impl Facts {
             range => {
                 let (range, count) = (keys(range), got.items.len());
                 let line = format!("at revision {at}, a list of {range} had {count} key(s)");
-                self.add(
-                    &line,
-                    json!({ "fact": "listed", "revision": at, "range": range, "count": count }),
-                );
+                self.add(&line, Fact::Listed { revision: at, range, count });
             }
         }
     }
@@ -214,14 +254,13 @@ impl Facts {
         key: &[u8],
         value: Option<(&str, &[u8])>,
     ) {
-        let mut json = json!({ "fact": fact, "revision": at });
-        put_bytes(&mut json, "key", key);
         let mut line = format!("at revision {at}, {} {verb}", quoted(key));
         if let Some((word, value)) = value {
-            put_bytes(&mut json, "value", value);
             line += &format!(" {word} {}", shortened(value));
         }
-        self.add(&line, json);
+        let key = BytesField::new("key", key);
+        let value = value.map(|(_, value)| BytesField::new("value", value));
+        self.add(&line, KeyFact { fact, revision: at, key, value });
     }
 }
 

@@ -3,7 +3,7 @@
 use quorate_client::Key;
 use quorate_ledger::format::{Action, PREFIXES_MAX, PublicKey, Rights, Writer};
 use quorate_protocol::access::Name;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
 
 use super::administer;
 use crate::args::LedgerOptions;
@@ -49,6 +49,12 @@ pub(super) async fn allow(
     Ok(describe(&key, &rights))
 }
 
+#[derive(Serialize)]
+struct RevokedJson {
+    key: PublicKey,
+    revoked: bool,
+}
+
 pub(super) async fn revoke(
     writer: &str,
     prefixes: &[String],
@@ -68,7 +74,7 @@ pub(super) async fn revoke(
         administer(&ledger, Action::Revoke(key), options).await?;
         return Ok(CommandOutput::done(
             format!("{} is no longer a writer", rights.name),
-            json!({ "key": key, "revoked": true }),
+            RevokedJson { key, revoked: true },
         ));
     }
     for prefix in prefixes {
@@ -85,6 +91,11 @@ pub(super) async fn revoke(
     }
     administer(&ledger, Action::Allow(key, rights.clone()), options).await?;
     Ok(describe(&key, &rights))
+}
+
+#[derive(Serialize)]
+struct WritersJson<'a> {
+    writers: Vec<WriterJson<'a>>,
 }
 
 pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
@@ -106,11 +117,9 @@ pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failu
             quota,
             list_prefixes(rights),
         ]);
-        let mut json = to_json(key, rights);
-        json["used_bytes"] = json!(used_bytes);
-        all.push(json);
+        all.push(WriterJson { used_bytes: Some(*used_bytes), ..writer_json(key, rights) });
     }
-    Ok(CommandOutput::text(table(&rows).trim_end(), json!({ "writers": all })))
+    Ok(CommandOutput::text(table(&rows).trim_end(), WritersJson { writers: all }))
 }
 
 fn describe(key: &PublicKey, rights: &Rights) -> CommandOutput {
@@ -120,13 +129,26 @@ fn describe(key: &PublicKey, rights: &Rights) -> CommandOutput {
         list_prefixes(rights),
         size(rights.quota_bytes)
     );
-    CommandOutput::done(note, to_json(key, rights))
+    CommandOutput::done(note, writer_json(key, rights))
 }
 
-fn to_json(key: &PublicKey, Rights { name, prefixes, quota_bytes }: &Rights) -> Json {
+#[derive(Serialize)]
+struct WriterJson<'a> {
+    name: &'a str,
+    key: PublicKey,
+    prefixes: Vec<String>,
+    quota_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used_bytes: Option<u64>,
+}
+
+fn writer_json<'a>(
+    key: &PublicKey,
+    Rights { name, prefixes, quota_bytes }: &'a Rights,
+) -> WriterJson<'a> {
     let prefixes: Vec<_> = prefixes.iter().map(|it| escaped(it.as_bytes())).collect();
-    let quota_bytes = (*quota_bytes != u64::MAX).then_some(quota_bytes);
-    json!({ "name": name.as_str(), "key": key, "prefixes": prefixes, "quota_bytes": quota_bytes })
+    let quota_bytes = (*quota_bytes != u64::MAX).then_some(*quota_bytes);
+    WriterJson { name: name.as_str(), key: *key, prefixes, quota_bytes, used_bytes: None }
 }
 
 fn list_prefixes(rights: &Rights) -> String {

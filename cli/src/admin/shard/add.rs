@@ -7,7 +7,7 @@ use quorate_client::{Client, Credentials, ShardId};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
-use serde_json::json;
+use serde::Serialize;
 
 use super::shards::{Report, Shard, Shards};
 use crate::common::address::server_address;
@@ -28,6 +28,12 @@ pub(crate) enum Entered {
     Updated(ShardId),
     /// The map had it already.
     Known(ShardId),
+}
+
+#[derive(Serialize)]
+struct AddedJson {
+    shard: u32,
+    added: bool,
 }
 
 pub(super) async fn add(
@@ -51,7 +57,7 @@ pub(super) async fn add(
             )));
         }
     };
-    Ok(CommandOutput::done(note, json!({ "shard": id.0, "added": is_new })))
+    Ok(CommandOutput::done(note, AddedJson { shard: id.0, added: is_new }))
 }
 
 /// Adds the cluster at these addresses to the shards of `target`, or updates its addresses.

@@ -8,7 +8,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_client::command::{Item, Range};
 use quorate_client::{Key, LeaseId, ShardId};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::measure::{self, Size};
 use super::shards::{Report, Shards, Survey};
@@ -31,6 +32,21 @@ struct Step {
     to: ShardId,
     range: Range,
     size: Size,
+}
+
+#[derive(Serialize)]
+struct StepJson {
+    from: u32,
+    to: u32,
+    range: Json,
+    keys: u64,
+    bytes: u64,
+}
+
+#[derive(Serialize)]
+struct PlanJson {
+    moves: Vec<StepJson>,
+    carried_out: bool,
 }
 
 pub(super) async fn balance(
@@ -76,10 +92,10 @@ pub(super) async fn balance(
     };
     let step_json = |Step { from, to, range, size }: &Step| {
         let range = ranges::json(range);
-        json!({ "from": from.0, "to": to.0, "range": range, "keys": size.keys, "bytes": size.bytes })
+        StepJson { from: from.0, to: to.0, range, keys: size.keys, bytes: size.bytes }
     };
     let moves: Vec<_> = steps.iter().map(step_json).collect();
-    Ok(CommandOutput::done(note, json!({ "moves": moves, "carried_out": is_agreed })))
+    Ok(CommandOutput::done(note, PlanJson { moves, carried_out: is_agreed }))
 }
 
 fn show(steps: &[Step]) -> String {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_client::command::{Range, ShardError};
 use quorate_client::{Key, ShardId};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::measure::{self, Load};
 use super::ranges;
@@ -28,6 +29,12 @@ struct Row<'a> {
     notes: Vec<String>,
 }
 
+#[derive(Serialize)]
+struct ListJson<'a> {
+    sharded: bool,
+    shards: Vec<RowJson<'a>>,
+}
+
 pub(super) async fn list(shards: &Shards) -> Result<CommandOutput, Failure> {
     let loads = join_all(shards.iter().map(|shard| measure::load(shard, LOAD_WINDOW)));
     let (survey, loads) = futures::join!(shards.glance(), loads);
@@ -42,12 +49,35 @@ pub(super) async fn list(shards: &Shards) -> Result<CommandOutput, Failure> {
         let _ = write!(text, "\n{note}");
     }
     let all: Vec<_> = rows.iter().map(Row::json).collect();
-    let json = json!({ "sharded": shards.is_sharded(), "shards": all });
+    let json = ListJson { sharded: shards.is_sharded(), shards: all };
     let mut output = CommandOutput::text(text.trim_end(), json);
     if !shards.is_sharded() {
         output.note = ShardError::NotSharded.to_string();
     }
     Ok(output)
+}
+
+#[derive(Serialize)]
+struct MoveJson {
+    range: Json,
+    to: u32,
+}
+
+#[derive(Serialize)]
+struct RowJson<'a> {
+    id: u32,
+    state: &'static str,
+    addresses: &'a [String],
+    ranges: Json,
+    keys: Option<u64>,
+    bytes: Option<u64>,
+    bytes_max: Option<u64>,
+    reads_per_s: Option<u64>,
+    writes_per_s: Option<u64>,
+    #[serde(rename = "move")]
+    moving: Option<MoveJson>,
+    failure: Option<&'a String>,
+    notes: &'a [String],
 }
 
 impl<'a> Row<'a> {
@@ -112,24 +142,30 @@ impl<'a> Row<'a> {
         lines
     }
 
-    fn json(&self) -> Json {
+    fn json(&self) -> RowJson<'_> {
         let node = self.report.map(|it| &it.node);
         let moving = self.report.and_then(Report::moving);
-        json!({
-            "id": self.shard.id.0,
-            "state": self.state(),
-            "addresses": self.shard.addresses,
-            "ranges": ranges::json_all(&self.ranges),
-            "keys": node.map(|it| it.keys),
-            "bytes": node.map(|it| it.live_bytes),
-            "bytes_max": node.map(|it| it.state_bytes_max),
-            "reads_per_s": self.load.map(|it| it.reads),
-            "writes_per_s": self.load.map(|it| it.writes),
-            "move": moving.map(|(range, to)| json!({ "range": ranges::json(range), "to": to.0 })),
-            "failure": self.report.and_then(|it| it.status.failure.as_ref()),
-            "notes": self.notes,
-        })
+        RowJson {
+            id: self.shard.id.0,
+            state: self.state(),
+            addresses: &self.shard.addresses,
+            ranges: ranges::json_all(&self.ranges),
+            keys: node.map(|it| it.keys),
+            bytes: node.map(|it| it.live_bytes),
+            bytes_max: node.map(|it| it.state_bytes_max),
+            reads_per_s: self.load.map(|it| it.reads),
+            writes_per_s: self.load.map(|it| it.writes),
+            moving: moving.map(|(range, to)| MoveJson { range: ranges::json(range), to: to.0 }),
+            failure: self.report.and_then(|it| it.status.failure.as_ref()),
+            notes: &self.notes,
+        }
     }
+}
+
+#[derive(Serialize)]
+struct OwnerJson<'a> {
+    shard: u32,
+    addresses: Option<&'a Vec<String>>,
 }
 
 /// The map may lag behind a move, so it counts only if no shard says that it has the key.
@@ -143,5 +179,5 @@ pub(super) async fn of(shards: &Shards, key: &Key) -> Result<CommandOutput, Fail
     };
     let id = survey.reports.values().find_map(owner).unwrap_or(shards.map.shard_of(key));
     let addresses = shards.iter().find(|it| it.id == id).map(|it| &it.addresses);
-    Ok(CommandOutput::text(id.0.to_string(), json!({ "shard": id.0, "addresses": addresses })))
+    Ok(CommandOutput::text(id.0.to_string(), OwnerJson { shard: id.0, addresses }))
 }

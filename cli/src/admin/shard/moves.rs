@@ -4,7 +4,8 @@ use futures::future::{join_all, try_join_all};
 use quorate_client::ShardId;
 use quorate_client::command::{Range, ShardCommand, ShardError};
 use rustix::process::Signal;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::shards::{POLL_INTERVAL, Report, Shard, Shards, Survey};
 use super::{measure, ranges};
@@ -23,13 +24,20 @@ struct Move<'a> {
     keys: u64,
 }
 
+#[derive(Serialize)]
+struct MovedJson {
+    shard: u32,
+    range: Json,
+    keys: u64,
+}
+
 pub(super) async fn move_command(
     shards: &Shards,
     range: &Range,
     to: ShardId,
 ) -> Result<CommandOutput, Failure> {
     let keys = carry_out(shards, range, to).await?;
-    let json = json!({ "shard": to.0, "range": ranges::json(range), "keys": keys });
+    let json = MovedJson { shard: to.0, range: ranges::json(range), keys };
     Ok(CommandOutput::done(describe(range, to, keys), json))
 }
 
@@ -261,6 +269,18 @@ async fn stop(
     Ok(Some(order))
 }
 
+#[derive(Serialize)]
+struct StoppedJson {
+    from: u32,
+    to: u32,
+    range: Json,
+}
+
+#[derive(Serialize)]
+struct CancelledJson {
+    cancelled: Vec<StoppedJson>,
+}
+
 pub(super) async fn cancel(
     shards: &Shards,
     only: Option<ShardId>,
@@ -277,7 +297,7 @@ pub(super) async fn cancel(
             Ok(Some((range, to))) => {
                 lines.push(format!("{} stopped moving {} to {to}", shard.id, ranges::show(&range)));
                 let range = ranges::json(&range);
-                cancelled.push(json!({ "from": shard.id.0, "to": to.0, "range": range }));
+                cancelled.push(StoppedJson { from: shard.id.0, to: to.0, range });
             }
             // The usual reason to cancel is a target that is down.
             Err(failure) if failure.is(Code::Unavailable) => lines.push(failure.to_string()),
@@ -287,5 +307,5 @@ pub(super) async fn cancel(
     if cancelled.is_empty() {
         lines.push("no move was cancelled".to_owned());
     }
-    Ok(CommandOutput::done(lines.join("\n"), json!({ "cancelled": cancelled })))
+    Ok(CommandOutput::done(lines.join("\n"), CancelledJson { cancelled }))
 }

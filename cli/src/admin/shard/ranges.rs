@@ -1,9 +1,11 @@
 //! Sets of ranges, and how ranges are typed and shown.
 
+use quorate_client::Key;
 use quorate_client::command::Range;
-use quorate_client::{Key, put_bytes};
+use quorate_client::json::{BytesField, to_json};
 use quorate_protocol::range_map::RangeMap;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use crate::args::MovedKeys;
 use crate::common::exit::Failure;
@@ -62,15 +64,29 @@ pub(super) fn show_all(ranges: &[Range]) -> String {
     }
 }
 
+#[derive(Serialize)]
+#[serde(untagged)]
+enum RangeJson<'a> {
+    Bounded {
+        #[serde(flatten)]
+        from: BytesField<'a>,
+        #[serde(flatten)]
+        to: BytesField<'a>,
+    },
+    Open {
+        #[serde(flatten)]
+        from: BytesField<'a>,
+        to: (),
+    },
+}
+
 /// `to` is null at the end of the key space.
 pub(super) fn json(range: &Range) -> Json {
-    let mut fields = json!({});
-    put_bytes(&mut fields, "from", range.first().as_bytes());
-    match range.end() {
-        Some(end) => put_bytes(&mut fields, "to", end.as_bytes()),
-        None => fields["to"] = Json::Null,
-    }
-    fields
+    let (from, end) = (BytesField::new("from", range.first().as_bytes()), range.end());
+    to_json(match &end {
+        Some(end) => RangeJson::Bounded { from, to: BytesField::new("to", end.as_bytes()) },
+        None => RangeJson::Open { from, to: () },
+    })
 }
 
 pub(super) fn json_all(ranges: &[Range]) -> Json {

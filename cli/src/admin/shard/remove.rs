@@ -4,12 +4,18 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{CommandError, ShardCommand, ShardError};
 use quorate_client::{Error, ShardId};
-use serde_json::json;
+use serde::Serialize;
 
 use super::moves;
 use super::shards::{POLL_INTERVAL, Shard, Shards, Survey};
 use crate::common::exit::{Code, Failure};
 use crate::common::output::{CommandOutput, print_message};
+
+#[derive(Serialize)]
+struct RemovedJson {
+    shard: u32,
+    keys: u64,
+}
 
 pub(super) async fn remove(
     shards: &Shards,
@@ -64,7 +70,7 @@ pub(super) async fn remove(
          empty their data directories, and revoke their certificates",
         shard.addresses.join(",")
     );
-    Ok(CommandOutput::done(note, json!({ "shard": id.0, "keys": keys })))
+    Ok(CommandOutput::done(note, RemovedJson { shard: id.0, keys }))
 }
 
 /// The shard that gets the keys. Fails unless all of them fit.

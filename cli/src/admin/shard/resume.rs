@@ -9,7 +9,8 @@ use quorate_client::ShardId;
 use quorate_client::command::{Range, ShardCommand};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::shard::Site;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::shards::{POLL_INTERVAL, Report, Shards, Survey};
 use super::{ranges, remove};
@@ -23,6 +24,12 @@ struct Plan {
     /// What its state says that it owns.
     had: Vec<Range>,
     is_suspended: bool,
+}
+
+#[derive(Serialize)]
+struct ResumedJson {
+    shard: u32,
+    ranges: Json,
 }
 
 pub(super) async fn resume(
@@ -39,7 +46,7 @@ pub(super) async fn resume(
         }
     }
     let plan = make_plan(shards, id, gone).await?;
-    let json = json!({ "shard": id.0, "ranges": ranges::json_all(&plan.owned) });
+    let json = ResumedJson { shard: id.0, ranges: ranges::json_all(&plan.owned) };
     let is_needed = plan.is_suspended || plan.owned != plan.had;
     if !is_needed && gone.is_none() {
         return Ok(CommandOutput::done(format!("{id} serves; there is nothing to resume"), json));

@@ -14,17 +14,20 @@ use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::command::{Command, CommandError};
-use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision, put_bytes};
+use quorate_client::json::BytesField;
+use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision};
 use quorate_etcd::source::{Certificates, Endpoint, Source, SourceError, SourceKey};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
-use serde_json::json;
+use serde::Serialize;
 
 use self::spool::{Spool, Spooled};
 use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, skip_past, write_batch};
 use crate::args::{self, Format};
 use crate::common::exit::Failure;
-use crate::common::output::{escaped, print_data, print_message, progress, progress_bar};
+use crate::common::output::{
+    escaped, json_line, print_data, print_message, progress, progress_bar,
+};
 use crate::common::password::ask_password;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
@@ -287,6 +290,23 @@ async fn grant(
     }
 }
 
+#[derive(Serialize)]
+struct RefusedJson<'a> {
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    why: &'a str,
+}
+
+#[derive(Serialize)]
+struct ImportJson<'a> {
+    keys: usize,
+    etcd_revision: u64,
+    leased: usize,
+    expired: usize,
+    refused: usize,
+    refused_keys: Vec<RefusedJson<'a>>,
+}
+
 fn report(snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
     let Snapshot { revision, spool, leases, expired, refused } = snapshot;
     let keys = spool.keys.len();
@@ -310,18 +330,17 @@ fn report(snapshot: &Snapshot, format: Format) -> Result<(), Failure> {
     if format == Format::Text {
         return Ok(());
     }
-    let named = refused.named.iter().map(|(key, why)| {
-        let mut fields = json!({ "why": why });
-        put_bytes(&mut fields, "key", key.as_bytes());
-        fields
-    });
-    let result = json!({
-        "keys": keys,
-        "etcd_revision": revision.0,
-        "leased": leased,
-        "expired": expired,
-        "refused": refused.count,
-        "refused_keys": named.collect::<Vec<_>>(),
-    });
-    print_data(format!("{result}\n"))
+    let named = refused
+        .named
+        .iter()
+        .map(|(key, why)| RefusedJson { key: BytesField::new("key", key.as_bytes()), why });
+    let result = ImportJson {
+        keys,
+        etcd_revision: revision.0,
+        leased,
+        expired: *expired,
+        refused: refused.count,
+        refused_keys: named.collect::<Vec<_>>(),
+    };
+    print_data(json_line(result))
 }

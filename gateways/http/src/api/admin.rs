@@ -1,26 +1,53 @@
 //! Users, roles and settings. The page only shows them.
 
 use quorate_client::command::Range;
+use quorate_client::json::to_json;
 use quorate_client::{Client, Error};
 use quorate_protocol::access::Name;
 use quorate_protocol::settings::Settings;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::options;
 use crate::CLUSTER_TIMEOUT;
 
+#[derive(Serialize)]
+struct UserJson<'a> {
+    name: &'a str,
+    password: bool,
+    roles: Vec<&'a str>,
+}
+
+#[derive(Serialize)]
+struct GrantJson<'a> {
+    rights: &'a str,
+    keys: String,
+}
+
+#[derive(Serialize)]
+struct RoleJson<'a> {
+    name: &'a str,
+    grants: Vec<GrantJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct UsersJson {
+    users: Vec<Json>,
+    roles: Vec<Json>,
+}
+
 /// Users and roles. The store shows them to administrators only.
 pub(super) async fn users(client: &Client) -> Result<Json, Error> {
     let users = client.users(options()).await?.into_iter().map(|(name, user)| {
-        let roles: Json = user.roles.iter().map(Name::as_str).collect();
-        json!({ "name": name.as_str(), "password": user.password.is_some(), "roles": roles })
+        let roles = user.roles.iter().map(Name::as_str).collect();
+        to_json(UserJson { name: name.as_str(), password: user.password.is_some(), roles })
     });
     let roles = client.roles(options()).await?.into_iter().map(|(name, role)| {
         let grants = role.grants.iter();
-        let grants = grants.map(|it| json!({ "rights": it.rights(), "keys": describe(&it.keys) }));
-        json!({ "name": name.as_str(), "grants": grants.collect::<Json>() })
+        let grants = grants.map(|it| GrantJson { rights: it.rights(), keys: describe(&it.keys) });
+        to_json(RoleJson { name: name.as_str(), grants: grants.collect() })
     });
-    Ok(json!({ "users": users.collect::<Json>(), "roles": roles.collect::<Json>() }))
+    Ok(to_json(UsersJson { users: users.collect(), roles: roles.collect() }))
 }
 
 pub(super) fn describe(keys: &Range) -> String {
@@ -30,14 +57,20 @@ pub(super) fn describe(keys: &Range) -> String {
     }
 }
 
+#[derive(Serialize)]
+struct SettingJson {
+    name: &'static str,
+    value: String,
+    default: String,
+}
+
 /// The settings in force, with their defaults.
 pub(super) async fn settings(client: &Client) -> Result<Json, Error> {
     let settings = client.settings(CLUSTER_TIMEOUT).await;
     let settings = settings.map_err(|why| Error::Unavailable { why: why.to_string() })?;
     let defaults = Settings::default();
     let rows = settings.iter().zip(defaults.iter());
-    let rows = rows.map(
-        |((name, value), (_, default))| json!({ "name": name, "value": value, "default": default }),
-    );
+    let rows =
+        rows.map(|((name, value), (_, default))| to_json(SettingJson { name, value, default }));
     Ok(rows.collect())
 }

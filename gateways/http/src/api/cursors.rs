@@ -2,14 +2,33 @@
 
 use std::cmp::Reverse;
 
+use quorate_client::json::to_json;
 use quorate_client::{Client, Error};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::admin::describe;
 use crate::CLUSTER_TIMEOUT;
 
 /// How many cursors are shown: those that are furthest behind.
 const CURSORS_MAX: usize = 100;
+
+#[derive(Serialize)]
+struct CursorJson<'a> {
+    name: &'a str,
+    keys: String,
+    held: bool,
+    set_at_ms: u64,
+    behind: u64,
+    history_bytes: u64,
+    lost: bool,
+}
+
+#[derive(Serialize)]
+struct CursorsJson<'a> {
+    cursors: Vec<CursorJson<'a>>,
+    count: usize,
+}
 
 /// The cursors of this user.
 pub(super) async fn all(client: &Client) -> Result<Json, Error> {
@@ -18,16 +37,14 @@ pub(super) async fn all(client: &Client) -> Result<Json, Error> {
     all.sort_by_key(|it| Reverse(it.behind));
     all.truncate(CURSORS_MAX);
     all.sort_by(|one, other| one.cursor.name.cmp(&other.cursor.name));
-    let cursors = all.iter().map(|it| {
-        json!({
-            "name": it.cursor.name.as_str(),
-            "keys": describe(&it.cursor.range),
-            "held": it.is_held,
-            "set_at_ms": it.set_at.0,
-            "behind": it.behind,
-            "history_bytes": it.history_bytes,
-            "lost": it.lost_through.is_some(),
-        })
+    let cursors = all.iter().map(|it| CursorJson {
+        name: it.cursor.name.as_str(),
+        keys: describe(&it.cursor.range),
+        held: it.is_held,
+        set_at_ms: it.set_at.0,
+        behind: it.behind,
+        history_bytes: it.history_bytes,
+        lost: it.lost_through.is_some(),
     });
-    Ok(json!({ "cursors": cursors.collect::<Json>(), "count": count }))
+    Ok(to_json(CursorsJson { cursors: cursors.collect(), count }))
 }

@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 
 use quorate_client::command::{Item, KeyChange, Txn};
+use quorate_client::json::to_json;
 use quorate_client::{Client, Error, Refused, Revision};
 use quorate_mqtt::core::message::Meta;
 use quorate_mqtt::core::topic;
 use quorate_mqtt::devices::{Devices, fixed_prefix};
 use quorate_protocol::access::{Name, Principal};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::options;
 use crate::CLUSTER_TIMEOUT;
@@ -41,10 +43,17 @@ pub(super) async fn sessions(client: &Client) -> Result<Json, Error> {
     }
     let mut all = devices.json();
     for (at, count) in subscribed.into_iter().enumerate() {
-        all["sessions"][at]["subscription_count"] = json!(count);
+        all["sessions"][at]["subscription_count"] = count.into();
     }
-    (all["count"], all["online"]) = (json!(count), json!(online));
+    (all["count"], all["online"]) = (count.into(), online.into());
     Ok(all)
+}
+
+#[derive(Serialize)]
+struct MessagesJson {
+    revision: u64,
+    messages: VecDeque<Json>,
+    skipped: bool,
 }
 
 /// The messages that match a filter, from after a revision until now. Without a revision, only tells the current one.
@@ -87,7 +96,18 @@ pub(super) async fn messages(client: &Client, parameters: &Json) -> Result<Json,
             messages.push_front(message(topic, &change));
         }
     }
-    Ok(json!({ "revision": last.0, "messages": messages, "skipped": has_skipped }))
+    Ok(to_json(MessagesJson { revision: last.0, messages, skipped: has_skipped }))
+}
+
+#[derive(Serialize)]
+struct MessageJson<'a> {
+    topic: &'a str,
+    at_ms: u64,
+    user: Option<&'a str>,
+    qos: u8,
+    retained: bool,
+    bytes: Option<usize>,
+    text: Option<String>,
 }
 
 /// `bytes` is null if a retained message was deleted, and `text` if the payload is not text.
@@ -97,14 +117,14 @@ fn message(topic: &str, change: &KeyChange) -> Json {
     let meta = meta.unwrap_or_else(|| Meta::plain(!change.is_event));
     let payload = item.map(|item| item.value.as_bytes());
     let text = payload.and_then(|bytes| std::str::from_utf8(bytes).ok());
-    json!({
-        "topic": topic,
-        "at_ms": change.time.0,
-        "user": change.user.as_ref().map(Name::as_str),
-        "qos": meta.qos.value(),
-        "retained": !change.is_event,
-        "bytes": payload.map(<[u8]>::len),
-        "text": text.map(beginning),
+    to_json(MessageJson {
+        topic,
+        at_ms: change.time.0,
+        user: change.user.as_ref().map(Name::as_str),
+        qos: meta.qos.value(),
+        retained: !change.is_event,
+        bytes: payload.map(<[u8]>::len),
+        text: text.map(beginning),
     })
 }
 

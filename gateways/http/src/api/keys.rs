@@ -6,10 +6,10 @@ use std::time::Duration;
 use quorate_client::command::{
     Compare, Delete, Get, Item, Operation, Put, Range, Relation, Target, Txn,
 };
-use quorate_client::{
-    ChangeOptions, Client, Error, Key, LeaseId, Revision, Value, put_bytes, take_bytes,
-};
-use serde_json::{Value as Json, json};
+use quorate_client::json::{BytesField, to_json};
+use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision, Value, take_bytes};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use super::options;
 
@@ -34,6 +34,20 @@ pub(crate) const EDIT_BYTES_MAX: usize = 8 * VALUE_BYTES_MAX;
 /// Long enough for a failover.
 const EDIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+#[derive(Serialize)]
+struct EntryJson<'a> {
+    name: String,
+    folder: bool,
+    #[serde(flatten)]
+    key: BytesField<'a>,
+}
+
+#[derive(Serialize)]
+struct LevelJson<'a> {
+    entries: Vec<EntryJson<'a>>,
+    more: bool,
+}
+
 /// The keys and folders directly below a prefix. A folder ends with `/`.
 pub(super) async fn level(client: &Client, prefix: &Key) -> Result<Json, Error> {
     let Range::Span(mut from, end) = Range::prefix(prefix) else {
@@ -54,11 +68,10 @@ pub(super) async fn level(client: &Client, prefix: &Key) -> Result<Json, Error> 
     }
     let entries = paths.iter().take(ENTRIES_MAX).map(|path| {
         let name = String::from_utf8_lossy(path.as_bytes().get(prefix.len()..).unwrap_or_default());
-        let mut entry = json!({ "name": name, "folder": is_folder(prefix, path) });
-        put_bytes(&mut entry, "key", path.as_bytes());
-        entry
+        let key = BytesField::new("key", path.as_bytes());
+        EntryJson { name: name.into_owned(), folder: is_folder(prefix, path), key }
     });
-    Ok(json!({ "entries": entries.collect::<Json>(), "more": paths.len() > ENTRIES_MAX }))
+    Ok(to_json(LevelJson { entries: entries.collect(), more: paths.len() > ENTRIES_MAX }))
 }
 
 /// The key, up to the first `/` after the prefix.
@@ -74,7 +87,21 @@ fn is_folder(prefix: &Key, path: &Key) -> bool {
 /// One key; `null` if it does not exist.
 pub(super) async fn one(client: &Client, key: Key) -> Result<Json, Error> {
     let found = client.query(Txn::get(key), options()).await?.result;
-    Ok(json!(found.item().map(|item| describe(item, VALUE_BYTES_MAX))))
+    Ok(to_json(found.item().map(|item| describe(item, VALUE_BYTES_MAX))))
+}
+
+#[derive(Serialize)]
+struct ChangeJson {
+    revision: u64,
+    at_ms: u64,
+    user: Option<String>,
+    item: Option<Json>,
+}
+
+#[derive(Serialize)]
+struct HistoryJson {
+    changes: Vec<ChangeJson>,
+    more: bool,
 }
 
 /// The last changes of a key, newest first.
@@ -84,37 +111,48 @@ pub(super) async fn history(client: &Client, key: Key) -> Result<Json, Error> {
     let dropped = client
         .history(&String::from_utf8_lossy(key.as_bytes()), &now, |changes| {
             for change in changes.into_iter().filter(|change| change.key == key) {
-                last.push_front(json!({
-                    "revision": change.revision.0,
-                    "at_ms": change.time.0,
-                    "user": change.user.map(|user| user.to_string()),
-                    "item": change.item.map(|item| describe(&item, OLD_VALUE_BYTES_MAX)),
-                }));
+                last.push_front(ChangeJson {
+                    revision: change.revision.0,
+                    at_ms: change.time.0,
+                    user: change.user.map(|user| user.to_string()),
+                    item: change.item.map(|item| describe(&item, OLD_VALUE_BYTES_MAX)),
+                });
                 last.truncate(CHANGES_MAX);
             }
             Ok::<_, Error>(())
         })
         .await?;
     let more = dropped.is_some() || last.len() == CHANGES_MAX;
-    Ok(json!({ "changes": Vec::from(last), "more": more }))
+    Ok(to_json(HistoryJson { changes: Vec::from(last), more }))
+}
+
+#[derive(Serialize)]
+struct ItemJson<'a> {
+    revision: u64,
+    at_ms: u64,
+    changes: u64,
+    bytes: usize,
+    cut: bool,
+    expires: bool,
+    #[serde(flatten)]
+    value: BytesField<'a>,
 }
 
 fn describe(item: &Item, bytes_max: usize) -> Json {
-    let mut fields = json!({
-        "revision": item.modified.0,
-        "at_ms": item.time.0,
-        "changes": item.changes,
-        "bytes": item.value.len(),
-        "cut": item.value.len() > bytes_max,
-        "expires": item.lease != LeaseId::NONE,
-    });
     let value = item.value.as_bytes();
     let end = match std::str::from_utf8(value) {
         Ok(text) => (0..=bytes_max).rfind(|at| text.is_char_boundary(*at)).unwrap_or(0),
         Err(_) => value.len().min(bytes_max),
     };
-    put_bytes(&mut fields, "value", &value[..end]);
-    fields
+    to_json(ItemJson {
+        revision: item.modified.0,
+        at_ms: item.time.0,
+        changes: item.changes,
+        bytes: item.value.len(),
+        cut: item.value.len() > bytes_max,
+        expires: item.lease != LeaseId::NONE,
+        value: BytesField::new("value", &value[..end]),
+    })
 }
 
 /// A change of one key. It always has a condition, so that nobody overwrites what they have not seen.

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use quorate_client::json::to_json;
 use quorate_client::{Client, Error, Key, LeaseId};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use crate::CLUSTER_TIMEOUT;
 
@@ -16,6 +18,29 @@ const SHOWN_MAX: usize = 10;
 /// Longer values are cut.
 const VALUE_CHARS_MAX: usize = 200;
 
+#[derive(Serialize)]
+struct LeaseJson {
+    id: String,
+    ttl_ms: u64,
+    keys: Vec<String>,
+    key_count: usize,
+}
+
+#[derive(Serialize)]
+struct LockJson {
+    name: String,
+    holder: String,
+    token: u64,
+    waiting: usize,
+}
+
+#[derive(Serialize)]
+struct LeasesJson {
+    leases: Vec<LeaseJson>,
+    count: usize,
+    locks: Vec<LockJson>,
+}
+
 /// The first leases of this user, and the queues in which they have a key. Locks and elections look the same.
 pub(super) async fn all(client: &Client) -> Result<Json, Error> {
     let all = client.leases(None, CLUSTER_TIMEOUT).await?;
@@ -27,12 +52,12 @@ pub(super) async fn all(client: &Client) -> Result<Json, Error> {
         };
         names.extend(it.keys.iter().filter_map(|key| queue_of(key, it.lease)).take(SHOWN_MAX));
         let keys = it.keys.iter().take(SHOWN_MAX).map(|it| String::from_utf8_lossy(it.as_bytes()));
-        leases.push(json!({
-            "id": format!("{:016x}", it.lease.0),
-            "ttl_ms": it.ttl.0,
-            "keys": keys.collect::<Json>(),
-            "key_count": it.keys.len(),
-        }));
+        leases.push(LeaseJson {
+            id: format!("{:016x}", it.lease.0),
+            ttl_ms: it.ttl.0,
+            keys: keys.map(String::from).collect(),
+            key_count: it.keys.len(),
+        });
     }
     let mut locks = Vec::new();
     for name in names.into_iter().take(LEASES_MAX) {
@@ -43,14 +68,14 @@ pub(super) async fn all(client: &Client) -> Result<Json, Error> {
         };
         let Some(holder) = queue.first() else { continue };
         let value = String::from_utf8_lossy(holder.value.as_bytes());
-        locks.push(json!({
-            "name": name,
-            "holder": value.chars().take(VALUE_CHARS_MAX).collect::<String>(),
-            "token": holder.created.0,
-            "waiting": queue.len() - 1,
-        }));
+        locks.push(LockJson {
+            name,
+            holder: value.chars().take(VALUE_CHARS_MAX).collect::<String>(),
+            token: holder.created.0,
+            waiting: queue.len() - 1,
+        });
     }
-    Ok(json!({ "leases": leases, "count": all.len(), "locks": locks }))
+    Ok(to_json(LeasesJson { leases, count: all.len(), locks }))
 }
 
 /// The name of the lock or election, if the key ends with the id of its own lease.
