@@ -340,7 +340,7 @@ pub(crate) async fn txn(
                 }));
             }
             OperationResult::Delete { count, .. } => {
-                results.push(ResultJson::Delete { deleted: *count })
+                results.push(ResultJson::Delete { deleted: *count });
             }
             OperationResult::Put { .. } => results.push(ResultJson::Put { written: true }),
             OperationResult::Publish => results.push(ResultJson::Publish { published: true }),

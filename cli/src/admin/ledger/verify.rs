@@ -168,7 +168,7 @@ impl Facts {
             }
             (Action::Txn(_), Outcome::Done) => {}
             (Action::Allow(key, _), _) => {
-                self.add(&format!("it set the rights of {key}"), Fact::Allowed { writer: key })
+                self.add(&format!("it set the rights of {key}"), Fact::Allowed { writer: key });
             }
             (Action::Revoke(key), _) => {
                 self.add(&format!("it revoked {key}"), Fact::Revoked { writer: key });
