@@ -9,13 +9,8 @@
 //! * `daemon`: service managers: a server, a node, or both; a sink.
 //! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
 //!
-//! Below them, each using only those after it:
-//!
-//! * `connect`: finds the cluster to connect to.
-//! * `context`: saved connections.
-//! * `supervisor`: the processes and files of a cluster on this machine.
-//! * `common`: output, exit codes, logs, signals.
-//! * `args`: the command line.
+//! `args` defines the command line. The crates `common` and `local` in this folder hold what the commands share, and the
+//! cluster of `up` and `demo`.
 //!
 //! The protocol is in the libraries, not here.
 
@@ -28,10 +23,6 @@ mod up;
 mod demo;
 mod bench;
 mod trace;
-mod connect;
-mod context;
-mod supervisor;
-mod common;
 mod args;
 
 use std::process::ExitCode;
@@ -40,14 +31,12 @@ use clap::CommandFactory;
 use clap::error::ErrorKind;
 
 use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{
-    Certs, Cli, Command, ConnectArgs, Format, LedgerCommand, SinkCommand, UpgradeCommand,
-    invocation,
-};
-use common::exit::{Code, Failure};
-use common::process::block_on;
-use common::{logging, output};
+use args::{Certs, Cli, Command, LedgerCommand, SinkCommand, UpgradeCommand, invocation};
 use data::{backup, lock};
+use quorate_cli_common::args::{ConnectArgs, Format};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::{connect, context, logging, output};
 
 fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().collect();
@@ -87,7 +76,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Demo => demo::demo(),
         Command::Up(args) => up::up(args),
         Command::Down { data } => {
-            block_on(supervisor::control::down(&data.unwrap_or_else(connect::data_dir)))
+            block_on(quorate_local::control::down(&data.unwrap_or_else(connect::data_dir)))
         }
         Command::Ledger(LedgerCommand::Up(args)) => up::ledger::up(&args),
         Command::Ledger(LedgerCommand::Serve(args)) => daemon::serve_ledger(args),

@@ -11,8 +11,8 @@ use quorate_trace_viewer::print::{
 use quorate_trace_viewer::{Limits, Trace, view};
 
 use crate::args::TraceCommand;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message};
 
 /// How many findings are printed one by one.
 const FINDINGS_PRINTED_MAX: usize = 20;

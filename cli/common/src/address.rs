@@ -5,18 +5,18 @@ use quorate_client::parse_address;
 use super::exit::Failure;
 
 /// The default port of etcd.
-pub(crate) const ETCD_PORT: u16 = 2_379;
+pub const ETCD_PORT: u16 = 2_379;
 
 /// The default port of an observer. It is above those of the machines that `quorate up` starts.
-pub(crate) const OBSERVER_PORT: u16 = 4_770;
+pub const OBSERVER_PORT: u16 = 4_770;
 
 /// Parses the address of a server, and adds the default port if there is none.
-pub(crate) fn server_address(args: &str) -> Result<String, Failure> {
+pub fn server_address(args: &str) -> Result<String, Failure> {
     parse_address(args.trim()).map_err(Failure::usage)
 }
 
 /// Adds a port to an address that has none. A port alone is one of this machine only.
-pub(crate) fn with_port(args: &str, port: u16) -> String {
+pub fn with_port(args: &str, port: u16) -> String {
     if args.parse::<u16>().is_ok_and(|port| port > 0) {
         return format!("127.0.0.1:{args}");
     }

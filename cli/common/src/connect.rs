@@ -11,33 +11,33 @@ use quorate_ledger::{Ledger, LedgerFile, SecretKey};
 use rustix::process::getuid;
 
 use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT, LedgerArgs};
-use crate::common::exit::Failure;
-use crate::common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
-use crate::common::password::ask_password;
 use crate::context::Contexts;
-use crate::supervisor::{self, runtime::RuntimeFile};
+use crate::exit::Failure;
+use crate::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
+use crate::local::{self, runtime::RuntimeFile};
+use crate::password::ask_password;
 
 /// How long a command waits for the status of processes that do not answer.
-pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) const NOT_FOR_LEDGERS: &str = "this command is for a cluster, and this is a ledger; see `quorate status` and `quorate ledger --help`";
+pub const NOT_FOR_LEDGERS: &str = "this command is for a cluster, and this is a ledger; see `quorate status` and `quorate ledger --help`";
 
 /// The cluster to connect to.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
-    pub(crate) addresses: Vec<String>,
+pub struct Target {
+    pub addresses: Vec<String>,
     /// What to do if no process answers.
-    pub(crate) hint: &'static str,
-    pub(crate) credentials: Credentials,
+    pub hint: &'static str,
+    pub credentials: Credentials,
     /// If it is a ledger, the rest is empty.
-    pub(crate) ledger: Option<Ledger>,
+    pub ledger: Option<Ledger>,
 }
 
 /// The files of a ledger: those of `--ledger` and `--identity`, else those of `quorate ledger up`.
 #[derive(Debug)]
-pub(crate) struct FoundLedger {
-    pub(crate) path: PathBuf,
-    pub(crate) file: LedgerFile,
+pub struct FoundLedger {
+    pub path: PathBuf,
+    pub file: LedgerFile,
     identity: Option<PathBuf>,
     /// The directory of `quorate ledger up`, if it is that one.
     local: Option<PathBuf>,
@@ -55,7 +55,7 @@ impl FoundLedger {
         Ok(Some(Self { file: read_file(&path)?, path, identity, local }))
     }
 
-    pub(crate) fn require(args: &LedgerArgs) -> Result<Self, Failure> {
+    pub fn require(args: &LedgerArgs) -> Result<Self, Failure> {
         Self::find(args)?.ok_or_else(|| {
             Failure::usage(
                 "name the ledger's file with --ledger, or start one here with `quorate ledger up`",
@@ -78,15 +78,15 @@ impl FoundLedger {
         }
     }
 
-    pub(crate) fn identity(&self) -> Result<Option<SecretKey>, Failure> {
+    pub fn identity(&self) -> Result<Option<SecretKey>, Failure> {
         self.identity.as_deref().map(read_identity).transpose()
     }
 
-    pub(crate) fn connect(&self) -> Result<Ledger, Failure> {
+    pub fn connect(&self) -> Result<Ledger, Failure> {
         if let Some(dir) = &self.local
             && !RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running())
         {
-            let (shown, flag) = (dir.display(), supervisor::data_flag(dir));
+            let (shown, flag) = (dir.display(), local::data_flag(dir));
             return Err(Failure::unavailable(format!(
                 "the ledger in {shown} is stopped; start it with `quorate ledger up{flag}`"
             )));
@@ -97,17 +97,17 @@ impl FoundLedger {
 
 impl Target {
     /// A cluster without TLS or users.
-    pub(crate) fn plain(addresses: Vec<String>, hint: &'static str) -> Self {
+    pub fn plain(addresses: Vec<String>, hint: &'static str) -> Self {
         Self { addresses, hint, credentials: Credentials::default(), ledger: None }
     }
 
-    pub(crate) fn of_ledger(ledger: Ledger) -> Self {
+    pub fn of_ledger(ledger: Ledger) -> Self {
         Self { ledger: Some(ledger), ..Self::plain(Vec::new(), "") }
     }
 
     /// For a command that works with a ledger too. `via` replaces a cluster's addresses: the rest of it may be stopped or
     /// out of reach.
-    pub(crate) fn of_any_kind(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
+    pub fn of_any_kind(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
         match FoundLedger::unless_cluster(connect)? {
             Some(found) => Ok(Self::of_ledger(found.connect()?)),
             None => Self::with_login_via(connect, via),
@@ -118,7 +118,7 @@ impl Target {
     ///
     /// An empty `--server` and a stopped cluster in `dir` are errors, not fallbacks: the command would reach another
     /// cluster.
-    pub(crate) fn find(cluster: &ClusterArgs, dir: &Path) -> Result<Self, Failure> {
+    pub fn find(cluster: &ClusterArgs, dir: &Path) -> Result<Self, Failure> {
         let tls = cluster.secure.tls.as_deref().map(Tls::open).transpose();
         let credentials =
             Credentials { tls: tls.map_err(Failure::usage)?, ..Credentials::default() };
@@ -137,7 +137,7 @@ impl Target {
                     "the cluster of `quorate up` runs, but does not answer; see the logs in its \
                      directory, or name another with --server ADDR",
                 ),
-                None if supervisor::existing_nodes(dir) == 0 => (
+                None if local::existing_nodes(dir) == 0 => (
                     vec![format!("127.0.0.1:{DEFAULT_PORT}")],
                     "start a cluster with `quorate up`, or name one with --server ADDR or \
                      QUORATE_SERVER",
@@ -147,7 +147,7 @@ impl Target {
                         "the cluster in {} is stopped; start it with `quorate up{}`, or name \
                          another with --server ADDR or --context NAME",
                         dir.display(),
-                        supervisor::data_flag(dir)
+                        local::data_flag(dir)
                     )));
                 }
             }
@@ -156,7 +156,7 @@ impl Target {
     }
 
     /// As [`Target::find`], with the context and the login of `--user`. May ask for the password.
-    pub(crate) fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
+    pub fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
         match FoundLedger::unless_cluster(connect)? {
             Some(_) => Err(Failure::usage(NOT_FOR_LEDGERS)),
             None => Self::with_login_via(connect, None),
@@ -199,7 +199,7 @@ impl Target {
     }
 
     /// Connects. If that fails, the error says what to do.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
+    pub async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
         if let Some(ledger) = &self.ledger {
             return Ok(ledger.client());
         }
@@ -212,7 +212,7 @@ impl Target {
     }
 
     /// Why no process answered, and what to do.
-    pub(crate) fn explain(&self, error: ConnectError) -> Failure {
+    pub fn explain(&self, error: ConnectError) -> Failure {
         match error {
             ConnectError::Unavailable { .. } => Failure::from(error).hint(self.hint),
             error => error.into(),
@@ -220,7 +220,7 @@ impl Target {
     }
 
     /// A client for these addresses. Does not connect yet.
-    pub(crate) fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
+    pub fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
         Ok(Client::connect_lazily(addresses, self.credentials.clone())?)
     }
 }
@@ -246,21 +246,20 @@ fn context_name(connect: &ConnectArgs) -> Result<Option<String>, Failure> {
 }
 
 /// The directory of the cluster of `quorate up`, if there is one, running or stopped.
-pub(crate) fn local_cluster() -> Option<PathBuf> {
+pub fn local_cluster() -> Option<PathBuf> {
     let dir = data_dir();
-    let is_absent =
-        matches!(RuntimeFile::read(&dir), Ok(None)) && supervisor::existing_nodes(&dir) == 0;
+    let is_absent = matches!(RuntimeFile::read(&dir), Ok(None)) && local::existing_nodes(&dir) == 0;
     (!is_absent).then_some(dir)
 }
 
 /// The directory of a local `quorate up`: `QUORATE_DATA`, else [`nearest_dir`].
-pub(crate) fn data_dir() -> PathBuf {
+pub fn data_dir() -> PathBuf {
     let given = std::env::var_os("QUORATE_DATA").filter(|dir| !dir.is_empty());
     given.map_or_else(nearest_dir, PathBuf::from)
 }
 
 /// `.quorate` here, else in the nearest parent directory that has one, as git finds its repository.
-pub(crate) fn nearest_dir() -> PathBuf {
+pub fn nearest_dir() -> PathBuf {
     let here = PathBuf::from(DATA_DEFAULT);
     if here.exists() {
         return here;

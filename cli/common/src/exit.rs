@@ -9,7 +9,7 @@ use quorate_client::{ConnectError, Error, OperatorError};
 /// The exit codes. Scripts rely on them, so they never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Code {
+pub enum Code {
     Done = 0,
     /// There is no such key.
     Missing = 1,
@@ -30,7 +30,7 @@ pub(crate) enum Code {
 
 /// Why the process, or one step of a script, ends early.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub enum Failure {
     Error {
         code: Code,
         why: String,
@@ -42,33 +42,33 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    pub(crate) fn new(code: Code, why: impl fmt::Display) -> Self {
+    pub fn new(code: Code, why: impl fmt::Display) -> Self {
         assert_ne!(code, Code::Done, "success is not a failure");
         Self::Error { code, why: why.to_string(), status: None }
     }
 
     /// The user has to change the command line or a file.
-    pub(crate) fn usage(why: impl fmt::Display) -> Self {
+    pub fn usage(why: impl fmt::Display) -> Self {
         Self::new(Code::Usage, why)
     }
 
     /// A process, or something on this machine, is not available.
-    pub(crate) fn unavailable(why: impl fmt::Display) -> Self {
+    pub fn unavailable(why: impl fmt::Display) -> Self {
         Self::new(Code::Unavailable, why)
     }
 
     /// The operating system refused to do this.
-    pub(crate) fn cannot<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -> Self {
+    pub fn cannot<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -> Self {
         move |error| Self::unavailable(format!("cannot {what}: {error}"))
     }
 
     /// Refused, so certainly not done.
-    pub(crate) fn refused(why: impl fmt::Display) -> Self {
+    pub fn refused(why: impl fmt::Display) -> Self {
         Self::new(Code::Refused, why)
     }
 
     /// The command run by `lock`, `elect` or `register` failed.
-    pub(crate) fn command_failed(status: ExitStatus) -> Self {
+    pub fn command_failed(status: ExitStatus) -> Self {
         let number = status.code().or(status.signal().map(|signal| 128 + signal));
         let number = number.and_then(|number| u8::try_from(number).ok()).unwrap_or(1);
         // As in a shell, 126 and 127 mean that it could not be started.
@@ -77,7 +77,7 @@ impl Failure {
     }
 
     /// The command could not be started. A shell uses the same codes.
-    pub(crate) fn cannot_run(program: &str, error: &std::io::Error) -> Self {
+    pub fn cannot_run(program: &str, error: &std::io::Error) -> Self {
         let status = if error.kind() == std::io::ErrorKind::NotFound { 127 } else { 126 };
         Self::Error {
             code: Code::Usage,
@@ -87,12 +87,12 @@ impl Failure {
     }
 
     /// Whether this is an error with this code.
-    pub(crate) fn is(&self, wanted: Code) -> bool {
+    pub fn is(&self, wanted: Code) -> bool {
         matches!(self, Self::Error { code, .. } if *code == wanted)
     }
 
     /// Adds a line that says what to do.
-    pub(crate) fn hint(mut self, hint: impl fmt::Display) -> Self {
+    pub fn hint(mut self, hint: impl fmt::Display) -> Self {
         if let Self::Error { why, .. } = &mut self {
             *why = format!("{why}\n{hint}");
         }
@@ -100,7 +100,7 @@ impl Failure {
     }
 
     /// Adds the hint only to an error with this code.
-    pub(crate) fn hint_if(self, code: Code, hint: impl fmt::Display) -> Self {
+    pub fn hint_if(self, code: Code, hint: impl fmt::Display) -> Self {
         if self.is(code) { self.hint(hint) } else { self }
     }
 }

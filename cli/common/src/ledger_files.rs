@@ -11,10 +11,10 @@ use tempfile::NamedTempFile;
 use super::exit::{Code, Failure};
 
 /// The names in the directory of `quorate ledger up`.
-pub(crate) const LOCAL_FILE: &str = "ledger.json";
-pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
+pub const LOCAL_FILE: &str = "ledger.json";
+pub const LOCAL_IDENTITY: &str = "administrator.key";
 
-pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
+pub fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
     let shown = path.display();
     let text = fs::read_to_string(path).map_err(|error| {
         Failure::usage(format!(
@@ -25,7 +25,7 @@ pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
         .map_err(|why| Failure::usage(format!("{shown} is not a ledger's file: {why}")))
 }
 
-pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
+pub fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
     let wrong =
         |why: String| Failure::usage(format!("cannot use the key in {}: {why}", path.display()));
     let unreadable =
@@ -41,17 +41,17 @@ pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
 
 /// A file that appears whole or not at all. Make it before the request, so that no answer is lost for want of a place.
 #[derive(Debug)]
-pub(crate) struct NewFile {
+pub struct NewFile {
     temporary: NamedTempFile,
     path: PathBuf,
 }
 
 impl NewFile {
-    pub(crate) fn public(path: &Path) -> Result<Self, Failure> {
+    pub fn public(path: &Path) -> Result<Self, Failure> {
         Self::with_mode(path, 0o644)
     }
 
-    pub(crate) fn secret(path: &Path) -> Result<Self, Failure> {
+    pub fn secret(path: &Path) -> Result<Self, Failure> {
         Self::with_mode(path, 0o600)
     }
 
@@ -72,7 +72,7 @@ impl NewFile {
         })
     }
 
-    pub(crate) fn save(self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
+    pub fn save(self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
         let Self { mut temporary, path } = self;
         let save = || {
             temporary.write_all(bytes.as_ref())?;

@@ -1,10 +1,21 @@
-//! What all commands share. Nothing here knows a command.
+//! The code that all commands share, whether they are in `cli/` or in a layer.
+//!
+//! * `args`: shared arguments; `connect`: finds the cluster that they name.
+//! * `context`: saved connections; `local`: the files of a cluster on this machine.
+//! * `exit`: exit codes and errors; `output`: standard output and standard error.
+//! * `password`, `address`, `logging`, `signals`, `process`: small services of a command-line process.
+//!
+//! Apart from `quorate context`, nothing here knows a particular command.
 
-pub(crate) mod exit;
-pub(crate) mod output;
-pub(crate) mod password;
-pub(crate) mod address;
-pub(crate) mod ledger_files;
-pub(crate) mod logging;
-pub(crate) mod signals;
-pub(crate) mod process;
+pub mod args;
+pub mod connect;
+pub mod context;
+pub mod local;
+pub mod exit;
+pub mod output;
+pub mod password;
+pub mod address;
+pub mod ledger_files;
+pub mod logging;
+pub mod signals;
+pub mod process;

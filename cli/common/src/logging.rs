@@ -31,7 +31,7 @@ const NAME_BYTES_MAX: usize = 48;
 
 /// Completes the trace when dropped.
 #[derive(Default)]
-pub(crate) struct Guard {
+pub struct Guard {
     recorder: Option<Recorder>,
     spans: Option<ChromeTrace>,
 }
@@ -46,7 +46,7 @@ impl Drop for Guard {
 }
 
 /// Starts logging, and the trace if `--trace` is given.
-pub(crate) fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<Guard, Failure> {
+pub fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<Guard, Failure> {
     let filter = parse_filter(&process.log)?;
     let identity = Identity { address: Some(address.to_owned()), ..identity_of(role) };
     let (layers, guard) = start_trace(&process.tracing, &format!("{role}@{address}"), identity);
@@ -55,7 +55,7 @@ pub(crate) fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<
 }
 
 /// The same for a client that runs as a service.
-pub(crate) fn start_client(
+pub fn start_client(
     role: &str,
     log: &str,
     format: Format,
@@ -91,7 +91,7 @@ where
 }
 
 /// Starts the trace of a process that does not log, if `--trace` is given.
-pub(crate) fn trace_only(role: &str, asked: &Tracing) -> Guard {
+pub fn trace_only(role: &str, asked: &Tracing) -> Guard {
     let mut number = [0; 4];
     getrandom::fill(&mut number).expect("the system gives out randomness");
     let name = format!("{role}-{:08x}", u32::from_le_bytes(number));
@@ -157,7 +157,7 @@ fn file_name(name: &str) -> String {
 }
 
 /// Parses `--log`.
-pub(crate) fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
+pub fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
     // tarpc's channels would log every call, and every missed deadline as an error. h2 would log each odd frame of a
     // stranger, and the voting library each lie of a machine.
     let filter = match level {

@@ -14,44 +14,44 @@ use crate::args::Format;
 
 /// The result of a command.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct CommandOutput {
+pub struct CommandOutput {
     /// The data asked for, such as a value.
-    pub(crate) data: Option<Vec<u8>>,
+    pub data: Option<Vec<u8>>,
     /// A script prints this if there is no data.
-    pub(crate) note: String,
-    pub(crate) json: Json,
-    pub(crate) code: Code,
+    pub note: String,
+    pub json: Json,
+    pub code: Code,
     /// The node that answered, and its revision: for `--verbose`.
-    pub(crate) origin: String,
+    pub origin: String,
 }
 
 impl CommandOutput {
     /// Done, without data.
-    pub(crate) fn done(note: impl Into<String>, json: impl Serialize) -> Self {
+    pub fn done(note: impl Into<String>, json: impl Serialize) -> Self {
         let (note, origin) = (note.into(), String::new());
         Self { data: None, note, json: to_json(json), code: Code::Done, origin }
     }
 
     /// Done, with this text as data.
-    pub(crate) fn text(text: impl Into<Vec<u8>>, json: impl Serialize) -> Self {
+    pub fn text(text: impl Into<Vec<u8>>, json: impl Serialize) -> Self {
         Self { data: Some(text.into()), ..Self::done("", json) }
     }
 
-    pub(crate) fn missing(key: &str, json: impl Serialize) -> Self {
+    pub fn missing(key: &str, json: impl Serialize) -> Self {
         Self { code: Code::Missing, ..Self::done(format!("no such key: {key}"), json) }
     }
 
     /// A condition does not hold.
-    pub(crate) fn unmet(why: String, json: impl Serialize) -> Self {
+    pub fn unmet(why: String, json: impl Serialize) -> Self {
         Self { code: Code::Unmet, ..Self::done(why, json) }
     }
 
-    pub(crate) fn with_origin(self, origin: String) -> Self {
+    pub fn with_origin(self, origin: String) -> Self {
         Self { origin, ..self }
     }
 
     /// What a single command prints on standard output.
-    pub(crate) fn for_command(&self, format: Format) -> Option<Vec<u8>> {
+    pub fn for_command(&self, format: Format) -> Option<Vec<u8>> {
         match format {
             Format::Json => Some(line(self.json.to_string().as_bytes())),
             Format::Text => self.data.as_deref().map(line),
@@ -59,7 +59,7 @@ impl CommandOutput {
     }
 
     /// What a command of a script or of the shell prints.
-    pub(crate) fn for_script(&self, format: Format) -> Vec<u8> {
+    pub fn for_script(&self, format: Format) -> Vec<u8> {
         self.for_command(format).unwrap_or_else(|| match self.code {
             Code::Missing => line(b"(no such key)"),
             _ => line(format!("({})", self.note).as_bytes()),
@@ -68,7 +68,7 @@ impl CommandOutput {
 }
 
 /// Escapes control characters and bytes that are not UTF-8.
-pub(crate) fn escaped(bytes: &[u8]) -> String {
+pub fn escaped(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.contains(char::is_control) => text.to_owned(),
         Ok(text) => text.chars().fold(String::new(), |mut escaped, letter| {
@@ -83,7 +83,7 @@ pub(crate) fn escaped(bytes: &[u8]) -> String {
 }
 
 /// Prints data on standard output. See [`Failure::StdoutClosed`].
-pub(crate) fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
+pub fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
     let mut out = io::stdout().lock();
     let printed = out.write_all(data.as_ref()).and_then(|()| out.flush());
     printed.map_err(|error| match error.kind() {
@@ -93,17 +93,17 @@ pub(crate) fn print_data(data: impl AsRef<[u8]>) -> Result<(), Failure> {
 }
 
 /// One line of JSON, with its line break.
-pub(crate) fn json_line(value: impl Serialize) -> String {
+pub fn json_line(value: impl Serialize) -> String {
     format!("{}\n", to_json(value))
 }
 
 /// Prints a message on standard error. Ignores errors.
-pub(crate) fn print_message(text: &str) {
+pub fn print_message(text: &str) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
 /// Prints an error as one line of JSON. It goes to standard error, because a command may have printed data before.
-pub(crate) fn print_json_error(code: Code, message: &str) {
+pub fn print_json_error(code: Code, message: &str) {
     let error = match code {
         Code::Done => return,
         Code::Missing => "missing",
@@ -125,12 +125,12 @@ struct ErrorJson<'a> {
 }
 
 /// The same for any name and exit status.
-pub(crate) fn print_named_error(error: &str, code: u8, message: &str) {
+pub fn print_named_error(error: &str, code: u8, message: &str) {
     print_message(&to_json(ErrorJson { error, code, message }).to_string());
 }
 
 /// Prints an error on standard error, as text or as JSON.
-pub(crate) fn print_error(format: Format, code: Code, message: &str) {
+pub fn print_error(format: Format, code: Code, message: &str) {
     match format {
         Format::Text => print_message(message),
         Format::Json => print_json_error(code, message),
@@ -138,7 +138,7 @@ pub(crate) fn print_error(format: Format, code: Code, message: &str) {
 }
 
 /// Replaces the progress line on the terminal. Prints nothing if standard error is not a terminal.
-pub(crate) fn progress(text: &str) {
+pub fn progress(text: &str) {
     let mut out = io::stderr().lock();
     if out.is_terminal() {
         let _ = write!(out, "\r\x1b[K{text}").and_then(|()| out.flush());
@@ -146,7 +146,7 @@ pub(crate) fn progress(text: &str) {
 }
 
 /// Shows [`progress`] as a bar, followed by "`done` of `all` `what`".
-pub(crate) fn progress_bar(done: u64, all: u64, what: &str) {
+pub fn progress_bar(done: u64, all: u64, what: &str) {
     progress(&format!("{} {done} of {all} {what}", bar(done, all)));
 }
 
@@ -157,7 +157,7 @@ fn bar(done: u64, all: u64) -> String {
 }
 
 /// Continues if `--yes` was given, or if the user confirms.
-pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
+pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     if yes {
         return Ok(());
     }
@@ -168,7 +168,7 @@ pub(crate) fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
 }
 
 /// Asks a yes/no question. The default is no.
-pub(crate) fn ask(question: &str) -> Result<bool, Failure> {
+pub fn ask(question: &str) -> Result<bool, Failure> {
     print_message(&format!("{question} [y/N]"));
     let mut answer = String::new();
     let read = io::stdin().read_line(&mut answer);
@@ -177,7 +177,7 @@ pub(crate) fn ask(question: &str) -> Result<bool, Failure> {
 }
 
 /// A size for people, rounded up.
-pub(crate) fn size(bytes: u64) -> String {
+pub fn size(bytes: u64) -> String {
     match bytes < 10 << 20 {
         true => format!("{} KiB", bytes.div_ceil(1 << 10)),
         false => format!("{} MiB", bytes.div_ceil(1 << 20)),
@@ -185,7 +185,7 @@ pub(crate) fn size(bytes: u64) -> String {
 }
 
 /// Aligns the columns, with two spaces in between.
-pub(crate) fn table(rows: &[impl AsRef<[String]>]) -> String {
+pub fn table(rows: &[impl AsRef<[String]>]) -> String {
     let mut widths = Vec::new();
     for row in rows.iter().map(AsRef::as_ref) {
         widths.resize(row.len(), 0);

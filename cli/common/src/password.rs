@@ -10,7 +10,7 @@ use super::output::print_message;
 /// Reads a password from an environment variable, or from the terminal without echo.
 ///
 /// A login and a new user have different variables. Otherwise, a script would give the new user its own password.
-pub(crate) fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
+pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
     if let Ok(password) = std::env::var(variable) {
         return Ok(password);
     }

@@ -9,10 +9,10 @@ use tokio::signal::unix::{self, SignalKind};
 use super::exit::Failure;
 
 /// Catches some signals, so that they no longer end the process.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    pub(crate) fn listen(to: &[Signal]) -> Result<Self, Failure> {
+    pub fn listen(to: &[Signal]) -> Result<Self, Failure> {
         let listen =
             |signal: &Signal| Ok((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         let all: io::Result<_> = to.iter().map(listen).collect();
@@ -20,7 +20,7 @@ impl Signals {
     }
 
     /// Waits for the next signal.
-    pub(crate) async fn next(&mut self) -> Signal {
+    pub async fn next(&mut self) -> Signal {
         std::future::poll_fn(|cx| {
             let came = |(signal, listener): &mut (Signal, unix::Signal)| {
                 listener.poll_recv(cx).is_ready().then_some(*signal)
@@ -31,7 +31,7 @@ impl Signals {
     }
 }
 
-pub(crate) fn name(signal: Signal) -> &'static str {
+pub fn name(signal: Signal) -> &'static str {
     match signal {
         Signal::TERM => "SIGTERM",
         Signal::INT => "SIGINT",

@@ -8,7 +8,7 @@ use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use crate::common::exit::Failure;
+use quorate_cli_common::exit::Failure;
 
 /// How long a process may take to listen. A node replays its log first.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);

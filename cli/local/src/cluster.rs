@@ -12,11 +12,11 @@ use quorate_protocol::rpc::kv::Role;
 
 use super::child::{self, ChildProcess};
 use super::ports;
-use super::process::{POLL_INTERVAL, Process};
-use super::runtime::{MachineEntry, RuntimeFile};
-use crate::common::address::ETCD_PORT;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::address::ETCD_PORT;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
+use quorate_cli_common::local::runtime::{MachineEntry, RuntimeFile};
+use quorate_cli_common::output::print_message;
 
 /// How long a node may take to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,30 +28,30 @@ const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a request for the status of the cluster may take.
-pub(crate) const ASK_TIMEOUT: Duration = Duration::from_secs(1);
+pub const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The prefix of the names of temporary directories.
-pub(crate) const SCRATCH_PREFIX: &str = "quorate-";
+pub const SCRATCH_PREFIX: &str = "quorate-";
 
 const ADDRESSES_FILE: &str = "addresses.json";
 
 /// A cluster that runs, or is being started or stopped.
 #[derive(Debug)]
-pub(crate) struct Cluster {
-    pub(crate) dir: PathBuf,
-    pub(crate) runtime: RuntimeFile,
+pub struct Cluster {
+    pub dir: PathBuf,
+    pub runtime: RuntimeFile,
     /// The port of the dashboard of each machine that we started, by slot.
-    pub(crate) dashboards: BTreeMap<u32, u16>,
+    pub dashboards: BTreeMap<u32, u16>,
     /// The machines that we started.
     started: Vec<ChildProcess>,
     /// The observers that we started.
-    pub(super) observers: Vec<ChildProcess>,
+    pub(crate) observers: Vec<ChildProcess>,
     /// Whether the processes that it starts outlive this one.
-    pub(super) detached: bool,
+    pub(crate) detached: bool,
 }
 
 impl Cluster {
-    pub(crate) fn new(dir: PathBuf, runtime: RuntimeFile, detached: bool) -> Self {
+    pub fn new(dir: PathBuf, runtime: RuntimeFile, detached: bool) -> Self {
         Self {
             dir,
             runtime,
@@ -66,11 +66,7 @@ impl Cluster {
     ///
     /// If an existing machine fails to start, for example because of damaged files, the others may be enough, so it is
     /// only reported. If a new one fails, the start fails.
-    pub(crate) async fn start(
-        &mut self,
-        nodes: u32,
-        alphanumeric: bool,
-    ) -> Result<Client, Failure> {
+    pub async fn start(&mut self, nodes: u32, alphanumeric: bool) -> Result<Client, Failure> {
         let before = RuntimeFile::read(&self.dir).ok().flatten();
         if let Some(scratch) = before.as_ref().and_then(|before| before.scratch.as_deref()) {
             // Left by an `up` that was killed.
@@ -112,12 +108,12 @@ impl Cluster {
     }
 
     /// The address of each machine, by slot.
-    pub(crate) fn addresses(&self) -> BTreeMap<u32, String> {
+    pub fn addresses(&self) -> BTreeMap<u32, String> {
         self.runtime.nodes.iter().map(|node| (node.slot, node.server.clone())).collect()
     }
 
     /// Keeps the addresses for the next start, because the map of the shards has them.
-    pub(crate) fn save_addresses(&self) -> Result<(), Failure> {
+    pub fn save_addresses(&self) -> Result<(), Failure> {
         let mut addresses = self.saved_addresses();
         addresses.extend(self.addresses());
         let path = self.files().join(ADDRESSES_FILE);
@@ -126,7 +122,7 @@ impl Cluster {
     }
 
     /// Empty unless it has been a shard.
-    pub(crate) fn saved_addresses(&self) -> BTreeMap<u32, String> {
+    pub fn saved_addresses(&self) -> BTreeMap<u32, String> {
         let text = std::fs::read_to_string(self.files().join(ADDRESSES_FILE));
         text.ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
@@ -148,7 +144,7 @@ impl Cluster {
     }
 
     /// Waits until the cluster serves and every node is a member.
-    pub(crate) async fn wait_serving(&mut self, client: &Client) -> Result<(), Failure> {
+    pub async fn wait_serving(&mut self, client: &Client) -> Result<(), Failure> {
         let deadline = Instant::now() + SERVE_TIMEOUT;
         let mut members_deadline = None;
         loop {
@@ -203,12 +199,12 @@ impl Cluster {
     }
 
     /// The directory with the data and logs of the processes.
-    pub(super) fn files(&self) -> &Path {
+    pub(crate) fn files(&self) -> &Path {
         self.runtime.scratch.as_ref().unwrap_or(&self.dir)
     }
 
     /// Reaps and reports child processes that have ended.
-    pub(crate) fn reap(&mut self) {
+    pub fn reap(&mut self) {
         let nodes = &self.runtime.nodes;
         let of_shard = self.runtime.shard.map(|it| format!(" of shard {it}")).unwrap_or_default();
         self.started.retain_mut(|started| match started.child.try_wait() {
@@ -230,7 +226,7 @@ impl Cluster {
     }
 
     /// Starts a machine. `slot` is the number of its directory.
-    pub(crate) fn start_machine(
+    pub fn start_machine(
         &mut self,
         slot: u32,
         server: &str,
@@ -274,7 +270,7 @@ impl Cluster {
     }
 
     /// Notes a machine that was started.
-    pub(super) fn adopt(
+    pub(crate) fn adopt(
         &mut self,
         started: ChildProcess,
         entry: MachineEntry,
@@ -289,11 +285,7 @@ impl Cluster {
     }
 
     /// Waits until the node has registered, and returns its id.
-    pub(crate) async fn wait_registered(
-        &mut self,
-        client: &Client,
-        slot: u32,
-    ) -> Result<NodeId, Failure> {
+    pub async fn wait_registered(&mut self, client: &Client, slot: u32) -> Result<NodeId, Failure> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {
             if let Some(node) = self.started.iter_mut().find(|s| s.slot == slot) {
@@ -341,7 +333,7 @@ impl Cluster {
         servers.iter().filter(runs).count() > servers.len() / 2
     }
 
-    pub(crate) fn entry(&self, id: NodeId) -> Result<&MachineEntry, Failure> {
+    pub fn entry(&self, id: NodeId) -> Result<&MachineEntry, Failure> {
         self.runtime.nodes.iter().find(|node| node.id == Some(id)).ok_or_else(|| {
             let known = self.runtime.nodes.iter().filter_map(|node| node.id);
             let known: Vec<_> = known.map(|id| id.0.to_string()).collect();
@@ -359,7 +351,7 @@ impl Cluster {
 }
 
 /// Removes a temporary directory. Checks the name, because it comes from a file that may have been edited.
-pub(crate) fn remove_scratch(scratch: &Path) {
+pub fn remove_scratch(scratch: &Path) {
     let name = scratch.file_name().map(|name| name.to_string_lossy());
     if name.is_some_and(|name| name.starts_with(SCRATCH_PREFIX)) {
         let _ = std::fs::remove_dir_all(scratch);

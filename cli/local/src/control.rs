@@ -13,13 +13,14 @@ use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
-use super::process::{Process, lock_file, processes_using, wait_gone};
-use super::runtime::{ObserverEntry, RuntimeFile};
-use super::{further_shards, ledger, ports, shard_dir};
-use crate::args::{DATA_DEFAULT, NODES_MAX, Victim};
-use crate::common::exit::{Code, Failure};
-use crate::common::ledger_files::{LOCAL_FILE, read_file};
-use crate::common::output::print_message;
+use super::{ledger, ports};
+use quorate_cli_common::args::{DATA_DEFAULT, NODES_MAX, Victim};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::ledger_files::{LOCAL_FILE, read_file};
+use quorate_cli_common::local::process::{Process, lock_file, processes_using, wait_gone};
+use quorate_cli_common::local::runtime::{ObserverEntry, RuntimeFile};
+use quorate_cli_common::local::{further_shards, shard_dir};
+use quorate_cli_common::output::print_message;
 
 /// The file that [`lock`] locks.
 const LOCK: &str = "orders.lock";
@@ -40,7 +41,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Kills a machine of the cluster in `dir`.
-pub(crate) async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> {
+pub async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> {
     let (cluster, _lock) = open(dir).await?;
     let (node, title) = match victim.into() {
         Victim::Node(node) => (node, ""),
@@ -82,7 +83,7 @@ async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
 /// and observers that are down.
 ///
 /// They no longer belong to a `quorate up` in the foreground: if that is killed, they run until `quorate down`.
-pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), Failure> {
+pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), Failure> {
     let (mut cluster, _lock) = open(dir).await?;
     let node = node.into();
     let down =
@@ -133,7 +134,7 @@ pub(crate) async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Resu
 }
 
 /// Starts the machines and observers that are down, in all shards.
-pub(crate) async fn restart_all(dir: &Path) -> Result<(), Failure> {
+pub async fn restart_all(dir: &Path) -> Result<(), Failure> {
     let mut shards = Vec::new();
     for shard in [1].into_iter().chain(further_shards(dir)) {
         let runtime = RuntimeFile::read(&shard_dir(dir, shard))?;
@@ -183,7 +184,7 @@ async fn kill_process(process: Process) -> Result<(), Failure> {
 }
 
 /// Stops the cluster in `dir`, even if a `quorate up` runs it in the foreground.
-pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
+pub async fn down(dir: &Path) -> Result<Code, Failure> {
     if !dir.exists() && dir != Path::new(DATA_DEFAULT) {
         return Err(Failure::unavailable(format!(
             "nothing runs in {}: there is no such directory",
@@ -229,7 +230,7 @@ pub(crate) async fn down(dir: &Path) -> Result<Code, Failure> {
 }
 
 /// Stops the processes in the runtime files of all shards, and removes the files of this run.
-pub(crate) async fn stop(dir: &Path) -> Result<(), Failure> {
+pub async fn stop(dir: &Path) -> Result<(), Failure> {
     let dirs: Vec<_> = further_shards(dir).into_iter().map(|it| shard_dir(dir, it)).collect();
     let further = join_all(dirs.iter().map(|dir| stop_shard(dir))).await;
     // The first comes last: its directory has those of the others.
@@ -246,7 +247,7 @@ async fn stop_shard(dir: &Path) -> Result<(), Failure> {
 }
 
 /// Removes the other files of this run. Ignores errors.
-pub(crate) fn sweep(dir: &Path, scratch: Option<&Path>) {
+pub fn sweep(dir: &Path, scratch: Option<&Path>) {
     let _ = std::fs::remove_file(dir.join(LOCK));
     if let Some(scratch) = scratch {
         remove_scratch(scratch);
@@ -256,7 +257,7 @@ pub(crate) fn sweep(dir: &Path, scratch: Option<&Path>) {
 }
 
 /// Stops all processes at the same time, and kills those that do not stop.
-pub(crate) async fn stop_processes(processes: &[Process]) {
+pub async fn stop_processes(processes: &[Process]) {
     processes.iter().for_each(|process| process.signal(Signal::TERM));
     if !wait_gone(processes, STOP_TIMEOUT).await {
         let seconds = STOP_TIMEOUT.as_secs();
@@ -267,6 +268,6 @@ pub(crate) async fn stop_processes(processes: &[Process]) {
 }
 
 /// Locks the runtime file and the processes of a cluster.
-pub(crate) async fn lock(dir: &Path) -> Result<File, Failure> {
+pub async fn lock(dir: &Path) -> Result<File, Failure> {
     lock_file(&dir.join(LOCK)).await
 }

@@ -14,14 +14,14 @@ use quorate_ledger::{LedgerFile, SecretKey};
 use quorate_protocol::ids::NodeId;
 
 use super::cluster::Cluster;
-use super::process::Process;
-use super::runtime::MachineEntry;
 use super::{child, ports};
-use crate::common::exit::Failure;
-use crate::common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, NewFile};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, NewFile};
+use quorate_cli_common::local::process::Process;
+use quorate_cli_common::local::runtime::MachineEntry;
 
 /// Makes the keys and the file of a new ledger.
-pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
+pub fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
     let mut founders = Vec::new();
     for (slot, address) in (1..).zip(ports::for_ledger(machines)?) {
         let key = make_key(&dir.join(format!("machine-{slot}"))).map_err(Failure::usage)?;
@@ -35,7 +35,7 @@ pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
 }
 
 /// Why the machine of a seat is not one of this directory, if it is not.
-pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
+pub fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     let member = file.member(seat).filter(|it| file.as_of(1).seat_of(&it.key).is_none())?;
     Some(format!(
         "{seat}  {}  is a replacement; start it with `quorate ledger serve`",
@@ -45,7 +45,7 @@ pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
 
 impl Cluster {
     /// Starts a machine of a ledger, with the lie that the runtime file has for it.
-    pub(crate) fn start_ledger_machine(&mut self, Seat(seat): Seat) -> Result<Process, Failure> {
+    pub fn start_ledger_machine(&mut self, Seat(seat): Seat) -> Result<Process, Failure> {
         let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
         let (slot, name) = (u32::from(seat), format!("machine-{seat}"));
         let mut command = Command::new(program);

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use quorate_client::Client;
 
 use super::cluster::{ASK_TIMEOUT, Cluster};
-use super::process::{POLL_INTERVAL, Process};
-use super::runtime::ObserverEntry;
 use super::{child, ports};
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::local::process::{POLL_INTERVAL, Process};
+use quorate_cli_common::local::runtime::ObserverEntry;
+use quorate_cli_common::output::print_message;
 
 /// How long to wait for the observers to catch up.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ impl Cluster {
     /// Starts the observers with these numbers, and waits until they follow the cluster.
     ///
     /// If an existing one fails to start, that is only reported. If a new one does, the start fails.
-    pub(crate) async fn start_observers(
+    pub async fn start_observers(
         &mut self,
         client: &Client,
         slots: impl IntoIterator<Item = u32>,

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::TcpListener;
 
-use super::process::lock_file;
+use quorate_cli_common::local::process::lock_file;
 use quorate_protocol::view::node_beside;
 
-use crate::args::LEDGER_PORT;
-use crate::common::address::OBSERVER_PORT;
-use crate::common::exit::Failure;
+use quorate_cli_common::address::OBSERVER_PORT;
+use quorate_cli_common::args::LEDGER_PORT;
+use quorate_cli_common::exit::Failure;
 
 /// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
 const PORTS: std::ops::Range<u16> = 20_000..32_000;
@@ -19,14 +19,14 @@ const ATTEMPTS_MAX: usize = 1_000;
 
 /// Waits until no other cluster of this user chooses ports. Hold it until the processes listen. If the lock cannot be
 /// taken, continue without it: at worst, a port is taken and the start fails.
-pub(crate) async fn lock() -> Option<File> {
+pub async fn lock() -> Option<File> {
     let user = rustix::process::getuid().as_raw();
     lock_file(&std::env::temp_dir().join(format!("quorate-ports-{user}.lock"))).await.ok()
 }
 
 /// Chooses an address for each server: the one it had before, else a default port, else a random one. Default ports are
 /// only used if all are free: otherwise they belong to another cluster, of which some machines may be down.
-pub(crate) fn choose(
+pub fn choose(
     nodes: u32,
     before: &BTreeMap<u32, String>,
 ) -> Result<BTreeMap<u32, String>, Failure> {
@@ -54,7 +54,7 @@ pub(crate) fn choose(
 
 /// Chooses the address of an observer: the one it had before, else a default port if the machines have theirs, else a
 /// random one.
-pub(crate) fn for_observer(
+pub fn for_observer(
     slot: u32,
     before: Option<String>,
     machines: &[String],
@@ -69,7 +69,7 @@ pub(crate) fn for_observer(
 }
 
 /// Chooses the addresses of a new ledger: the default ports if all are free, else random ones. They are in its file for good.
-pub(crate) fn for_ledger(machines: u32) -> Result<Vec<String>, Failure> {
+pub fn for_ledger(machines: u32) -> Result<Vec<String>, Failure> {
     let is_free = |at: &String| TcpListener::bind(at).is_ok();
     let defaults: Vec<_> = (LEDGER_PORT + 1..).take(machines as usize).map(at).collect();
     if defaults.iter().all(is_free) {
@@ -98,7 +98,7 @@ fn random() -> u16 {
 }
 
 /// Whether the port of a server and the next one, of its node, are free.
-pub(crate) fn is_free(server: &str) -> bool {
+pub fn is_free(server: &str) -> bool {
     let is_free = |address: &str| TcpListener::bind(address).is_ok();
     is_free(server) && node_beside(server).is_some_and(|node| is_free(&node))
 }

@@ -22,10 +22,10 @@ use rcgen::{
 };
 
 use crate::args::{Issue, Renew, Revoke};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
-use crate::connect::Target;
 use crate::data::shards;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
 
 /// The file with the private key of the authority.
 const AUTHORITY_KEY: &str = "ca-key.pem";

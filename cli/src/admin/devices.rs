@@ -18,12 +18,13 @@ use quorate_protocol::time::Timestamp;
 use quorate_transport::password::{self, PasswordKey};
 use serde::Serialize;
 
-use crate::args::{DeviceCommand, Format, NewDevice, OperatorArgs};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{escaped, json_line, print_data, print_message, table};
-use crate::connect::{STATUS_TIMEOUT, Target};
+use crate::args::{DeviceCommand, NewDevice};
 use crate::data::shards;
 use crate::data::time::span;
+use quorate_cli_common::args::{Format, OperatorArgs};
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{escaped, json_line, print_data, print_message, table};
 
 /// The role of all devices. It begins with each device's own topics, and operators may change it.
 const SHARED_ROLE: &str = "mqtt-device";

@@ -14,10 +14,10 @@ use quorate_protocol::settings::Settings;
 use super::machine_table::WARN_DAYS;
 use super::recovery::REBUILD_STEPS;
 use super::{observers, upgrade, zones};
-use crate::args::OperatorArgs;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message};
-use crate::connect::Target;
+use quorate_cli_common::args::OperatorArgs;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message};
 
 /// A larger clock difference makes logs hard to compare, and certificates expire early.
 const CLOCK_MS_MAX: u64 = 1_000;

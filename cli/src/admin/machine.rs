@@ -12,11 +12,12 @@ use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
 
 use super::certs;
-use crate::args::{Machine, MachineCommand, OperatorArgs};
-use crate::common::address::server_address;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
-use crate::connect::Target;
+use crate::args::{Machine, MachineCommand};
+use quorate_cli_common::address::server_address;
+use quorate_cli_common::args::OperatorArgs;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
 
 /// The pause before a command is repeated, or its effect is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;
 use quorate_protocol::view::node_beside;
 
-use crate::common::output::table;
+use quorate_cli_common::output::table;
 
 /// Warn about certificates that expire within this many days.
 pub(super) const WARN_DAYS: u64 = 30;

@@ -3,8 +3,8 @@
 use quorate_client::{Health, Observer, ObserverState};
 use quorate_protocol::view::View;
 
-use crate::common::output::table;
 use crate::data::time::span;
+use quorate_cli_common::output::table;
 
 /// One line for each observer, after an empty line. Nothing if there are none.
 pub(super) fn text(health: &Health) -> String {

@@ -9,11 +9,12 @@ use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
 use quorate_server::rebuild;
 
-use crate::args::{OperatorArgs, Rebuild};
-use crate::common::address::server_address;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{confirm, print_message};
-use crate::connect::Target;
+use crate::args::Rebuild;
+use quorate_cli_common::address::server_address;
+use quorate_cli_common::args::OperatorArgs;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{confirm, print_message};
 
 /// What to do if the disks of most machines are lost, and with them the registry.
 pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \

@@ -5,10 +5,11 @@ use std::time::Duration;
 use quorate_client::{Client, ReadOptions};
 use quorate_mqtt::devices::fixed_prefix;
 
-use crate::args::{self, Format, SettingsCommand};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, table};
-use crate::connect::Target;
+use crate::args::{self, SettingsCommand};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, table};
 
 pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
     let args::Settings { command, timeout, output, connect } = args;

@@ -2,7 +2,7 @@
 
 use quorate_client::{ShardHealth, ShardsHealth};
 
-use crate::common::output::table;
+use quorate_cli_common::output::table;
 
 /// The lines of the summary. They say that the other lines are about one shard.
 pub(super) fn summary(shards: &ShardsHealth) -> Vec<String> {

@@ -20,10 +20,11 @@ use tokio::task::JoinSet;
 use super::ledger;
 use super::machine_table::{self, Row};
 use super::{observers, shard_table, upgrade};
-use crate::args::{Format, Status};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, size, table};
-use crate::connect::Target;
+use crate::args::Status;
+use quorate_cli_common::args::Format;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message, size, table};
 
 /// How often `status --watch` refreshes.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);

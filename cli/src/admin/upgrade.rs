@@ -4,10 +4,10 @@ use quorate_client::command::Command;
 use quorate_client::{ChangeOptions, Health};
 
 use super::observers;
-use crate::args::OperatorArgs;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
-use crate::connect::Target;
+use quorate_cli_common::args::OperatorArgs;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
 
 pub(crate) async fn finish(args: &OperatorArgs) -> Result<Code, Failure> {
     let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;

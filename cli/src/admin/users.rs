@@ -12,12 +12,13 @@ use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
-use crate::args::{AuthCommand, Format, OperatorArgs, RoleCommand, UserCommand, UserRole};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{json_line, print_data, print_message};
-use crate::common::password::ask_password;
-use crate::connect::{STATUS_TIMEOUT, Target};
+use crate::args::{AuthCommand, RoleCommand, UserCommand, UserRole};
 use crate::data::shards;
+use quorate_cli_common::args::{Format, OperatorArgs};
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{json_line, print_data, print_message};
+use quorate_cli_common::password::ask_password;
 
 const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, value_parser};
 use quorate_protocol::access::Name;
 
-use super::{OperatorArgs, OutputArgs};
+use quorate_cli_common::args::{OperatorArgs, OutputArgs};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Certs {

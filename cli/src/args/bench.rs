@@ -6,7 +6,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum, value_parser};
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 
-use super::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
+use quorate_cli_common::args::{ConnectArgs, Consistency, OutputArgs, parse_timeout, parse_wait};
 
 /// Also the limit of the setting `value_bytes_max`.
 const VALUE_BYTES_MAX: i64 = 15 << 20;

@@ -1,7 +1,6 @@
 //! Arguments of the commands that run and administer a cluster.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand, value_parser};
@@ -10,43 +9,7 @@ use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
 use quorate_protocol::ids::NodeId;
 
-use super::{ClusterArgs, ConnectArgs, Format, Tracing, parse_node, parse_timeout};
-
-/// Arguments of every server and node process.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct ProcessArgs {
-    /// The address for others to connect to, if it is not the listening address
-    #[arg(long, env = "QUORATE_ADVERTISE", value_name = "ADDR")]
-    pub(crate) advertise: Option<String>,
-    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
-    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
-    pub(crate) log: String,
-    /// The format of the log
-    #[arg(long, env = "QUORATE_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
-    pub(crate) log_format: Format,
-    /// Listen beyond this machine without TLS: anyone who can connect can then read, change and break
-    /// everything
-    #[arg(long, env = "QUORATE_INSECURE", value_parser = FalseyValueParser::new())]
-    pub(crate) insecure: bool,
-    #[command(flatten)]
-    pub(crate) tracing: Tracing,
-    #[command(flatten)]
-    pub(crate) child: Child,
-}
-
-/// Flags that `quorate up` gives to its child processes.
-#[derive(Clone, Copy, Debug, Default, Args)]
-pub(crate) struct Child {
-    /// Stop when standard input closes, which means that the parent has exited
-    #[arg(long, hide = true)]
-    pub(crate) parent_pipe: bool,
-    /// Start a session of its own (setsid)
-    #[arg(long, hide = true)]
-    pub(crate) own_session: bool,
-    /// Print the listening address as one line on standard output
-    #[arg(long, hide = true)]
-    pub(crate) announce: bool,
-}
+use quorate_cli_common::args::{ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_node};
 
 /// Arguments of a machine with a node: the endpoints that it offers to clients, and how it keeps its log.
 #[derive(Debug, Args)]
@@ -72,18 +35,6 @@ pub(crate) struct NodeOptions {
     #[arg(default_value_t = LOG_SEGMENT_BYTES_DEFAULT)]
     #[arg(value_parser = value_parser!(u64).range(SEGMENT_BYTES_MIN..=SEGMENT_BYTES_MAX))]
     pub(crate) log_segment_bytes: u64,
-}
-
-/// Arguments of every administrative command.
-#[derive(Debug, Args)]
-pub(crate) struct OperatorArgs {
-    /// How long to try, such as 500ms, 10s or 1m
-    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "5s")]
-    #[arg(global = true)]
-    #[arg(value_parser = parse_timeout)]
-    pub(crate) timeout: Duration,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -129,30 +80,6 @@ pub(crate) enum Machine {
     Node(NodeId),
     /// The address of its server, or of its node.
     Address(String),
-}
-
-/// The machine that `quorate up kill` kills.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Victim {
-    Node(NodeId),
-    Coordinator,
-}
-
-impl From<NodeId> for Victim {
-    fn from(node: NodeId) -> Self {
-        Self::Node(node)
-    }
-}
-
-impl std::str::FromStr for Victim {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        match text {
-            "coordinator" => Ok(Self::Coordinator),
-            _ => parse_node(text).map(Self::from).map_err(|why| format!("{why}, or `coordinator`")),
-        }
-    }
 }
 
 fn parse_machine(text: &str) -> Result<Machine, String> {
@@ -278,15 +205,6 @@ pub(crate) struct Observe {
     pub(crate) secure: TlsArgs,
     #[command(flatten)]
     pub(crate) process: ProcessArgs,
-}
-
-/// How connections are secured.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct TlsArgs {
-    /// Encrypt all connections with the certificates in this directory: ca.pem, cert.pem and key.pem, as
-    /// `quorate certs` makes them
-    #[arg(long, env = "QUORATE_TLS", value_name = "DIR", global = true)]
-    pub(crate) tls: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]

@@ -11,9 +11,9 @@ use clap::{Args, Subcommand};
 use quorate_client::command::CursorName;
 use quorate_client::parse_address;
 
-use super::{
-    At, ConnectArgs, Consistency, LedgerChange, RequestArgs, parse_duration, parse_number,
-    parse_revision, parse_wait,
+use super::{At, LedgerChange};
+use quorate_cli_common::args::{
+    ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision, parse_wait,
 };
 
 #[derive(Debug, Subcommand)]

@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, ArgMatches, CommandFactory, FromArgMatches};
 
-use super::{Cli, Command, Format, help};
+use super::{Cli, Command, help};
+use quorate_cli_common::args::Format;
 
 /// Parses all words, including the name of the program. Also returns the format for errors.
 pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error> {

@@ -11,13 +11,11 @@ use quorate_ledger::lies::Lie;
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
-use super::{
-    Add, Child, Data, Delete, Format, Launch, OutputArgs, Publish, Tracing, Txn, Write,
-    level_parser, parse_timeout,
+use super::{Add, Data, Delete, Publish, Txn, Write};
+use quorate_cli_common::args::{
+    Child, Format, LEDGER_PORT, Launch, LedgerArgs, OutputArgs, Tracing, level_parser,
+    parse_timeout,
 };
-
-/// The default port of a ledger's machine.
-pub(crate) const LEDGER_PORT: u16 = 4_800;
 
 pub(super) const EXAMPLES: &str = "Examples:
   quorate ledger up --detach --lie 2=false-answers
@@ -27,17 +25,6 @@ pub(super) const EXAMPLES: &str = "Examples:
 
 The ordinary read, write, delete, list, txn, add, history, watch, status and bench speak to a ledger in the directory of \
 `ledger up`, and elsewhere with --ledger FILE --identity FILE.";
-
-/// Which ledger to connect to, and as whom.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct LedgerArgs {
-    /// Use the ledger of this file [default: that of `quorate ledger up`, if this is its directory]
-    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE", global = true)]
-    pub(crate) ledger: Option<PathBuf>,
-    /// Sign requests to a ledger with the secret key in this file. Reads need none
-    #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE", global = true)]
-    pub(crate) identity: Option<PathBuf>,
-}
 
 /// What a change can have at a ledger.
 #[derive(Clone, Debug, Args)]

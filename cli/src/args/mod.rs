@@ -14,21 +14,20 @@ mod ledger;
 mod device;
 mod spool;
 mod sink;
-mod context;
 mod bench;
 mod trace;
 
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
-use clap::builder::{
-    ArgPredicate, FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser,
+use clap::builder::FalseyValueParser;
+use clap::{Args, Parser, Subcommand, value_parser};
+use quorate_cli_common::args::{
+    ConnectArgs, Consistency, Launch, NODES_MAX, OperatorArgs, OutputArgs, RequestArgs, Victim,
+    parse_node, parse_sleep, parse_timeout,
 };
-use clap::{Args, Parser, Subcommand, ValueEnum, value_parser};
-use quorate_client::Level;
+use quorate_cli_common::context::ContextCommand;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::units::{self, TIMES};
 
 #[cfg(test)]
 pub(crate) use access::AuthorityDir;
@@ -38,10 +37,8 @@ pub(crate) use access::{
 pub(crate) use at::At;
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    Child, Machine, MachineCommand, Node, NodeOptions, Observe, OperatorArgs, ProcessArgs, Rebuild,
-    Serve, Server, TlsArgs, UpgradeCommand, Victim,
+    Machine, MachineCommand, Node, NodeOptions, Observe, Rebuild, Serve, Server, UpgradeCommand,
 };
-pub(crate) use context::ContextCommand;
 pub(crate) use data::{
     Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
     Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
@@ -50,22 +47,12 @@ pub(crate) use data::{
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
 pub(crate) use ledger::{
-    LEDGER_PORT, LedgerArgs, LedgerAudit, LedgerChange, LedgerCommand, LedgerOptions, LedgerServe,
-    LedgerUp,
+    LedgerAudit, LedgerChange, LedgerCommand, LedgerOptions, LedgerServe, LedgerUp,
 };
 pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
 pub(crate) use sink::{PostgresSink, SinkCommand};
 pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;
-
-/// The longest `sleep`: a day.
-const SLEEP_MS_MAX: u64 = 86_400_000;
-
-/// The longest time to live of a key.
-const DURATION_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
-
-/// The default directory of `quorate up`.
-pub(crate) const DATA_DEFAULT: &str = ".quorate";
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \
 4 outcome unknown, 5 unavailable, 6 a condition does not hold, 7 (status) the store is full or no \
@@ -237,118 +224,6 @@ pub(crate) enum Command {
     },
 }
 
-/// Which cluster to connect to.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct ClusterArgs {
-    /// Addresses of the servers; those of nodes and observers also work for reads, writes and `status`
-    /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
-    /// current context; else 127.0.0.1:4747]
-    #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
-    #[arg(global = true)]
-    pub(crate) server: Vec<String>,
-    #[command(flatten)]
-    pub(crate) secure: TlsArgs,
-}
-
-/// Arguments of every command that connects to a cluster.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct ConnectArgs {
-    #[command(flatten)]
-    pub(crate) cluster: ClusterArgs,
-    /// Log in as this user. The password is taken from QUORATE_PASSWORD, or asked for
-    #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true)]
-    pub(crate) user: Option<String>,
-    /// Use this saved connection: see `quorate context`
-    #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
-    pub(crate) context: Option<String>,
-    #[command(flatten)]
-    pub(crate) ledger: LedgerArgs,
-    #[command(flatten)]
-    pub(crate) tracing: Tracing,
-}
-
-/// Tracing of this process.
-#[derive(Clone, Debug, Default, Args)]
-pub(crate) struct Tracing {
-    /// Record a trace in this directory, for `quorate trace`
-    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR", global = true)]
-    pub(crate) trace: Option<PathBuf>,
-    /// Name of the process in the trace [default: its role, with its address or a number]
-    #[arg(long, env = "QUORATE_TRACE_NAME", value_name = "NAME", global = true)]
-    pub(crate) trace_name: Option<String>,
-}
-
-/// Options of each request, and how to print the answer.
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct RequestArgs {
-    /// How long to try, such as 500ms, 10s or 1m
-    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
-    #[arg(value_parser = parse_timeout)]
-    pub(crate) timeout: Duration,
-    /// How to print
-    #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
-    pub(crate) output: Format,
-    /// The same as `-o json`
-    #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new())]
-    pub(crate) json: bool,
-    /// Show which node answered, at which revision, and which nodes agreed to a read
-    #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
-    pub(crate) verbose: bool,
-}
-
-impl RequestArgs {
-    pub(crate) fn format(&self) -> Format {
-        if self.json { Format::Json } else { self.output }
-    }
-}
-
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct Consistency {
-    /// The consistency of reads: `majority` and `nearby` are linearizable, the latter answered by any
-    /// node; `weak` may be stale
-    #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
-    #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
-    #[arg(value_parser = level_parser())]
-    pub(crate) level: Level,
-    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s. With another --level, no
-    /// answer is old
-    #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
-    pub(crate) max_age: Option<Duration>,
-}
-
-fn level_parser() -> impl TypedValueParser<Value = Level> {
-    let names = [PossibleValue::new("majority").alias("strong"), "nearby".into(), "weak".into()];
-    PossibleValuesParser::new(names).map(|name| match name.as_str() {
-        "nearby" => Level::Nearby,
-        "weak" => Level::Weak,
-        _ => Level::Majority,
-    })
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    Text,
-    Json,
-}
-
-/// How to print, for the commands without [`RequestArgs`].
-#[derive(Clone, Copy, Debug, Args)]
-pub(crate) struct OutputArgs {
-    /// How to print
-    #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
-    #[arg(global = true)]
-    output: Format,
-    /// The same as `-o json`
-    #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new(), global = true)]
-    json: bool,
-}
-
-impl OutputArgs {
-    pub(crate) fn format(self) -> Format {
-        if self.json { Format::Json } else { self.output }
-    }
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct Shell {
     #[command(flatten)]
@@ -461,30 +336,6 @@ pub(crate) struct Start {
     pub(crate) launch: Launch,
 }
 
-/// What `up` and `ledger up` share.
-#[derive(Debug, Args)]
-pub(crate) struct Launch {
-    /// The directory for the data and the logs of all machines
-    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
-    pub(crate) data: PathBuf,
-    /// Return once the machines serve; `quorate down` stops them
-    #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
-    pub(crate) detach: bool,
-    /// What the processes log, to files in the data directory
-    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
-    pub(crate) log: String,
-    /// Record traces of all processes in this directory, for `quorate trace`
-    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
-    pub(crate) trace: Option<PathBuf>,
-    #[command(flatten)]
-    pub(crate) consistency: Consistency,
-    #[command(flatten)]
-    pub(crate) request: RequestArgs,
-}
-
-/// The most nodes `quorate up` starts, and the most observers and shards.
-pub(crate) const NODES_MAX: u32 = 10;
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Control {
     /// Start the machines and observers that are down, or restart one machine. They then run until `quorate down`, even if a
@@ -514,56 +365,6 @@ pub(crate) struct LocalCluster {
     /// The shard of the machine [default: 1]
     #[arg(long, value_name = "N", value_parser = shard::parse_id)]
     pub(crate) shard: Option<quorate_client::ShardId>,
-}
-
-/// Parses a node id: `2` or `n2`.
-pub(crate) fn parse_node(text: &str) -> Result<NodeId, String> {
-    text.parse().map_err(|_| "write the number of a node, such as 2".to_owned())
-}
-
-/// Parses a whole number. Unlike that of `str::parse`, the error says what is expected.
-fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| "write a whole number".to_owned())
-}
-
-fn parse_revision(text: &str) -> Result<u64, String> {
-    text.parse().map_err(|_| "write a revision, such as 17".to_owned())
-}
-
-/// Parses the time of `sleep`, in milliseconds.
-pub(crate) fn parse_sleep(text: &str) -> Result<u64, String> {
-    match text.parse().ok().or_else(|| units::parse(text, TIMES)) {
-        None => Err("write a time such as 500ms or 2s".to_owned()),
-        Some(ms) if ms > SLEEP_MS_MAX => Err("at most 1d".to_owned()),
-        Some(ms) => Ok(ms),
-    }
-}
-
-/// Parses a timeout: as [`parse_duration`], but at most an hour.
-pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
-    match parse_duration(text) {
-        Ok(time) if time > quorate_client::TIMEOUT_MAX => Err("at most 60m".to_owned()),
-        outcome => outcome,
-    }
-}
-
-/// As [`parse_wait`], but not zero.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    match parse_wait(text)? {
-        Duration::ZERO => Err("zero is too short".to_owned()),
-        time => Ok(time),
-    }
-}
-
-/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `timeout` in a Unix shell.
-fn parse_wait(text: &str) -> Result<Duration, String> {
-    let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { "s" } else { "" };
-    let ms = units::parse(&format!("{text}{unit}"), TIMES);
-    match ms.map(Duration::from_millis) {
-        None => Err("write a time such as 500ms, 10s, 5m, 1h30m or 90d".to_owned()),
-        Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
-        Some(time) => Ok(time),
-    }
 }
 
 #[cfg(test)]
@@ -601,25 +402,5 @@ mod tests {
             command.get_subcommands().for_each(check);
         }
         check(&Cli::command());
-    }
-
-    #[test]
-    fn sleep_takes_a_unit_or_milliseconds() {
-        for (text, ms) in [("0", 0), ("250", 250), ("250ms", 250), ("1s", 1_000)] {
-            assert_eq!(parse_sleep(text), Ok(ms), "{text}");
-        }
-        assert!(parse_sleep("2d").is_err());
-    }
-
-    #[test]
-    fn durations_are_parsed_with_their_units() {
-        let table = [("500ms", 500), ("2s", 2_000), ("2", 2_000), ("1m30s", 90_000)];
-        for (text, ms) in table {
-            assert_eq!(parse_timeout(text), Ok(Duration::from_millis(ms)), "{text}");
-        }
-        for text in ["", "s", "0", "2h", "-1", "1.5s", "1m30", "99999999999999999999", "61m", "µs"]
-        {
-            assert!(parse_timeout(text).is_err(), "{text}");
-        }
     }
 }

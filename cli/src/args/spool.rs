@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use quorate_protocol::units::{self, SIZES};
 
-use super::{ConnectArgs, OutputArgs, parse_duration, parse_timeout};
+use quorate_cli_common::args::{ConnectArgs, OutputArgs, parse_duration, parse_timeout};
 
 const EXAMPLES: &str = "Examples:
   read-sensor | quorate spool plant/boiler/temperature --dir /var/lib/boiler

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::builder::FalseyValueParser;
 use clap::{ArgGroup, Subcommand};
 
-use super::parse_number;
+use quorate_cli_common::args::parse_number;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum TraceCommand {

@@ -20,13 +20,14 @@ use quorate_ledger::Ledger;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
-use crate::args::{Bench, Format, Workload};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message, progress};
-use crate::common::process::raise_open_files;
-use crate::common::signals::Signals;
-use crate::connect::Target;
+use crate::args::{Bench, Workload};
 use load::{Load, Run};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message, progress};
+use quorate_cli_common::process::raise_open_files;
+use quorate_cli_common::signals::Signals;
 use report::Report;
 
 /// The prefix of all keys that a benchmark writes.

@@ -11,8 +11,8 @@ use serde_json::Value as Json;
 
 use super::PREFIX;
 use crate::args::{Bench, Workload};
-use crate::common::exit::Code;
-use crate::common::output::table;
+use quorate_cli_common::exit::Code;
+use quorate_cli_common::output::table;
 
 const QUANTILES: [(&str, f64); 5] =
     [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p99.9", 0.999), ("p99.99", 0.9999)];

@@ -7,12 +7,13 @@ use quorate_machine::Supervisor;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 
-use crate::args::{NodeOptions, ProcessArgs, TlsArgs};
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use crate::args::NodeOptions;
+use quorate_cli_common::args::{ProcessArgs, TlsArgs};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 use super::listen::{check_protected, listen};
-use crate::common::address::{ETCD_PORT, with_port};
+use quorate_cli_common::address::{ETCD_PORT, with_port};
 
 /// Opens the endpoints given on the command line: HTTP, the API of etcd, and MQTT. Each has its own thread, so that it never
 /// delays the node. Returns the MQTT gateway, for [`stop_gateway`].

@@ -10,13 +10,14 @@ use tokio::net::TcpListener;
 
 use super::lifecycle::{announce, prepare_child, stop};
 use super::listen::listen;
-use crate::args::{LEDGER_PORT, LedgerServe, ProcessArgs};
-use crate::common::address::with_port;
-use crate::common::exit::{Code, Failure};
-use crate::common::ledger_files::read_file;
-use crate::common::logging;
-use crate::common::output::print_message;
-use crate::common::process::block_on;
+use crate::args::LedgerServe;
+use quorate_cli_common::address::with_port;
+use quorate_cli_common::args::{LEDGER_PORT, ProcessArgs};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::ledger_files::read_file;
+use quorate_cli_common::logging;
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
 
 pub(crate) fn serve_ledger(args: LedgerServe) -> Result<Code, Failure> {
     let LedgerServe { log, log_format, tracing, child, .. } = args;

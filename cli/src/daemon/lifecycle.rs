@@ -10,12 +10,12 @@ use rustix::process::Signal;
 use tokio::sync::oneshot;
 
 use super::notify::notify;
-use crate::args::Child;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message};
-use crate::common::signals::{self, Signals};
+use quorate_cli_common::args::Child;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message};
+use quorate_cli_common::signals::{self, Signals};
 
-use crate::common::process::raise_open_files;
+use quorate_cli_common::process::raise_open_files;
 
 /// Above the upper limit of the setting `stop_timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(660);

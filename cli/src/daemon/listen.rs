@@ -8,11 +8,12 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_transport::Tls;
 
-use crate::args::{NodeOptions, ProcessArgs, TlsArgs};
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use crate::args::NodeOptions;
+use quorate_cli_common::args::{ProcessArgs, TlsArgs};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
-use crate::common::address::{server_address, with_port};
+use quorate_cli_common::address::{server_address, with_port};
 
 /// How many connections the system holds until they are accepted.
 const BACKLOG: i32 = 1_024;

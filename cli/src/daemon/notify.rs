@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use crate::common::output::print_message;
+use quorate_cli_common::output::print_message;
 
 /// Sends a line such as `READY=1`, if systemd has started this process.
 pub(super) fn notify(line: &str) {

@@ -11,10 +11,10 @@ use super::lifecycle::{announce, prepare_child, stop};
 use super::listen::{listen, open_tls_of, public_address};
 use super::roles::run_observer;
 use crate::args::Observe;
-use crate::common::address::{OBSERVER_PORT, server_address, with_port};
-use crate::common::exit::{Code, Failure};
-use crate::common::logging;
-use crate::common::process::block_on;
+use quorate_cli_common::address::{OBSERVER_PORT, server_address, with_port};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::logging;
+use quorate_cli_common::process::block_on;
 
 pub(crate) fn observe(args: Observe) -> Result<Code, Failure> {
     prepare_child(args.process.child)?;

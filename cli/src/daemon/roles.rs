@@ -10,10 +10,10 @@ use quorate_protocol::settings::Settings;
 use quorate_transport::trace_context;
 use tokio::net::TcpListener;
 
-use crate::args::Child;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
-use crate::common::process::block_on;
+use quorate_cli_common::args::Child;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
 
 use super::lifecycle::{announce, stop};
 

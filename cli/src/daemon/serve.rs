@@ -21,11 +21,11 @@ use super::listen::{listen, open_tls, public_address, seats};
 use super::notify::notify;
 use super::roles::{run_node, run_server, server_alone, server_failure};
 use crate::args::Serve;
-use crate::common::address::{server_address, with_port};
-use crate::common::exit::{Code, Failure};
-use crate::common::logging;
-use crate::common::output::print_message;
-use crate::common::process::block_on;
+use quorate_cli_common::address::{server_address, with_port};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::logging;
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
 
 /// Runs a server and a node.
 pub(crate) fn serve(args: &Serve) -> Result<Code, Failure> {

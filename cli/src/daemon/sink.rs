@@ -7,12 +7,12 @@ use tokio::net::TcpListener;
 
 use super::listen::listen;
 use crate::args::PostgresSink;
-use crate::common::address::with_port;
-use crate::common::exit::{Code, Failure};
-use crate::common::logging;
-use crate::common::process::block_on;
-use crate::common::signals::Signals;
-use crate::connect::Target;
+use quorate_cli_common::address::with_port;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::logging;
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::signals::Signals;
 
 pub(crate) fn sink(args: &PostgresSink) -> Result<Code, Failure> {
     let config = config(args)?;

@@ -21,9 +21,10 @@ use super::keys::{LOCK_LOST, fenced, first, prefix_range, read_options, unfenced
 use super::origin::last_heard;
 use super::setup::Setup;
 use super::{shards, time};
-use crate::args::{self, Format};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{json_line, print_data, print_message, progress, progress_bar};
+use crate::args::{self};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{json_line, print_data, print_message, progress, progress_bar};
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
 pub(super) const BATCH_KEYS: u64 = 500;

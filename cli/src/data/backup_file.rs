@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::AsOf;
 
-use crate::common::exit::Failure;
-use crate::common::output::{print_message, progress};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{print_message, progress};
 
 /// Dropping it removes what is not complete.
 pub(super) struct BackupFile<'a> {

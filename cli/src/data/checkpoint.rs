@@ -15,8 +15,8 @@ use super::backup_file::BackupFile;
 use super::keys::prefix_range;
 use super::time;
 use crate::args::{Backup, Data};
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// How much is read from the state at once.
 const PAGE_BYTES: u32 = 1 << 20;

@@ -14,10 +14,13 @@ use serde::Serialize;
 use super::lock::{RunningCommand, STOP_TIMEOUT};
 use super::watch::{Run, print, watched_range};
 use super::{shards, time};
-use crate::args::{self, CursorCommand, Format, RequestArgs};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, escaped, json_line, print_data, print_message, table};
-use crate::common::signals::Signals;
+use crate::args::{self, CursorCommand};
+use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{
+    CommandOutput, escaped, json_line, print_data, print_message, table,
+};
+use quorate_cli_common::signals::Signals;
 
 /// The pause before a command that failed runs again. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(250);

@@ -5,9 +5,10 @@ use std::time::Duration;
 use quorate_client::command::{Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{Client, Level, ReadOptions};
 
-use crate::args::{Data, Format};
-use crate::common::exit::Code;
-use crate::common::output::{CommandOutput, print_message};
+use crate::args::Data;
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::Code;
+use quorate_cli_common::output::{CommandOutput, print_message};
 
 /// A hint is not worth a longer wait.
 const TIMEOUT: Duration = Duration::from_secs(1);

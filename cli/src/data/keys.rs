@@ -17,9 +17,10 @@ use serde_json::Value as Json;
 
 use super::origin::origin;
 use super::{hints, shards, time};
-use crate::args::{self, Consistency, Format, Holding, RequestArgs};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, escaped, print_data, print_message};
+use crate::args::{self, Holding};
+use quorate_cli_common::args::{Consistency, Format, RequestArgs};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, escaped, print_data, print_message};
 
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
     ReadOptions::default()

@@ -9,9 +9,9 @@ use quorate_ledger::Ledger;
 use quorate_ledger::format::{Outcome, RECEIPT_MARK};
 
 use crate::args::{Add, At, Data, Delete, Publish, Txn, Watch, Write};
-use crate::common::exit::Failure;
-use crate::common::ledger_files::NewFile;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::ledger_files::NewFile;
+use quorate_cli_common::output::print_message;
 
 /// One command at a ledger.
 pub(super) struct LedgerCall {

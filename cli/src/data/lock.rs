@@ -19,10 +19,11 @@ use serde::Serialize;
 
 use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
 use super::shards;
-use crate::args::{self, Format, LeaseTime, RequestArgs};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, escaped, json_line, print_data, print_message};
-use crate::common::signals::Signals;
+use crate::args::{self, LeaseTime};
+use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
+use quorate_cli_common::signals::Signals;
 
 /// Prefixes of the keys of locks and elections.
 const LOCKS: &str = "locks/";

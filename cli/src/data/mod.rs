@@ -36,13 +36,14 @@ use quorate_client::Client;
 use self::hints::DirectoryHint;
 use self::ledger::LedgerCall;
 use self::value::take_value;
-use crate::args::{ConnectArgs, Data};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_data, print_error, print_message};
-use crate::connect::{Target, data_dir};
-use crate::supervisor::runtime::RuntimeFile;
+use crate::args::Data;
+use quorate_cli_common::args::ConnectArgs;
+use quorate_cli_common::connect::{Target, data_dir};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::local::runtime::RuntimeFile;
+use quorate_cli_common::output::{CommandOutput, print_data, print_error, print_message};
 
-use crate::connect::STATUS_TIMEOUT;
+use quorate_cli_common::connect::STATUS_TIMEOUT;
 
 /// What a command reads from files and standard input, before it connects.
 #[derive(Default)]

@@ -14,8 +14,8 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::units::{self, SIZES};
 
 use super::shards;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// The settings that can keep keys out if they are too low.
 const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", "value_bytes_max"];

@@ -9,8 +9,8 @@ use quorate_client::command::{CommandError, Operation, OperationResult, ShardErr
 use quorate_client::{ChangeOptions, Client, Committed, Error, ReadOptions, ShardId};
 use quorate_protocol::access::AccessChange;
 
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// How long a change of users waits for the other shards.
 const USERS_WAIT: Duration = Duration::from_secs(2);

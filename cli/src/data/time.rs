@@ -11,8 +11,8 @@ use quorate_protocol::time::Timestamp;
 use quorate_protocol::units::TIMES;
 
 use crate::args::At;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// The revision at which to read a range; `None` for the newest.
 pub(crate) async fn revision(

@@ -8,9 +8,10 @@ use serde::Serialize;
 
 use super::keys::read_options;
 use super::{hints, time};
-use crate::args::{self, Format};
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, escaped, json_line, print_data};
+use crate::args::{self};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data};
 
 /// How many keys one request reads. If they end inside a directory, the next request skips the rest of it.
 const PAGE_KEYS_MAX: u32 = 256;

@@ -18,9 +18,10 @@ use super::keys::{LOCK_LOST, fenced, lease_for, prefix_range, reply_to, unfenced
 use super::shards;
 use super::value::{read_file, take_value};
 use super::words::split_words;
-use crate::args::{self, Holding, RequestArgs};
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, escaped};
+use crate::args::{self, Holding};
+use quorate_cli_common::args::RequestArgs;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, escaped};
 
 /// The parsed lines of a transaction.
 #[derive(Debug, Default)]
@@ -412,7 +413,7 @@ fn split_ttl<'a>(
 ) -> Result<(&'a [&'a str], Option<Duration>), String> {
     match words {
         ["write" | "put" | "set" | "add", _, .., "--ttl", time] => {
-            let ttl = args::parse_duration(time)
+            let ttl = quorate_cli_common::args::parse_duration(time)
                 .map_err(|why| format!("invalid --ttl in '{line}': {why}"))?;
             Ok((&words[..words.len() - 2], Some(ttl)))
         }

@@ -10,7 +10,7 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use crate::common::exit::Failure;
+use quorate_cli_common::exit::Failure;
 
 /// The most that is read from a file or standard input. The cluster has its own limit: the setting `value_bytes_max`.
 const INPUT_BYTES_MAX: u64 = 16 << 20;
@@ -57,7 +57,7 @@ fn read_bounded(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::exit::Code;
+    use quorate_cli_common::exit::Code;
 
     #[test]
     fn every_text_can_be_written() {

@@ -16,9 +16,10 @@ use tempfile::NamedTempFile;
 
 use super::keys::{prefix_range, read_options};
 use super::time;
-use crate::args::{self, Format, RequestArgs};
-use crate::common::exit::Failure;
-use crate::common::output::{escaped, json_line, print_data, print_message};
+use crate::args::{self};
+use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{escaped, json_line, print_data, print_message};
 
 pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;

@@ -22,16 +22,16 @@ use rustix::process::Signal;
 
 use self::events::Events;
 use self::steps::Account;
-use crate::args::Tracing;
-use crate::common::exit::{Code, Failure};
-use crate::common::logging;
-use crate::common::output::print_data;
-use crate::common::process::block_on;
-use crate::common::signals::{self, Signals};
-use crate::supervisor::cluster::{ASK_TIMEOUT, Cluster};
-use crate::supervisor::process::wait_gone;
-use crate::supervisor::runtime::RuntimeFile;
-use crate::supervisor::{control, ports};
+use quorate_cli_common::args::Tracing;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::local::process::wait_gone;
+use quorate_cli_common::local::runtime::RuntimeFile;
+use quorate_cli_common::logging;
+use quorate_cli_common::output::print_data;
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::signals::{self, Signals};
+use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local::{control, ports};
 
 const NODES: u32 = 4;
 

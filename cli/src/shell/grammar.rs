@@ -7,11 +7,9 @@ use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_protocol::ids::NodeId;
 
 use crate::args::invocation::with_tip;
-use crate::args::{
-    Cli, Consistency, Data, RequestArgs, SettingsCommand, Victim, parse_node, parse_sleep,
-    with_shared_heading,
-};
+use crate::args::{Cli, Data, SettingsCommand, with_shared_heading};
 use crate::data::words::split_words;
+use quorate_cli_common::args::{Consistency, RequestArgs, Victim, parse_node, parse_sleep};
 
 #[derive(Debug, Parser)]
 #[command(multicall = true, about = None, help_template = "{subcommands}")]
@@ -217,7 +215,7 @@ mod tests {
     use quorate_client::Level;
 
     use super::*;
-    use crate::args::Format;
+    use quorate_cli_common::args::Format;
 
     fn grammar() -> Grammar {
         let timeout = Duration::from_secs(7);

@@ -18,11 +18,12 @@ use self::completion::Completion;
 use self::grammar::{Grammar, ParseError, Step, is_short_step};
 use self::session::Session;
 use self::terminal::{LineReader, TerminalGuard};
-use crate::args::{self, Data, Format, Run, Shell};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_error, print_message, print_named_error};
-use crate::common::signals::Signals;
+use crate::args::{self, Data, Run, Shell};
 use crate::data::value::read_file;
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_error, print_message, print_named_error};
+use quorate_cli_common::signals::Signals;
 
 pub(crate) async fn shell(args: Shell) -> Result<Code, Failure> {
     let session = Session::open(&args.connect, args.request, args.consistency).await?;

@@ -8,13 +8,13 @@ use quorate_client::{Client, Health, ShardsHealth};
 
 use super::grammar::{Grammar, Step};
 use crate::admin::{doctor, ledger, settings, status};
-use crate::args::{ConnectArgs, Consistency, Format, RequestArgs};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{print_data, print_message};
-use crate::connect::{NOT_FOR_LEDGERS, STATUS_TIMEOUT, Target};
 use crate::data::hints::DirectoryHint;
 use crate::data::{Input, answer};
-use crate::supervisor::control;
+use quorate_cli_common::args::{ConnectArgs, Consistency, Format, RequestArgs};
+use quorate_cli_common::connect::{NOT_FOR_LEDGERS, STATUS_TIMEOUT, Target};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{print_data, print_message};
+use quorate_local::control;
 
 /// A client, and the options that the shell or script was started with.
 #[derive(Clone, Debug)]

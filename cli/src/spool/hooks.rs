@@ -8,7 +8,7 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
-use crate::common::output::print_message;
+use quorate_cli_common::output::print_message;
 
 /// How long a command may still run once the other one is due, or the spool ends.
 const GRACE: Duration = Duration::from_secs(5);

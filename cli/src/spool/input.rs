@@ -10,9 +10,9 @@ use quorate_spool::segment::LINE_BYTES_MAX;
 
 use super::shared::{Shared, disk_failure};
 use crate::args::WhenFull;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
 use crate::data::time::span;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// The most bytes of one read: what a pipe holds.
 const READ_BYTES_MAX: usize = 64 << 10;

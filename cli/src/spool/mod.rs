@@ -28,10 +28,10 @@ use self::hooks::Hooks;
 use self::publisher::{Publisher, Setback};
 use self::shared::{Shared, disk_failure};
 use crate::args::Spool;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::print_message;
-use crate::common::signals::Signals;
-use crate::connect::Target;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::signals::Signals;
 
 /// The longest pause after a failed step.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);

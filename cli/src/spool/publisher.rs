@@ -19,10 +19,10 @@ use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::Shared;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
-use crate::connect;
 use crate::data::time::utc_micros;
+use quorate_cli_common::connect;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
 
 /// The most lines of one transaction.
 const BATCH_LINES_MAX: usize = 1_024;

@@ -8,7 +8,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use quorate_spool::queue::Queue;
 use tokio::sync::Notify;
 
-use crate::common::exit::Failure;
+use quorate_cli_common::exit::Failure;
 
 const NO_PANIC: &str = "no thread panics while it has the queue";
 

@@ -8,10 +8,10 @@ use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::disk_failure;
-use crate::args::Format;
-use crate::common::exit::Failure;
-use crate::common::output::{json_line, print_data, table};
 use crate::data::time::utc_micros;
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{json_line, print_data, table};
 
 /// How often to look again, if a running spool deletes a segment while we read.
 const ATTEMPTS_MAX: usize = 10;

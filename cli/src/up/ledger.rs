@@ -9,19 +9,21 @@ use rustix::process::Signal;
 use tokio::time::Instant;
 
 use super::{print_next_step, serve};
-use crate::args::{Launch, LedgerUp, Tracing};
-use crate::common::exit::{Code, Failure};
-use crate::common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
-use crate::common::logging;
-use crate::common::output::print_message;
-use crate::common::process::block_on;
-use crate::common::signals::{self, Signals};
-use crate::connect::Target;
+use crate::args::LedgerUp;
 use crate::shell::session::Session;
-use crate::supervisor::cluster::{ASK_TIMEOUT, Cluster};
-use crate::supervisor::process::POLL_INTERVAL;
-use crate::supervisor::runtime::{Lock, RuntimeFile};
-use crate::supervisor::{self, control, existing_nodes, ports};
+use quorate_cli_common::args::{Launch, Tracing};
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
+use quorate_cli_common::local::existing_nodes;
+use quorate_cli_common::local::process::POLL_INTERVAL;
+use quorate_cli_common::local::runtime::{Lock, RuntimeFile};
+use quorate_cli_common::logging;
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::signals::{self, Signals};
+use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local::{control, ports};
 
 /// How long the machines may take to replay their blocks.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -79,7 +81,7 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<Ledger, Failure
     let port_lock = ports::lock().await;
     let file = open_file(cluster, args)?;
     for (seat, member) in file.members() {
-        if let Some(why) = supervisor::ledger::replaced(&file, seat) {
+        if let Some(why) = quorate_local::ledger::replaced(&file, seat) {
             print_message(&why);
             continue;
         }
@@ -144,5 +146,5 @@ fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> 
             "--lie names {seat}, and the machines are 1 to {count}"
         )));
     }
-    existing.map_or_else(|| supervisor::ledger::found(&cluster.dir, count as u32), Ok)
+    existing.map_or_else(|| quorate_local::ledger::found(&cluster.dir, count as u32), Ok)
 }

@@ -10,13 +10,14 @@ use quorate_protocol::shard::ShardMap;
 
 use crate::admin::shard;
 use crate::args::Start;
-use crate::common::exit::Failure;
-use crate::common::output::print_message;
-use crate::connect::Target;
-use crate::supervisor::cluster::{ASK_TIMEOUT, Cluster};
-use crate::supervisor::process::Process;
-use crate::supervisor::runtime::RuntimeFile;
-use crate::supervisor::{control, existing_nodes, further_shards, ports, shard_dir};
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::local::process::Process;
+use quorate_cli_common::local::runtime::RuntimeFile;
+use quorate_cli_common::local::{existing_nodes, further_shards, shard_dir};
+use quorate_cli_common::output::print_message;
+use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
+use quorate_local::{control, ports};
 
 /// How long a shard may take to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -11,39 +11,39 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 
-use crate::common::exit::Failure;
+use crate::exit::Failure;
 
 /// How often to poll processes, locks and files that we wait for.
-pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+pub const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long to wait for another `up` or `down`. A restarted node replays its log first.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A process id, protected against reuse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Process {
-    pub(crate) pid: u32,
+pub struct Process {
+    pub pid: u32,
     /// The start time from `/proc`, in clock ticks; `None` if the process had ended.
     began: Option<u64>,
 }
 
 impl Process {
     /// The process that has this id now.
-    pub(crate) fn of(pid: u32) -> Self {
+    pub fn of(pid: u32) -> Self {
         Self { pid, began: running_since(pid) }
     }
 
-    pub(crate) fn current() -> Self {
+    pub fn current() -> Self {
         Self::of(std::process::id())
     }
 
     /// Whether it runs. A zombie does not.
-    pub(crate) fn is_alive(&self) -> bool {
+    pub fn is_alive(&self) -> bool {
         self.began.is_some() && running_since(self.pid) == self.began
     }
 
     /// Sends a signal if the process runs.
-    pub(crate) fn signal(&self, signal: Signal) {
+    pub fn signal(&self, signal: Signal) {
         let pid = i32::try_from(self.pid).ok().and_then(Pid::from_raw);
         if let Some(pid) = pid.filter(|_| self.is_alive()) {
             // The process may have ended since the check.
@@ -53,7 +53,7 @@ impl Process {
 }
 
 /// Waits until all `processes` have ended. Returns false if some still run after `timeout`.
-pub(crate) async fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
+pub async fn wait_gone(processes: &[Process], timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     while processes.iter().any(Process::is_alive) {
         if Instant::now() >= deadline {
@@ -66,7 +66,7 @@ pub(crate) async fn wait_gone(processes: &[Process], timeout: Duration) -> bool 
 
 /// Locks a file for as long as it is open. Waits until no other process has it locked. Child processes do not inherit
 /// the lock.
-pub(crate) async fn lock_file(path: &Path) -> Result<File, Failure> {
+pub async fn lock_file(path: &Path) -> Result<File, Failure> {
     let cannot = |error: io::Error| Failure::cannot(format!("lock {}", path.display()))(error);
     let file = File::options().create(true).truncate(false).write(true).open(path);
     let file = file.map_err(cannot)?;
@@ -83,7 +83,7 @@ pub(crate) async fn lock_file(path: &Path) -> Result<File, Failure> {
 }
 
 /// The servers, nodes and observers that have one of these files open.
-pub(crate) fn processes_using(files: &[PathBuf]) -> Vec<Process> {
+pub fn processes_using(files: &[PathBuf]) -> Vec<Process> {
     let files: Vec<_> = files.iter().filter_map(|file| file.canonicalize().ok()).collect();
     let Ok(entries) = std::fs::read_dir("/proc") else { return Vec::new() };
     let pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());

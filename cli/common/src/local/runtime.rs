@@ -17,7 +17,7 @@ use rustix::io::FdFlags;
 use serde::{Deserialize, Serialize};
 
 use super::process::Process;
-use crate::common::exit::Failure;
+use crate::exit::Failure;
 
 const FILE: &str = "cluster.json";
 
@@ -26,53 +26,53 @@ const FORMAT: u32 = 2;
 
 /// A running cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct RuntimeFile {
-    pub(crate) format: u32,
+pub struct RuntimeFile {
+    pub format: u32,
     /// The `quorate up` that supervises the processes; `None` after `--detach`.
-    pub(crate) supervisor: Option<Process>,
+    pub supervisor: Option<Process>,
     /// The temporary directory, if the cluster has one.
-    pub(crate) scratch: Option<PathBuf>,
+    pub scratch: Option<PathBuf>,
     /// Restarted machines get the same log level and trace directory.
-    pub(crate) log: String,
-    pub(crate) trace: Option<PathBuf>,
+    pub log: String,
+    pub trace: Option<PathBuf>,
     /// The `--cluster` list of all machines.
-    pub(crate) servers: Vec<String>,
-    pub(crate) nodes: Vec<MachineEntry>,
+    pub servers: Vec<String>,
+    pub nodes: Vec<MachineEntry>,
     #[serde(default)]
-    pub(crate) observers: Vec<ObserverEntry>,
+    pub observers: Vec<ObserverEntry>,
     /// The number of its directory, if it is a shard other than the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) shard: Option<u32>,
+    pub shard: Option<u32>,
     /// The lies of a ledger's machines, by slot.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub(crate) lies: BTreeMap<u32, String>,
+    pub lies: BTreeMap<u32, String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ObserverEntry {
+pub struct ObserverEntry {
     /// The number of its directory: observer-1, observer-2, ...
-    pub(crate) slot: u32,
-    pub(crate) address: String,
-    pub(crate) process: Process,
+    pub slot: u32,
+    pub address: String,
+    pub process: Process,
 }
 
 /// A machine: a server and a node in one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct MachineEntry {
+pub struct MachineEntry {
     /// The number of its directory: node-1, node-2, ...
-    pub(crate) slot: u32,
+    pub slot: u32,
     /// Its id in the cluster, once it has registered.
-    pub(crate) id: Option<NodeId>,
+    pub id: Option<NodeId>,
     /// The address of its node.
-    pub(crate) address: String,
+    pub address: String,
     /// The address of its server.
-    pub(crate) server: String,
-    pub(crate) process: Process,
+    pub server: String,
+    pub process: Process,
 }
 
 impl RuntimeFile {
     /// That of a cluster that this process is about to start.
-    pub(crate) fn new(log: &str, trace: Option<&Path>) -> Result<Self, Failure> {
+    pub fn new(log: &str, trace: Option<&Path>) -> Result<Self, Failure> {
         let trace = trace.map(std::path::absolute).transpose();
         Ok(Self {
             format: FORMAT,
@@ -89,7 +89,7 @@ impl RuntimeFile {
     }
 
     /// Reads the runtime file in `dir`; `None` if there is none.
-    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, Failure> {
+    pub fn read(dir: &Path) -> Result<Option<Self>, Failure> {
         let path = dir.join(FILE);
         let text = match std::fs::read_to_string(&path) {
             Ok(text) => text,
@@ -112,7 +112,7 @@ impl RuntimeFile {
     }
 
     /// Replaces the file atomically.
-    pub(crate) fn write(&self, dir: &Path) -> Result<(), Failure> {
+    pub fn write(&self, dir: &Path) -> Result<(), Failure> {
         let next = dir.join(format!("{FILE}.new"));
         std::fs::write(&next, serde_json::to_string_pretty(self).expect("plain data"))
             .and_then(|()| std::fs::rename(&next, dir.join(FILE)))
@@ -120,7 +120,7 @@ impl RuntimeFile {
     }
 
     /// Removes the file, after the cluster has stopped.
-    pub(crate) fn remove(dir: &Path) -> Result<(), Failure> {
+    pub fn remove(dir: &Path) -> Result<(), Failure> {
         match std::fs::remove_file(dir.join(FILE)) {
             Err(error) if !is_absent(&error) => {
                 Err(Failure::cannot("remove the runtime file")(error))
@@ -130,19 +130,19 @@ impl RuntimeFile {
     }
 
     /// The addresses of all servers, for clients to connect to.
-    pub(crate) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         let nodes: Vec<_> = self.nodes.iter().map(|node| node.server.clone()).collect();
         // Before the first machine has started, there are only the planned ones.
         if nodes.is_empty() { self.servers.clone() } else { nodes }
     }
 
     /// Whether any of its processes runs. The file of a killed cluster stays.
-    pub(crate) fn is_running(&self) -> bool {
+    pub fn is_running(&self) -> bool {
         self.processes().chain(&self.supervisor).any(Process::is_alive)
     }
 
     /// All processes except the supervisor.
-    pub(crate) fn processes(&self) -> impl Iterator<Item = &Process> {
+    pub fn processes(&self) -> impl Iterator<Item = &Process> {
         let observers = self.observers.iter().map(|observer| &observer.process);
         self.nodes.iter().map(|node| &node.process).chain(observers)
     }
@@ -150,11 +150,11 @@ impl RuntimeFile {
 
 /// The lock on a cluster's directory. Child processes inherit it until [`Lock::close_on_exec`].
 #[derive(Debug)]
-pub(crate) struct Lock(OwnedFd);
+pub struct Lock(OwnedFd);
 
 impl Lock {
     /// Takes the lock. Fails if a cluster runs in `dir`.
-    pub(crate) fn take(dir: &Path) -> Result<Self, Failure> {
+    pub fn take(dir: &Path) -> Result<Self, Failure> {
         let cannot = |error: io::Error| {
             Failure::usage(format!(
                 "cannot use {}: {error}; name another with --data DIR",
@@ -173,7 +173,7 @@ impl Lock {
     }
 
     /// From now on, child processes do not inherit the lock. Those of shell commands may outlive the cluster.
-    pub(crate) fn close_on_exec(&self) {
+    pub fn close_on_exec(&self) {
         rustix::io::fcntl_setfd(&self.0, FdFlags::CLOEXEC).expect("the descriptor is open");
     }
 }
@@ -200,7 +200,7 @@ fn is_absent(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::exit::Code;
+    use crate::exit::Code;
 
     #[test]
     fn an_invalid_runtime_file_is_an_error() {

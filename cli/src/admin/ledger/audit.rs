@@ -12,10 +12,10 @@ use serde::Serialize;
 
 use super::verify;
 use crate::args::LedgerAudit;
-use crate::common::exit::{Code, Failure};
-use crate::common::ledger_files::NewFile;
-use crate::common::output::{CommandOutput, progress, progress_bar};
-use crate::connect::FoundLedger;
+use quorate_cli_common::connect::FoundLedger;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::ledger_files::NewFile;
+use quorate_cli_common::output::{CommandOutput, progress, progress_bar};
 
 #[derive(Serialize)]
 struct AuditJson<'a> {

@@ -17,8 +17,8 @@ use quorate_ledger::Ledger;
 use quorate_ledger::format::{Action, Outcome};
 
 use crate::args::{LedgerCommand, LedgerOptions};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_data, print_message};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 
 /// How long to wait for a machine that may be down.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);

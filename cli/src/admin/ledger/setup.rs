@@ -9,10 +9,10 @@ use serde::Serialize;
 
 use super::{SURVEY_TIMEOUT, administer};
 use crate::args::LedgerOptions;
-use crate::common::exit::Failure;
-use crate::common::ledger_files::{LOCAL_FILE, NewFile, read_identity};
-use crate::common::output::CommandOutput;
-use crate::connect::FoundLedger;
+use quorate_cli_common::connect::FoundLedger;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::ledger_files::{LOCAL_FILE, NewFile, read_identity};
+use quorate_cli_common::output::CommandOutput;
 
 /// A new machine counts as caught up if it lacks at most so many blocks.
 const LAG_BLOCKS_MAX: u64 = 2_000;

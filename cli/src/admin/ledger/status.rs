@@ -7,9 +7,9 @@ use quorate_ledger::format::{Evidence, Height, Status};
 use quorate_ledger::{Ledger, PublicKey};
 use serde::Serialize;
 
-use crate::args::Format;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{json_line, print_data, size, table};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{json_line, print_data, size, table};
 
 /// A machine that lacks more blocks than this is catching up.
 const LAG_BLOCKS_MAX: u64 = 200;

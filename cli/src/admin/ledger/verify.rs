@@ -13,9 +13,9 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use crate::args::LedgerOptions;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::CommandOutput;
-use crate::connect::FoundLedger;
+use quorate_cli_common::connect::FoundLedger;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::CommandOutput;
 
 /// A longer value is shown in full only with `--json`.
 const SHOWN_BYTES_MAX: usize = 200;

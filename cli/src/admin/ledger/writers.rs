@@ -7,9 +7,9 @@ use serde::Serialize;
 
 use super::administer;
 use crate::args::LedgerOptions;
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, escaped, size, table};
-use crate::connect::FoundLedger;
+use quorate_cli_common::connect::FoundLedger;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, escaped, size, table};
 
 const QUOTA_BYTES: u64 = 1 << 30;
 

@@ -10,10 +10,10 @@ use quorate_protocol::shard::{ADDRESSES_MAX, Site};
 use serde::Serialize;
 
 use super::shards::{Report, Shard, Shards};
-use crate::common::address::server_address;
-use crate::common::exit::{Code, Failure};
-use crate::common::output::CommandOutput;
-use crate::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::address::server_address;
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::CommandOutput;
 
 const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cluster list of its \
     own. With TLS, its certificates must come from the authority of this cluster";

@@ -14,9 +14,12 @@ use serde_json::Value as Json;
 use super::measure::{self, Size};
 use super::shards::{Report, Shards, Survey};
 use super::{moves, ranges};
-use crate::args::{Format, Measure};
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, ask, print_data, print_message, progress, size, table};
+use crate::args::Measure;
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{
+    CommandOutput, ask, print_data, print_message, progress, size, table,
+};
 
 /// For how long the load is measured.
 const LOAD_WINDOW: Duration = Duration::from_secs(2);

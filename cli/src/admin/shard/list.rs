@@ -12,8 +12,8 @@ use serde_json::Value as Json;
 use super::measure::{self, Load};
 use super::ranges;
 use super::shards::{Report, Shard, Shards, Survey};
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, size, table};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, size, table};
 
 /// For how long the load is measured.
 const LOAD_WINDOW: Duration = Duration::from_millis(200);

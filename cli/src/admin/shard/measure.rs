@@ -9,8 +9,8 @@ use quorate_client::{Client, Level, ReadOptions};
 use quorate_protocol::metrics::Histogram;
 
 use super::shards::Shard;
-use crate::common::exit::Failure;
-use crate::connect::STATUS_TIMEOUT;
+use quorate_cli_common::connect::STATUS_TIMEOUT;
+use quorate_cli_common::exit::Failure;
 
 const PAGE_BYTES: u32 = 1 << 20;
 

@@ -20,10 +20,11 @@ mod ranges;
 
 use quorate_client::ShardId;
 
-use crate::args::{Format, OperatorArgs, ShardCommand};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_data, print_message};
-use crate::connect::Target;
+use crate::args::ShardCommand;
+use quorate_cli_common::args::{Format, OperatorArgs};
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 use shards::Shards;
 
 pub(crate) use add::enter;

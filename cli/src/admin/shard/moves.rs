@@ -9,9 +9,9 @@ use serde_json::Value as Json;
 
 use super::shards::{POLL_INTERVAL, Report, Shard, Shards, Survey};
 use super::{measure, ranges};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_message, progress, progress_bar, size};
-use crate::common::signals::Signals;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, print_message, progress, progress_bar, size};
+use quorate_cli_common::signals::Signals;
 
 /// A move that has passed the checks.
 struct Move<'a> {

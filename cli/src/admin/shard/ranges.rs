@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use crate::args::MovedKeys;
-use crate::common::exit::Failure;
+use quorate_cli_common::exit::Failure;
 
 pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {
     let range = match keys.prefix {

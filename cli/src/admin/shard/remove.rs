@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use super::moves;
 use super::shards::{POLL_INTERVAL, Shard, Shards, Survey};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{CommandOutput, print_message};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{CommandOutput, print_message};
 
 #[derive(Serialize)]
 struct RemovedJson {

@@ -14,8 +14,8 @@ use serde_json::Value as Json;
 
 use super::shards::{POLL_INTERVAL, Report, Shards, Survey};
 use super::{ranges, remove};
-use crate::common::exit::Failure;
-use crate::common::output::{CommandOutput, confirm, print_message};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{CommandOutput, confirm, print_message};
 
 /// What a shard would get.
 #[derive(Debug, PartialEq, Eq)]

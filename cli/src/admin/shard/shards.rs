@@ -12,8 +12,8 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 
-use crate::common::exit::{Code, Failure};
-use crate::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::exit::{Code, Failure};
 
 /// The pause between two looks at a shard.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);

@@ -23,12 +23,13 @@ use serde::Serialize;
 
 use self::spool::{Spool, Spooled};
 use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, skip_past, write_batch};
-use crate::args::{self, Format};
-use crate::common::exit::Failure;
-use crate::common::output::{
+use crate::args::{self};
+use quorate_cli_common::args::Format;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{
     escaped, json_line, print_data, print_message, progress, progress_bar,
 };
-use crate::common::password::ask_password;
+use quorate_cli_common::password::ask_password;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
 

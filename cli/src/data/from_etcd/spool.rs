@@ -9,7 +9,7 @@ use quorate_client::LeaseId;
 use quorate_client::command::Put;
 use quorate_etcd::source::SourceKey;
 
-use crate::common::exit::Failure;
+use quorate_cli_common::exit::Failure;
 
 /// Where a key is in the file. Its value follows it.
 #[derive(Clone, Copy, Debug)]

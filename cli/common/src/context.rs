@@ -7,26 +7,60 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use clap::Subcommand;
 use serde::{Deserialize, Serialize};
 
-use crate::args::{ContextCommand, Format};
-use crate::common::exit::{Code, Failure};
-use crate::common::output::{json_line, print_data, print_message, table};
+use crate::args::{Format, OutputArgs};
+use crate::exit::{Code, Failure};
+use crate::output::{json_line, print_data, print_message, table};
+
+#[derive(Debug, Subcommand)]
+pub enum ContextCommand {
+    /// Save a connection, or replace the one of this name. Passwords are never saved
+    Add {
+        /// The name of the context
+        name: String,
+        /// Addresses of the servers
+        #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
+        #[arg(required = true)]
+        server: Vec<String>,
+        /// The directory with the certificates, as `quorate certs` makes them
+        #[arg(long, env = "QUORATE_TLS", value_name = "DIR")]
+        tls: Option<PathBuf>,
+        /// Log in as this user
+        #[arg(long, env = "QUORATE_USER", value_name = "NAME")]
+        user: Option<String>,
+    },
+    /// Make a context the current one: commands use it if they name no other cluster
+    Use {
+        /// The name of the context
+        name: String,
+    },
+    /// Stop using the current context, but keep it saved
+    Unset,
+    /// Show all contexts; a star marks the current one
+    List(OutputArgs),
+    /// Forget a context
+    Remove {
+        /// The name of the context
+        name: String,
+    },
+}
 
 /// The contents of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Contexts {
-    pub(crate) current: Option<String>,
+pub struct Contexts {
+    pub current: Option<String>,
     contexts: BTreeMap<String, Context>,
 }
 
 /// One saved connection.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Context {
-    pub(crate) server: Vec<String>,
+pub struct Context {
+    pub server: Vec<String>,
     /// An absolute path.
-    pub(crate) tls: Option<PathBuf>,
-    pub(crate) user: Option<String>,
+    pub tls: Option<PathBuf>,
+    pub user: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -41,7 +75,7 @@ struct ContextJson<'a> {
 
 impl Contexts {
     /// Reads the file. A missing one is empty. A damaged one is an error: the command would reach another cluster.
-    pub(crate) fn load() -> Result<Self, Failure> {
+    pub fn load() -> Result<Self, Failure> {
         let Some(file) = file() else { return Ok(Self::default()) };
         let parsed = match std::fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(io::Error::from),
@@ -51,7 +85,7 @@ impl Contexts {
         parsed.map_err(|why| Failure::usage(format!("cannot read {}: {why}", file.display())))
     }
 
-    pub(crate) fn get(&self, name: &str) -> Result<&Context, Failure> {
+    pub fn get(&self, name: &str) -> Result<&Context, Failure> {
         self.contexts.get(name).ok_or_else(|| {
             Failure::usage(format!("there is no context '{name}'; see `quorate context list`"))
         })
@@ -132,7 +166,7 @@ impl Contexts {
 }
 
 /// `local` is the directory of the cluster of `quorate up`, if there is one here.
-pub(crate) fn context(command: ContextCommand, local: Option<&Path>) -> Result<Code, Failure> {
+pub fn context(command: ContextCommand, local: Option<&Path>) -> Result<Code, Failure> {
     let mut saved = Contexts::load()?;
     let mut note = None;
     match command {

@@ -1,0 +1,328 @@
+//! Arguments that several commands share, and the parsers of their values.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::builder::{
+    ArgPredicate, FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser,
+};
+use clap::{Args, ValueEnum};
+use quorate_client::Level;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::units::{self, TIMES};
+
+/// The longest `sleep`: a day.
+const SLEEP_MS_MAX: u64 = 86_400_000;
+
+/// The longest time to live of a key.
+const DURATION_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
+
+/// The default directory of `quorate up`.
+pub const DATA_DEFAULT: &str = ".quorate";
+
+/// Which cluster to connect to.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ClusterArgs {
+    /// Addresses of the servers; those of nodes and observers also work for reads, writes and `status`
+    /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
+    /// current context; else 127.0.0.1:4747]
+    #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
+    #[arg(global = true)]
+    pub server: Vec<String>,
+    #[command(flatten)]
+    pub secure: TlsArgs,
+}
+
+/// Arguments of every command that connects to a cluster.
+#[derive(Clone, Debug, Default, Args)]
+pub struct ConnectArgs {
+    #[command(flatten)]
+    pub cluster: ClusterArgs,
+    /// Log in as this user. The password is taken from QUORATE_PASSWORD, or asked for
+    #[arg(long, env = "QUORATE_USER", value_name = "NAME", global = true)]
+    pub user: Option<String>,
+    /// Use this saved connection: see `quorate context`
+    #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
+    pub context: Option<String>,
+    #[command(flatten)]
+    pub ledger: LedgerArgs,
+    #[command(flatten)]
+    pub tracing: Tracing,
+}
+
+/// Tracing of this process.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Tracing {
+    /// Record a trace in this directory, for `quorate trace`
+    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR", global = true)]
+    pub trace: Option<PathBuf>,
+    /// Name of the process in the trace [default: its role, with its address or a number]
+    #[arg(long, env = "QUORATE_TRACE_NAME", value_name = "NAME", global = true)]
+    pub trace_name: Option<String>,
+}
+
+/// Options of each request, and how to print the answer.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct RequestArgs {
+    /// How long to try, such as 500ms, 10s or 1m
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "10s")]
+    #[arg(value_parser = parse_timeout)]
+    pub timeout: Duration,
+    /// How to print
+    #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
+    pub output: Format,
+    /// The same as `-o json`
+    #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new())]
+    pub json: bool,
+    /// Show which node answered, at which revision, and which nodes agreed to a read
+    #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
+    pub verbose: bool,
+}
+
+impl RequestArgs {
+    pub fn format(&self) -> Format {
+        if self.json { Format::Json } else { self.output }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+pub struct Consistency {
+    /// The consistency of reads: `majority` and `nearby` are linearizable, the latter answered by any
+    /// node; `weak` may be stale
+    #[arg(long, env = "QUORATE_LEVEL", default_value = "majority")]
+    #[arg(default_value_if("max_age", ArgPredicate::IsPresent, "weak"))]
+    #[arg(value_parser = level_parser())]
+    pub level: Level,
+    /// Read weakly, but exit with 5 if the answer may be older than this, such as 2s. With another --level, no
+    /// answer is old
+    #[arg(long, env = "QUORATE_MAX_AGE", value_name = "TIME", value_parser = parse_duration)]
+    pub max_age: Option<Duration>,
+}
+
+pub fn level_parser() -> impl TypedValueParser<Value = Level> {
+    let names = [PossibleValue::new("majority").alias("strong"), "nearby".into(), "weak".into()];
+    PossibleValuesParser::new(names).map(|name| match name.as_str() {
+        "nearby" => Level::Nearby,
+        "weak" => Level::Weak,
+        _ => Level::Majority,
+    })
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    Text,
+    Json,
+}
+
+/// How to print, for the commands without [`RequestArgs`].
+#[derive(Clone, Copy, Debug, Args)]
+pub struct OutputArgs {
+    /// How to print
+    #[arg(short, long, env = "QUORATE_OUTPUT", value_name = "FORMAT", default_value = "text")]
+    #[arg(global = true)]
+    output: Format,
+    /// The same as `-o json`
+    #[arg(long, env = "QUORATE_JSON", value_parser = FalseyValueParser::new(), global = true)]
+    json: bool,
+}
+
+impl OutputArgs {
+    pub fn format(self) -> Format {
+        if self.json { Format::Json } else { self.output }
+    }
+}
+
+/// What `up` and `ledger up` share.
+#[derive(Debug, Args)]
+pub struct Launch {
+    /// The directory for the data and the logs of all machines
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub data: PathBuf,
+    /// Return once the machines serve; `quorate down` stops them
+    #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
+    pub detach: bool,
+    /// What the processes log, to files in the data directory
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub log: String,
+    /// Record traces of all processes in this directory, for `quorate trace`
+    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
+    pub trace: Option<PathBuf>,
+    #[command(flatten)]
+    pub consistency: Consistency,
+    #[command(flatten)]
+    pub request: RequestArgs,
+}
+
+/// The most nodes `quorate up` starts, and the most observers and shards.
+pub const NODES_MAX: u32 = 10;
+
+/// Arguments of every server and node process.
+#[derive(Clone, Debug, Args)]
+pub struct ProcessArgs {
+    /// The address for others to connect to, if it is not the listening address
+    #[arg(long, env = "QUORATE_ADVERTISE", value_name = "ADDR")]
+    pub advertise: Option<String>,
+    /// What to log on standard error: error, warn, info, debug, trace, or a tracing filter
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub log: String,
+    /// The format of the log
+    #[arg(long, env = "QUORATE_LOG_FORMAT", value_name = "FORMAT", default_value = "text")]
+    pub log_format: Format,
+    /// Listen beyond this machine without TLS: anyone who can connect can then read, change and break
+    /// everything
+    #[arg(long, env = "QUORATE_INSECURE", value_parser = FalseyValueParser::new())]
+    pub insecure: bool,
+    #[command(flatten)]
+    pub tracing: Tracing,
+    #[command(flatten)]
+    pub child: Child,
+}
+
+/// Flags that `quorate up` gives to its child processes.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub struct Child {
+    /// Stop when standard input closes, which means that the parent has exited
+    #[arg(long, hide = true)]
+    pub parent_pipe: bool,
+    /// Start a session of its own (setsid)
+    #[arg(long, hide = true)]
+    pub own_session: bool,
+    /// Print the listening address as one line on standard output
+    #[arg(long, hide = true)]
+    pub announce: bool,
+}
+
+/// Arguments of every administrative command.
+#[derive(Debug, Args)]
+pub struct OperatorArgs {
+    /// How long to try, such as 500ms, 10s or 1m
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "5s")]
+    #[arg(global = true)]
+    #[arg(value_parser = parse_timeout)]
+    pub timeout: Duration,
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}
+
+/// How connections are secured.
+#[derive(Clone, Debug, Default, Args)]
+pub struct TlsArgs {
+    /// Encrypt all connections with the certificates in this directory: ca.pem, cert.pem and key.pem, as
+    /// `quorate certs` makes them
+    #[arg(long, env = "QUORATE_TLS", value_name = "DIR", global = true)]
+    pub tls: Option<PathBuf>,
+}
+
+/// The machine that `quorate up kill` kills.
+#[derive(Clone, Copy, Debug)]
+pub enum Victim {
+    Node(NodeId),
+    Coordinator,
+}
+
+impl From<NodeId> for Victim {
+    fn from(node: NodeId) -> Self {
+        Self::Node(node)
+    }
+}
+
+impl std::str::FromStr for Victim {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "coordinator" => Ok(Self::Coordinator),
+            _ => parse_node(text).map(Self::from).map_err(|why| format!("{why}, or `coordinator`")),
+        }
+    }
+}
+
+/// The default port of a ledger's machine.
+pub const LEDGER_PORT: u16 = 4_800;
+
+/// Which ledger to connect to, and as whom.
+#[derive(Clone, Debug, Default, Args)]
+pub struct LedgerArgs {
+    /// Use the ledger of this file [default: that of `quorate ledger up`, if this is its directory]
+    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE", global = true)]
+    pub ledger: Option<PathBuf>,
+    /// Sign requests to a ledger with the secret key in this file. Reads need none
+    #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE", global = true)]
+    pub identity: Option<PathBuf>,
+}
+
+/// Parses a node id: `2` or `n2`.
+pub fn parse_node(text: &str) -> Result<NodeId, String> {
+    text.parse().map_err(|_| "write the number of a node, such as 2".to_owned())
+}
+
+/// Parses a whole number. Unlike that of `str::parse`, the error says what is expected.
+pub fn parse_number<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "write a whole number".to_owned())
+}
+
+pub fn parse_revision(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| "write a revision, such as 17".to_owned())
+}
+
+/// Parses the time of `sleep`, in milliseconds.
+pub fn parse_sleep(text: &str) -> Result<u64, String> {
+    match text.parse().ok().or_else(|| units::parse(text, TIMES)) {
+        None => Err("write a time such as 500ms or 2s".to_owned()),
+        Some(ms) if ms > SLEEP_MS_MAX => Err("at most 1d".to_owned()),
+        Some(ms) => Ok(ms),
+    }
+}
+
+/// Parses a timeout: as [`parse_duration`], but at most an hour.
+pub fn parse_timeout(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Ok(time) if time > quorate_client::TIMEOUT_MAX => Err("at most 60m".to_owned()),
+        outcome => outcome,
+    }
+}
+
+/// As [`parse_wait`], but not zero.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    match parse_wait(text)? {
+        Duration::ZERO => Err("zero is too short".to_owned()),
+        time => Ok(time),
+    }
+}
+
+/// Parses a duration such as `500ms` or `2h`. A bare number is seconds, as for `timeout` in a Unix shell.
+pub fn parse_wait(text: &str) -> Result<Duration, String> {
+    let unit = if text.bytes().all(|byte| byte.is_ascii_digit()) { "s" } else { "" };
+    let ms = units::parse(&format!("{text}{unit}"), TIMES);
+    match ms.map(Duration::from_millis) {
+        None => Err("write a time such as 500ms, 10s, 5m, 1h30m or 90d".to_owned()),
+        Some(time) if time > DURATION_MAX => Err("at most 3650d".to_owned()),
+        Some(time) => Ok(time),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sleep_takes_a_unit_or_milliseconds() {
+        for (text, ms) in [("0", 0), ("250", 250), ("250ms", 250), ("1s", 1_000)] {
+            assert_eq!(parse_sleep(text), Ok(ms), "{text}");
+        }
+        assert!(parse_sleep("2d").is_err());
+    }
+
+    #[test]
+    fn durations_are_parsed_with_their_units() {
+        let table = [("500ms", 500), ("2s", 2_000), ("2", 2_000), ("1m30s", 90_000)];
+        for (text, ms) in table {
+            assert_eq!(parse_timeout(text), Ok(Duration::from_millis(ms)), "{text}");
+        }
+        for text in ["", "s", "0", "2h", "-1", "1.5s", "1m30", "99999999999999999999", "61m", "µs"]
+        {
+            assert!(parse_timeout(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! The files of a cluster on this machine. `quorate up` writes them, and other commands read them to find the cluster.
+//!
+//! ```text
+//! DIR/cluster.json                  the runtime file: processes and addresses, while the cluster runs
+//! DIR/node-1, DIR/node-2, ...       data
+//! DIR/node-1.log, ...               logs
+//! DIR/observer-1, observer-1.log    the same for observers
+//! DIR/shard-2, shard-3, ...         the further shards, each laid out like DIR
+//! DIR/addresses.json                the addresses of a shard, which the map has: it gets them again if they are free
+//! ```
+//!
+//! With `--temporary`, data and logs are in a temporary directory, which is removed when the cluster stops.
+
+pub mod runtime;
+pub mod process;
+
+use std::path::{Path, PathBuf};
+
+use crate::args::{DATA_DEFAULT, NODES_MAX};
+
+/// The highest number of a node directory.
+pub fn existing_nodes(dir: &Path) -> u32 {
+    highest_slot(dir, "node")
+}
+
+/// The highest number of an observer's directory.
+pub fn existing_observers(dir: &Path) -> u32 {
+    highest_slot(dir, "observer")
+}
+
+/// The directory of a shard of the cluster in `dir`.
+pub fn shard_dir(dir: &Path, shard: u32) -> PathBuf {
+    if shard == 1 { dir.to_owned() } else { dir.join(format!("shard-{shard}")) }
+}
+
+/// The shards after the first that have a directory, in order.
+pub fn further_shards(dir: &Path) -> Vec<u32> {
+    let number = |entry: std::fs::DirEntry| -> Option<u32> {
+        entry.file_name().to_str()?.strip_prefix("shard-")?.parse().ok()
+    };
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let mut shards: Vec<_> = entries.filter_map(number).filter(|shard| *shard > 1).collect();
+    shards.sort_unstable();
+    shards
+}
+
+fn highest_slot(dir: &Path, role: &str) -> u32 {
+    let existing = (1..=NODES_MAX).filter(|slot| dir.join(format!("{role}-{slot}")).is_dir());
+    existing.max().unwrap_or(0)
+}
+
+/// The flag that names this directory in a command; empty for the default.
+pub fn data_flag(dir: &Path) -> String {
+    match dir == Path::new(DATA_DEFAULT) {
+        true => String::new(),
+        false => format!(" --data {}", dir.display()),
+    }
+}
