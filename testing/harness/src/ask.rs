@@ -16,7 +16,7 @@ use quorate_transport::{KnownCluster, Link, Service};
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status of a server.
-pub(crate) async fn server(address: &str) -> Result<ServerStatus, String> {
+pub async fn server(address: &str) -> Result<ServerStatus, String> {
     let link = Link::new(address, Service::Registry, KnownCluster::default());
     match link.call(RegistryRequest::Status {}, CALL_TIMEOUT).await {
         Ok(RegistryResponse::Status(status)) => Ok(status),
@@ -25,7 +25,7 @@ pub(crate) async fn server(address: &str) -> Result<ServerStatus, String> {
 }
 
 /// The status of a node.
-pub(crate) async fn status(address: &str) -> Result<NodeStatus, String> {
+pub async fn status(address: &str) -> Result<NodeStatus, String> {
     match store(address, KvRequest::Status {}, CALL_TIMEOUT).await? {
         KvResponse::Status(status) => Ok(*status),
         other => Err(format!("{other:?}")),
@@ -33,7 +33,7 @@ pub(crate) async fn status(address: &str) -> Result<NodeStatus, String> {
 }
 
 /// The coordinator and the nodes that a node knows.
-pub(crate) async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, String> {
+pub async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, String> {
     match store(address, KvRequest::Coordinator {}, CALL_TIMEOUT).await? {
         KvResponse::Coordinator(coordinator_info) => Ok(coordinator_info),
         other => Err(format!("{other:?}")),
@@ -41,7 +41,7 @@ pub(crate) async fn coordinator_info(address: &str) -> Result<CoordinatorInfo, S
 }
 
 /// The value in a node's own state, which may be stale.
-pub(crate) async fn weak(address: &str, key: &str) -> Result<Option<Value>, String> {
+pub async fn weak(address: &str, key: &str) -> Result<Option<Value>, String> {
     match read(address, key, Level::Weak, CALL_TIMEOUT).await? {
         ReadReply::Served { answer: Answer::Txn(outcome), .. } => {
             Ok(outcome.item().map(|item| item.value.clone()))
@@ -51,7 +51,7 @@ pub(crate) async fn weak(address: &str, key: &str) -> Result<Option<Value>, Stri
 }
 
 /// Reads at this node.
-pub(crate) async fn read(
+pub async fn read(
     address: &str,
     key: &str,
     level: Level,
@@ -65,7 +65,7 @@ pub(crate) async fn read(
 }
 
 /// Sends a change to this node.
-pub(crate) async fn change(
+pub async fn change(
     address: &str,
     change: Change,
     timeout: Duration,

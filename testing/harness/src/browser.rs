@@ -17,7 +17,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(120);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A browser with one page. It ends when this is dropped.
-pub(crate) struct Browser {
+pub struct Browser {
     child: Child,
     to: ChildStdin,
     from: Receiver<Value>,
@@ -28,7 +28,7 @@ pub(crate) struct Browser {
 }
 
 /// The browser of this machine: `QUORATE_BROWSER_PATH`, or Chromium from the path.
-pub(crate) fn find() -> Option<PathBuf> {
+pub fn find() -> Option<PathBuf> {
     if let Some(named) = std::env::var_os("QUORATE_BROWSER_PATH") {
         return Some(named.into());
     }
@@ -40,7 +40,7 @@ pub(crate) fn find() -> Option<PathBuf> {
 }
 
 impl Browser {
-    pub(crate) fn start(program: &Path) -> Self {
+    pub fn start(program: &Path) -> Self {
         let profile = tempfile::tempdir().unwrap();
         // The protocol uses the file descriptors 3 and 4: the shell puts the pipes there.
         let mut child = Command::new("sh")
@@ -89,7 +89,7 @@ impl Browser {
     }
 
     /// Calls a method and waits for its result.
-    pub(crate) fn call(&mut self, method: &str, params: &Value) -> Value {
+    pub fn call(&mut self, method: &str, params: &Value) -> Value {
         self.sent += 1;
         let mut call = json!({ "id": self.sent, "method": method, "params": params });
         if !self.session.is_empty() {
@@ -111,14 +111,14 @@ impl Browser {
         }
     }
 
-    pub(crate) fn size(&mut self, width: u32, height: u32, mobile: bool) {
+    pub fn size(&mut self, width: u32, height: u32, mobile: bool) {
         let size =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": mobile });
         self.call("Emulation.setDeviceMetricsOverride", &size);
     }
 
     /// Opens a page of this crate, and waits until it is ready.
-    pub(crate) fn open(&mut self, file: &Path, hash: &str) -> Value {
+    pub fn open(&mut self, file: &Path, hash: &str) -> Value {
         // Open another address first: if only the fragment changes, nothing is loaded.
         self.call("Page.navigate", &json!({ "url": "about:blank" }));
         let url = format!("file://{}{hash}", file.display());
@@ -133,7 +133,7 @@ impl Browser {
     }
 
     /// Evaluates an expression. If it is a promise, waits for its value.
-    pub(crate) fn run(&mut self, expression: &str) -> Value {
+    pub fn run(&mut self, expression: &str) -> Value {
         let params =
             json!({ "expression": expression, "awaitPromise": true, "returnByValue": true });
         let result = self.call("Runtime.evaluate", &params);
@@ -142,7 +142,7 @@ impl Browser {
     }
 
     /// Presses and releases a key, named as in `KeyboardEvent.key`.
-    pub(crate) fn key(&mut self, key: &str) {
+    pub fn key(&mut self, key: &str) {
         let text = if key.chars().count() == 1 { key } else { "" };
         // The browser's own actions need the key's number.
         let number = [("Escape", 27), ("Enter", 13)].iter().find(|(name, _)| *name == key);
@@ -153,7 +153,7 @@ impl Browser {
         }
     }
 
-    pub(crate) fn mouse(&mut self, kind: &str, x: f64, y: f64, more: &Value) {
+    pub fn mouse(&mut self, kind: &str, x: f64, y: f64, more: &Value) {
         let mut event = json!({ "type": kind, "x": x, "y": y });
         for (name, value) in more.as_object().unwrap() {
             event[name] = value.clone();
@@ -161,19 +161,19 @@ impl Browser {
         self.call("Input.dispatchMouseEvent", &event);
     }
 
-    pub(crate) fn click(&mut self, x: f64, y: f64) {
+    pub fn click(&mut self, x: f64, y: f64) {
         self.mouse("mouseMoved", x, y, &json!({}));
         self.mouse("mousePressed", x, y, &json!({ "button": "left", "clickCount": 1 }));
         self.mouse("mouseReleased", x, y, &json!({ "button": "left", "clickCount": 1 }));
     }
 
     /// Errors that the pages have thrown or logged so far.
-    pub(crate) fn problems(&self) -> &[Value] {
+    pub fn problems(&self) -> &[Value] {
         &self.problems
     }
 
     /// A picture of the page, as PNG.
-    pub(crate) fn picture(&mut self) -> Vec<u8> {
+    pub fn picture(&mut self) -> Vec<u8> {
         let shot = self.call("Page.captureScreenshot", &json!({ "format": "png" }));
         BASE64_STANDARD.decode(shot["data"].as_str().unwrap()).unwrap()
     }

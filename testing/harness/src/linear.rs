@@ -15,7 +15,7 @@ const STEPS_MAX: u64 = 2_000_000;
 
 /// What an operation did, or may have done if its outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub enum Action {
     /// A read returned this value.
     Read(Option<Value>),
     Wrote(Value),
@@ -27,16 +27,16 @@ pub(crate) enum Action {
 
 /// One operation. All times come from one clock, which ticks at every begin and end.
 #[derive(Clone, Debug)]
-pub(crate) struct Operation {
-    pub(crate) begun: u64,
+pub struct Operation {
+    pub begun: u64,
     /// `None` if the outcome is unknown.
-    pub(crate) ended: Option<u64>,
-    pub(crate) action: Action,
+    pub ended: Option<u64>,
+    pub action: Action,
 }
 
 /// Checks all operations, each with its key. The error names the first key that is not linearizable, or whose search
 /// takes too long.
-pub(crate) fn check(operations: impl IntoIterator<Item = (Key, Operation)>) -> Result<(), String> {
+pub fn check(operations: impl IntoIterator<Item = (Key, Operation)>) -> Result<(), String> {
     let mut keys: BTreeMap<Key, Vec<Operation>> = BTreeMap::new();
     for (key, operation) in operations {
         keys.entry(key).or_default().push(operation);

@@ -18,10 +18,10 @@ use tokio_util::codec::{Decoder as _, Encoder as _};
 /// How long a packet that must come may take.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 
-pub(crate) struct Client {
+pub struct Client {
     stream: Box<dyn Stream>,
     version: Version,
     v3: v3::Codec,
@@ -30,17 +30,17 @@ pub(crate) struct Client {
 }
 
 /// A CONNECT for a session that ends with its connection.
-pub(crate) fn clean(client_id: &str) -> v5::Connect {
+pub fn clean(client_id: &str) -> v5::Connect {
     v5::Connect { client_id: client_id.into(), clean_start: true, ..v5::Connect::default() }
 }
 
 /// A CONNECT that resumes a session, or begins one that never expires.
-pub(crate) fn persistent(client_id: &str) -> v5::Connect {
+pub fn persistent(client_id: &str) -> v5::Connect {
     v5::Connect { clean_start: false, session_expiry_interval_secs: u32::MAX, ..clean(client_id) }
 }
 
 /// A retained will of QoS 1.
-pub(crate) fn will(topic: &str, payload: &str) -> v5::LastWill {
+pub fn will(topic: &str, payload: &str) -> v5::LastWill {
     v5::LastWill {
         qos: QoS::AtLeastOnce,
         retain: true,
@@ -57,7 +57,7 @@ pub(crate) fn will(topic: &str, payload: &str) -> v5::LastWill {
 }
 
 /// A message that is not retained. Unless it has QoS 0, its id is 1.
-pub(crate) fn message(topic: &str, payload: impl AsRef<[u8]>, qos: QoS) -> Publish {
+pub fn message(topic: &str, payload: impl AsRef<[u8]>, qos: QoS) -> Publish {
     Publish {
         dup: false,
         retain: false,
@@ -69,7 +69,7 @@ pub(crate) fn message(topic: &str, payload: impl AsRef<[u8]>, qos: QoS) -> Publi
     }
 }
 
-pub(crate) fn subscribe(filter: &str, qos: QoS) -> v5::Subscribe {
+pub fn subscribe(filter: &str, qos: QoS) -> v5::Subscribe {
     let options = v5::SubscriptionOptions { qos, ..Default::default() };
     let topic_filters = vec![(filter.into(), options)];
     v5::Subscribe {
@@ -81,30 +81,30 @@ pub(crate) fn subscribe(filter: &str, qos: QoS) -> v5::Subscribe {
 }
 
 /// For PUBACK and PUBREC.
-pub(crate) fn ack(packet_id: NonZeroU16) -> v5::PublishAck {
+pub fn ack(packet_id: NonZeroU16) -> v5::PublishAck {
     v5::PublishAck { packet_id, ..Default::default() }
 }
 
 /// For PUBREL and PUBCOMP.
-pub(crate) fn ack2(packet_id: NonZeroU16) -> v5::PublishAck2 {
+pub fn ack2(packet_id: NonZeroU16) -> v5::PublishAck2 {
     v5::PublishAck2 { packet_id, ..Default::default() }
 }
 
 impl Client {
-    pub(crate) fn over(stream: impl Stream + 'static, version: Version) -> Self {
+    pub fn over(stream: impl Stream + 'static, version: Version) -> Self {
         let (v3, v5) = (v3::Codec::default(), v5::Codec::default());
         Self { stream: Box::new(stream), version, v3, v5, input: BytesMut::new() }
     }
 
     /// Opens a TCP connection, and sends nothing.
-    pub(crate) async fn dial(address: &str, version: Version) -> io::Result<Self> {
+    pub async fn dial(address: &str, version: Version) -> io::Result<Self> {
         let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
         Ok(Self::over(stream, version))
     }
 
     /// Opens a connection that must be accepted.
-    pub(crate) async fn connect(address: &str, version: Version, connect: v5::Connect) -> Self {
+    pub async fn connect(address: &str, version: Version, connect: v5::Connect) -> Self {
         let mut client = Self::dial(address, version).await.unwrap();
         let ack = client.greet(connect).await.unwrap();
         assert_eq!(ack.reason_code, v5::ConnectAckReason::Success);
@@ -112,7 +112,7 @@ impl Client {
     }
 
     /// Sends CONNECT, and returns the answer.
-    pub(crate) async fn greet(&mut self, connect: v5::Connect) -> io::Result<v5::ConnectAck> {
+    pub async fn greet(&mut self, connect: v5::Connect) -> io::Result<v5::ConnectAck> {
         self.send(Packet::Connect(Box::new(connect))).await?;
         match self.receive().await? {
             Packet::ConnectAck(ack) => Ok(*ack),
@@ -120,7 +120,7 @@ impl Client {
         }
     }
 
-    pub(crate) async fn send(&mut self, packet: Packet) -> io::Result<()> {
+    pub async fn send(&mut self, packet: Packet) -> io::Result<()> {
         let mut bytes = BytesMut::new();
         match self.version {
             Version::V3 => self.v3.encode(to_v3(packet), &mut bytes).unwrap(),
@@ -129,13 +129,13 @@ impl Client {
         self.send_bytes(&bytes).await
     }
 
-    pub(crate) async fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub async fn send_bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.stream.write_all(bytes).await?;
         self.stream.flush().await
     }
 
     /// The next packet, however long it takes. The end of the connection is an error. Cancel safe.
-    pub(crate) async fn receive(&mut self) -> io::Result<Packet> {
+    pub async fn receive(&mut self) -> io::Result<Packet> {
         loop {
             let decoded = match self.version {
                 Version::V3 => self.v3.decode(&mut self.input).unwrap().map(|it| from_v3(it.0)),
@@ -152,18 +152,18 @@ impl Client {
     }
 
     /// The next packet, which must come; `None` if the connection ends.
-    pub(crate) async fn next(&mut self) -> Option<Packet> {
+    pub async fn next(&mut self) -> Option<Packet> {
         tokio::time::timeout(TIMEOUT, self.receive()).await.expect("no packet came").ok()
     }
 
     /// Sends a packet, and returns the next one that comes.
-    pub(crate) async fn ask(&mut self, packet: Packet) -> Option<Packet> {
+    pub async fn ask(&mut self, packet: Packet) -> Option<Packet> {
         self.send(packet).await.unwrap();
         self.next().await
     }
 
     /// Subscribes, and expects the answer as the next packet.
-    pub(crate) async fn subscribe(&mut self, filter: &str, qos: QoS) -> v5::SubscribeAckReason {
+    pub async fn subscribe(&mut self, filter: &str, qos: QoS) -> v5::SubscribeAckReason {
         match self.ask(Packet::Subscribe(subscribe(filter, qos))).await {
             Some(Packet::SubscribeAck(ack)) => ack.status[0],
             other => panic!("{other:?} came instead of SUBACK"),
@@ -171,7 +171,7 @@ impl Client {
     }
 
     /// Publishes with QoS 1, and expects the answer as the next packet.
-    pub(crate) async fn publish(
+    pub async fn publish(
         &mut self,
         topic: &str,
         payload: impl AsRef<[u8]>,
@@ -185,7 +185,7 @@ impl Client {
     }
 
     /// Expects a message as the next packet. One of QoS 1 is acknowledged.
-    pub(crate) async fn message(&mut self) -> Publish {
+    pub async fn message(&mut self) -> Publish {
         let packet = self.next().await;
         let Some(Packet::Publish(publish)) = packet else {
             panic!("{packet:?} came instead of a message")
@@ -197,7 +197,7 @@ impl Client {
     }
 
     /// Ends the connection normally, and waits until the broker has closed it.
-    pub(crate) async fn disconnect(mut self) {
+    pub async fn disconnect(mut self) {
         self.send(Packet::Disconnect(v5::Disconnect::default())).await.unwrap();
         while self.next().await.is_some() {}
     }

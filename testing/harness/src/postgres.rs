@@ -1,40 +1,44 @@
 //! A PostgreSQL server of a test's own, in a temporary directory.
 
-use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
-use crate::common::{free_pair, is_alive, stderr, stdout, wait_until};
+use crate::daemon::Daemon;
+use crate::ports::free_pair;
+use crate::process::is_alive;
+use crate::program::{stderr, stdout};
 use crate::skip::skip;
+use crate::wait::wait_until;
 
 /// The user and group `nobody`. PostgreSQL refuses to run as root.
-pub(crate) const NOBODY: u32 = 65_534;
+pub const NOBODY: u32 = 65_534;
 
 /// Killing processes loses nothing that was written, so the server need not sync.
 const SETTINGS: &str = "listen_addresses = '127.0.0.1'\nunix_socket_directories = ''\nfsync = off\n\
     jit = off\ndynamic_shared_memory_type = mmap\ntimezone = 'UTC'\n";
 
 /// Trusts every user, until a test changes `pg_hba.conf`. It is stopped when dropped.
-pub(crate) struct Postgres {
-    pub(crate) port: u16,
+pub struct Postgres {
+    pub port: u16,
     programs: PathBuf,
-    server: Option<Child>,
+    server: Daemon,
     dir: tempfile::TempDir,
 }
 
 impl Postgres {
     /// A running server with the superuser and the database `postgres`. `None` skips the test: PostgreSQL is missing.
-    pub(crate) fn start() -> Option<Self> {
+    pub fn start() -> Option<Self> {
         let Some(programs) = find_programs() else {
             skip("PostgreSQL is not installed");
             return None;
         };
         let dir = tempfile::tempdir().unwrap();
         give_away(dir.path());
-        let mut this = Self { port: free_pair(), programs, server: None, dir };
+        let server = Daemon::new(dir.path().join("log"));
+        let mut this = Self { port: free_pair(), programs, server, dir };
         let args = "--no-sync --auth=trust --username=postgres --encoding=UTF8 --locale=C data";
         let made = this.command("initdb").args(args.split(' ')).output().unwrap();
         assert!(made.status.success(), "initdb: {}", stderr(&made));
@@ -44,57 +48,52 @@ impl Postgres {
     }
 
     /// Starts a server that was killed, and waits until it answers.
-    pub(crate) fn restart(&mut self) {
-        assert!(self.server.is_none(), "it runs");
-        let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
-        let server = self.command("postgres").args(["-D", "data"]).stderr(log).spawn();
-        self.server = Some(server.unwrap());
+    pub fn restart(&mut self) {
+        self.server.start(self.command("postgres").args(["-D", "data"]));
         wait_until("PostgreSQL answers", || {
-            let ended = self.server.as_mut().unwrap().try_wait().unwrap();
-            assert!(ended.is_none(), "PostgreSQL has ended");
+            assert!(!self.server.has_ended(), "PostgreSQL has ended");
             self.try_query("SELECT 1").is_ok()
         });
     }
 
     /// Kills all its processes, as with kill -9.
-    pub(crate) fn kill(&mut self) {
-        let mut server = self.server.take().expect("it runs");
+    pub fn kill(&mut self) {
+        let server = self.server.process().pid();
         // Each of its children has a process group of its own. Stopped, it starts no more of them.
-        signal(server.id(), Signal::STOP);
-        wait_until("PostgreSQL stops", || stat(server.id()).is_some_and(|(state, _)| state == "T"));
-        let children = children(server.id());
+        signal(server, Signal::STOP);
+        wait_until("PostgreSQL stops", || stat(server).is_some_and(|(state, _)| state == "T"));
+        let children = children(server);
         children.iter().for_each(|child| signal(*child, Signal::KILL));
-        server.kill().unwrap();
-        server.wait().unwrap();
+        self.server.kill();
         wait_until("PostgreSQL is gone", || !children.iter().any(|child| is_alive(*child)));
     }
 
-    pub(crate) fn is_running(&self) -> bool {
-        self.server.is_some()
+    pub fn is_running(&self) -> bool {
+        self.server.is_started()
     }
 
     /// The URL of the database `postgres`, for its superuser.
-    pub(crate) fn url(&self) -> String {
+    pub fn url(&self) -> String {
         self.url_of("postgres", "postgres")
     }
 
-    pub(crate) fn url_of(&self, user: &str, database: &str) -> String {
+    pub fn url_of(&self, user: &str, database: &str) -> String {
         format!("postgres://{user}@127.0.0.1:{}/{database}", self.port)
     }
 
     /// Runs SQL in the database `postgres`. Returns a line for each row, with `|` between the columns, and without the
     /// last line break.
     #[track_caller]
-    pub(crate) fn query(&self, sql: &str) -> String {
+    pub fn query(&self, sql: &str) -> String {
         self.try_query(sql).unwrap_or_else(|why| panic!("{sql}: {why}"))
     }
 
     /// As [`query`](Self::query), for SQL that may fail: before a sink has created its tables, for example.
-    pub(crate) fn try_query(&self, sql: &str) -> Result<String, String> {
+    pub fn try_query(&self, sql: &str) -> Result<String, String> {
         self.try_query_at(&self.url(), sql)
     }
 
-    pub(crate) fn try_query_at(&self, url: &str, sql: &str) -> Result<String, String> {
+    pub fn try_query_at(&self, url: &str, sql: &str) -> Result<String, String> {
         let mut psql = self.command("psql");
         let output = psql.args(["-XAtq", "--no-password", "-c", sql, url]).output().unwrap();
         match output.status.success() {
@@ -104,7 +103,7 @@ impl Postgres {
     }
 
     /// Writes a file of the data directory, which only the server may read.
-    pub(crate) fn write_file(&self, name: &str, text: &str) {
+    pub fn write_file(&self, name: &str, text: &str) {
         let path = self.dir.path().join("data").join(name);
         std::fs::write(&path, text).unwrap();
         std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
@@ -121,29 +120,21 @@ impl Postgres {
         }
         command
     }
-
-    fn log_path(&self) -> PathBuf {
-        self.dir.path().join("log")
-    }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        if let Some(mut server) = self.server.take() {
+        if !self.server.has_ended() {
             // Unlike a kill, this ends its children and frees its shared memory.
-            signal(server.id(), Signal::QUIT);
-            let _ = server.wait();
-        }
-        if std::thread::panicking() {
-            let log = std::fs::read(self.log_path()).unwrap_or_default();
-            let end = &log[log.len().saturating_sub(2_000)..];
-            eprintln!("--- PostgreSQL at {}\n{}", self.port, String::from_utf8_lossy(end));
+            let server = self.server.process_mut();
+            server.signal(Signal::QUIT);
+            let _ = server.child.wait();
         }
     }
 }
 
 /// Makes a path belong to the user that runs the server.
-pub(crate) fn give_away(path: &Path) {
+pub fn give_away(path: &Path) {
     if geteuid().is_root() {
         std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
     }

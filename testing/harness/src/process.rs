@@ -1,97 +1,79 @@
-//! One process of a test cluster: start, signals, log.
+//! One child process: start, signals, log.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read as _};
+use std::io::{self, BufRead, BufReader, Read as _};
 use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The timeout for every condition. Generous, for busy machines.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
-
-const POLL_EVERY: Duration = Duration::from_millis(10);
+use crate::program::quorate_command;
+use crate::wait::{until, wait_until};
 
 /// How many lines of each log are shown when a test fails.
 const SHOWN_LINES: usize = 60;
 
-/// Polls `look` until it succeeds. After the timeout, panics with its last error.
-pub(crate) async fn until<T>(what: &str, look: impl AsyncFnMut() -> Result<T, String>) -> T {
-    within(TIMEOUT, what, look).await
-}
-
-/// The same, with another timeout.
-pub(crate) async fn within<T>(
-    timeout: Duration,
-    what: &str,
-    mut look: impl AsyncFnMut() -> Result<T, String>,
-) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        match look().await {
-            Ok(found) => return found,
-            Err(why) => assert!(Instant::now() < deadline, "not in time: {what}: {why}"),
-        }
-        tokio::time::sleep(POLL_EVERY).await;
-    }
-}
-
-/// A command that runs `quorate` without the `QUORATE_*` variables of the test run.
-pub(crate) fn quorate<A: AsRef<OsStr>>(args: impl IntoIterator<Item = A>) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("QUORATE_") {
-            command.env_remove(name);
-        }
-    }
-    command.args(args).stdin(Stdio::null());
-    command
-}
-
-/// A running `quorate server`, `node` or `serve`. Killed when dropped.
+/// A child process. Killed when dropped.
 #[derive(Debug)]
-pub(crate) struct Process {
-    child: Child,
-    /// The address that it listens on.
-    pub(crate) address: String,
+pub struct Process {
+    /// For access to its pipes.
+    pub child: Child,
+    /// The address that it announced. Empty unless it was started with [`start`](Self::start) or
+    /// [`start_command`](Self::start_command).
+    pub address: String,
 }
 
 impl Process {
+    /// Fails if the program is not installed.
+    pub fn try_spawn(command: &mut Command) -> io::Result<Self> {
+        Ok(Self { child: command.spawn()?, address: String::new() })
+    }
+
+    #[track_caller]
+    pub fn spawn(command: &mut Command) -> Self {
+        Self::try_spawn(command).unwrap()
+    }
+
+    /// Spawns a process whose standard error is appended to `log`.
+    #[track_caller]
+    pub fn spawn_logged(command: &mut Command, log: &Path) -> Self {
+        Self::spawn(command.stderr(File::options().create(true).append(true).open(log).unwrap()))
+    }
+
     /// Starts `quorate` with `args` and waits until it listens. Its log is appended to `log`.
-    pub(crate) async fn start(args: Vec<OsString>, log: &Path) -> Self {
-        Self::start_command(quorate(args), log).await
+    pub async fn start(args: Vec<OsString>, log: &Path) -> Self {
+        Self::start_command(quorate_command(args), log).await
     }
 
     /// The same, with a command that executes `quorate`.
-    pub(crate) async fn start_command(mut command: Command, log: &Path) -> Self {
-        let log_file = File::options().create(true).append(true).open(log).unwrap();
+    pub async fn start_command(mut command: Command, log: &Path) -> Self {
         // With --parent-pipe, the process ends when its standard input closes, so it never outlives the test.
-        let mut child = command
-            .args(["--announce", "--parent-pipe"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(log_file)
-            .spawn()
-            .unwrap();
-        let out = child.stdout.take().unwrap();
+        command.args(["--announce", "--parent-pipe"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = Self::spawn_logged(&mut command, log);
+        let out = process.child.stdout.take().unwrap();
         let line = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
             BufReader::new(out).read_line(&mut line).map(|_| line)
         });
         let line = line.await.unwrap().unwrap();
         assert!(!line.is_empty(), "it exited before it listened:\n{}", tail(log));
-        Self { child, address: line.trim().to_owned() }
+        process.address = line.trim().to_owned();
+        process
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
-        let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap()).unwrap();
-        kill_process(pid, signal).unwrap();
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Sends SIGKILL, and waits for the exit. Does nothing if the process has exited already.
+    pub fn kill(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 
     /// Sends SIGSTOP, and waits until every thread has stopped.
-    pub(crate) async fn pause(&self) {
+    pub async fn pause(&self) {
         self.signal(Signal::STOP);
         let threads = format!("/proc/{}/task", self.child.id());
         until("every thread has stopped", async || {
@@ -108,36 +90,49 @@ impl Process {
         .await;
     }
 
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
     /// Waits until the process exits.
-    pub(crate) async fn wait(&mut self) -> ExitStatus {
+    pub async fn wait(&mut self) -> ExitStatus {
         until("the process exits", async || self.exit().ok_or_else(|| "it runs".to_owned())).await
     }
 
+    /// Blocks until the process exits.
+    #[track_caller]
+    pub fn wait_ended(&mut self) -> ExitStatus {
+        wait_until("the process exits", || !self.is_alive());
+        self.child.wait().unwrap()
+    }
+
     /// The exit status, if the process has exited.
-    pub(crate) fn exit(&mut self) -> Option<ExitStatus> {
+    pub fn exit(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().unwrap()
     }
 
     /// Whether it runs, paused or not.
-    pub(crate) fn is_alive(&mut self) -> bool {
+    pub fn is_alive(&mut self) -> bool {
         self.exit().is_none()
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have exited already.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.kill();
     }
 }
 
+/// Whether any thread of a process still runs. Those of a killed process end one by one.
+pub fn is_alive(pid: u32) -> bool {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let Some((_, fields)) = stat.rsplit_once(')') else { return false };
+    let fields: Vec<_> = fields.split_whitespace().collect();
+    !matches!(fields[0], "Z" | "X") || fields[17] != "1" && fields[17] != "0"
+}
+
 /// The anonymous memory of a process (RssAnon), or 0 once it has exited.
-pub(crate) fn rss_anon_bytes(pid: u32) -> u64 {
+pub fn rss_anon_bytes(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"));
     let kib = line.and_then(|line| line.trim().strip_suffix(" kB")?.parse::<u64>().ok());
@@ -145,17 +140,17 @@ pub(crate) fn rss_anon_bytes(pid: u32) -> u64 {
 }
 
 /// Runs `quorate` until it exits by itself. Returns its exit code and log.
-pub(crate) async fn exit_of(args: Vec<OsString>) -> (Option<i32>, String) {
+pub async fn exit_of(args: Vec<OsString>) -> (Option<i32>, String) {
     let log = tempfile::NamedTempFile::new().unwrap();
-    let log_file = log.reopen().unwrap();
-    let child = quorate(args).stdout(Stdio::null()).stderr(log_file).spawn().unwrap();
-    let status = Process { child, address: String::new() }.wait().await;
+    let mut process =
+        Process::spawn_logged(quorate_command(args).stdout(Stdio::null()), log.path());
+    let status = process.wait().await;
     (status.code(), read_log(log.path()))
 }
 
 /// Checks the result of [`exit_of`]: the exit code, and words in the log.
 #[track_caller]
-pub(crate) fn assert_exit((code, log): &(Option<i32>, String), expected: i32, words: &[&str]) {
+pub fn assert_exit((code, log): &(Option<i32>, String), expected: i32, words: &[&str]) {
     assert_eq!(*code, Some(expected), "{log}");
     for word in words {
         assert!(log.contains(word), "'{word}' is not in: {log}");
@@ -164,14 +159,14 @@ pub(crate) fn assert_exit((code, log): &(Option<i32>, String), expected: i32, wo
 }
 
 /// The text of a log, or nothing if there is none.
-pub(crate) fn read_log(path: &Path) -> String {
+pub fn read_log(path: &Path) -> String {
     let mut bytes = Vec::new();
     let _ = File::open(path).and_then(|mut file| file.read_to_end(&mut bytes));
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// The last lines of a log.
-pub(crate) fn tail(path: &Path) -> String {
+pub fn tail(path: &Path) -> String {
     let log = read_log(path);
     let lines: Vec<_> = log.lines().collect();
     lines[lines.len().saturating_sub(SHOWN_LINES)..].join("\n")

@@ -1,8 +1,8 @@
-//! Skipping a test whose tool is missing. All test programs of the workspace share this file.
+//! Skipping a test whose tool is missing.
 
 /// Says why a test is skipped. In the gate, which sets `QUORATE_SKIP_NOTHING`, the test fails instead.
 #[track_caller]
-pub(crate) fn skip(why: &str) {
+pub fn skip(why: &str) {
     let is_allowed = std::env::var_os("QUORATE_SKIP_NOTHING").is_none();
     assert!(is_allowed, "QUORATE_SKIP_NOTHING is set, but {why}");
     eprintln!("skipped: {why}");

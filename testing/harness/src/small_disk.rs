@@ -8,11 +8,11 @@ use std::process::Command;
 
 /// Unmounted when dropped, even while in use. A killed test run leaves it mounted.
 #[derive(Debug)]
-pub(crate) struct SmallDisk(tempfile::TempDir);
+pub struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
     /// Mounts a new one. If that is not allowed, prints the reason and returns `None`.
-    pub(crate) fn mount(mib: u32) -> Option<Self> {
+    pub fn mount(mib: u32) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let size = format!("size={mib}m");
         let args = ["-t", "tmpfs", "-o", &size, "quorate-test"].map(OsStr::new);
@@ -25,15 +25,15 @@ impl SmallDisk {
         }
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         self.0.path()
     }
 
-    pub(crate) fn resize(&self, mib: u32) {
+    pub fn resize(&self, mib: u32) {
         self.remount(&format!("size={mib}m"));
     }
 
-    pub(crate) fn make_read_only(&self) {
+    pub fn make_read_only(&self) {
         self.remount("ro");
     }
 

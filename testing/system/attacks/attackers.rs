@@ -7,6 +7,8 @@ use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
 use quorate_client::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
 use quorate_client::{ChangeOptions, Client, Credentials, LeaseId, ReadOptions, Revision};
+use quorate_harness::SHORT_TIMEOUT;
+use quorate_harness::attacks::web;
 use quorate_protocol::entry::Token;
 use quorate_protocol::ids::ClientId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read};
@@ -15,9 +17,6 @@ use quorate_transport::{KnownCluster, Link, Service};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-
-use crate::process::TIMEOUT;
-use crate::web;
 
 /// Bob's lease. All keys below app/many/ are attached to it.
 pub(crate) const LARGE_LEASE: LeaseId = LeaseId(7);
@@ -106,7 +105,7 @@ async fn waiting_reads(target: Target) {
     let wait = async |_| {
         let link = Link::<KvRequest, KvResponse>::new(&target.node, Service::Kv, known.clone());
         let request = || KvRequest::Read { read: read.clone(), user: None };
-        join_all((0..16).map(|_| link.call(request(), TIMEOUT))).await;
+        join_all((0..16).map(|_| link.call(request(), SHORT_TIMEOUT))).await;
     };
     flood(600, wait).await;
 }
@@ -125,7 +124,7 @@ async fn unread_responses(target: Target) {
 /// Each under a new client id, so that none confirms an answer.
 async fn stored_answers(target: Target) {
     let alice = target.alice().await;
-    let token = alice.token(TIMEOUT).await.unwrap();
+    let token = alice.token(SHORT_TIMEOUT).await.unwrap();
     let ask = async |number: u64| {
         let token = Token { client: ClientId(number.into()), ..token };
         drop(alice.txn_with(Txn::get("app/large"), ChangeOptions::default().token(token)).await);
@@ -169,7 +168,7 @@ async fn denied_revokes(target: Target) {
 async fn leases(target: Target) {
     let alice = target.alice().await;
     let ask = async |number: u64| match number % 8 {
-        0 => drop(alice.leases(None, TIMEOUT).await),
+        0 => drop(alice.leases(None, SHORT_TIMEOUT).await),
         _ => {
             let grant = Command::Grant {
                 lease: LeaseId(1_000 + number),

@@ -11,30 +11,21 @@
 #![allow(clippy::unwrap_used, reason = "it stops at the first surprise")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "its figures are for people")]
 
-#[allow(dead_code, reason = "it is shared with the tests")]
-#[path = "../cluster/attacks/machine.rs"]
-mod machine;
-#[allow(dead_code, reason = "it is shared with the tests")]
-#[path = "../cluster/process.rs"]
-mod process;
-#[allow(dead_code, reason = "it is shared with the tests")]
-#[path = "../cluster/attacks/web.rs"]
-mod web;
-
 mod attackers;
 
 use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Delete, Operation, Put, Range, Txn};
 use quorate_client::{ChangeOptions, Client, LeaseId};
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web;
+use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
 use self::attackers::{ATTACKS, LARGE_LEASE, Target};
-use self::machine::{Machine, PASSWORD};
-use self::process::{TIMEOUT, rss_anon_bytes};
 
 const ATTACK_LASTS: Duration = Duration::from_secs(30);
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -111,7 +102,7 @@ async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
 /// The coordinator's machine.
 async fn target(machines: &[Machine], root: &Client) -> Target {
     for machine in machines {
-        if root.status_of(&machine.node, TIMEOUT).await.unwrap().role == Role::Coordinator {
+        if root.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role == Role::Coordinator {
             return Target {
                 server: machine.server.clone(),
                 node: machine.node.clone(),

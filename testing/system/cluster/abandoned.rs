@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{ask, assert_exit, exit_of, quorate_command, until};
 use quorate_protocol::ids::{Incarnation, NodeId};
 
+use crate::alone;
 use crate::cluster::Cluster;
 use crate::contents::all_have;
 use crate::load::Load;
-use crate::process::{assert_exit, exit_of, quorate, until};
-use crate::{alone, ask};
 
 /// How many changes are made first.
 const SOME: usize = 100;
@@ -63,7 +63,8 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     if restarts {
         cluster.kill(survivor);
     }
-    let mut command = quorate(["abandon-data", "--yes", "--server", &cluster.server_address]);
+    let mut command =
+        quorate_command(["abandon-data", "--yes", "--server", &cluster.server_address]);
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{said}");
@@ -101,7 +102,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
 
 /// The output of `quorate status`.
 async fn status(cluster: &Cluster) -> String {
-    let mut command = quorate(["status", "--server", &cluster.server_address]);
+    let mut command = quorate_command(["status", "--server", &cluster.server_address]);
     let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

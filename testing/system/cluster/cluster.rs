@@ -2,21 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use quorate_client::Client;
+use quorate_harness::{Process, ask, free_address, read_log, tail, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
-
-use crate::ask;
-use crate::process::{Process, read_log, tail, until};
-
-/// The ports for servers. They are below the ephemeral range, so no outgoing connection takes the port of a server
-/// that is down.
-const SERVER_PORTS: std::ops::Range<u16> = 20_000..30_000;
 
 /// One node, running or not.
 #[derive(Debug)]
@@ -55,7 +48,7 @@ impl Cluster {
     pub(crate) async fn with_server() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("logs")).unwrap();
-        let server_address = format!("127.0.0.1:{}", free_server_port());
+        let server_address = free_address();
         let nodes = BTreeMap::new();
         let mut cluster = Self { server: None, nodes, server_address, started: 0, dir };
         cluster.start_server().await;
@@ -90,7 +83,7 @@ impl Cluster {
     pub(crate) async fn join(&mut self) -> NodeId {
         self.started += 1;
         let dir = self.path(&format!("node-{}", self.started));
-        self.run_node(dir, "127.0.0.1:0").await
+        self.run_node(dir, &free_address()).await
     }
 
     /// Starts a stopped node again.
@@ -250,13 +243,6 @@ impl Drop for Cluster {
             eprintln!("--- {}\n{}", log.file_name().display(), tail(&log.path()));
         }
     }
-}
-
-fn free_server_port() -> u16 {
-    let start = u16::try_from(std::process::id() % 5_000).unwrap();
-    let ports = SERVER_PORTS.cycle().skip(start.into()).take(SERVER_PORTS.len());
-    let free = ports.into_iter().find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok());
-    free.expect("some port is free")
 }
 
 // The state of the cluster.

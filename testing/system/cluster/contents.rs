@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 
 use quorate_client::Client;
+use quorate_harness::{ask, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 
 use crate::alone;
-use crate::ask;
 use crate::cluster::Cluster;
-use crate::process::until;
 
 const KEYS: usize = 60;
 

@@ -6,13 +6,13 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{SHORT_TIMEOUT, assert_exit, exit_of, until};
 use quorate_protocol::record::Value;
 
 use crate::alone;
 use crate::cluster::Cluster;
 use crate::contents::{all_have, node_has};
 use crate::load::Load;
-use crate::process::{TIMEOUT, assert_exit, exit_of, until};
 
 /// How many changes are made before each damage.
 const SOME: usize = 60;
@@ -80,7 +80,7 @@ fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
         let members = cluster.up();
         let client = cluster.client().await;
         for (name, value) in SHORT_LOG {
-            client.set_setting(name, value, TIMEOUT).await.unwrap();
+            client.set_setting(name, value, SHORT_TIMEOUT).await.unwrap();
         }
         for n in 0..LARGE {
             client.write(format!("much-{n}"), vec![b'x'; LARGE_BYTES]).await.unwrap();

@@ -10,14 +10,13 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{SmallDisk, assert_exit, exit_of};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use rustix::process::Signal;
 
 use crate::alone;
 use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
-use crate::process::{assert_exit, exit_of};
-use crate::small_disk::SmallDisk;
 
 /// Room for a node's directory.
 const DISK_MIB: u32 = 80;

@@ -3,16 +3,16 @@
 use std::time::Instant;
 
 use quorate_client::{DEFAULT_TIMEOUT, Level};
+use quorate_harness::{SHORT_TIMEOUT, ask, until};
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, ReadReply, Role};
 use rustix::process::Signal;
 
+use crate::alone;
 use crate::cluster::Cluster;
 use crate::contents::all_have;
 use crate::load::{Load, SOME, token};
-use crate::process::{TIMEOUT, until};
 use crate::status_monitor::StatusMonitor;
-use crate::{alone, ask};
 
 #[test]
 fn a_cluster_recovers_from_the_kill_of_a_node() {
@@ -131,11 +131,11 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
             Change { token: token(&client).await, command: Command::Txn(Txn::put("late", "late")) };
         let late_change = tokio::task::spawn_local({
             let address = address.clone();
-            async move { ask::change(&address, change, TIMEOUT).await }
+            async move { ask::change(&address, change, SHORT_TIMEOUT).await }
         });
         let late_read = tokio::task::spawn_local({
             let address = address.clone();
-            async move { ask::read(&address, "watched", Level::Majority, TIMEOUT).await }
+            async move { ask::read(&address, "watched", Level::Majority, SHORT_TIMEOUT).await }
         });
         until("there is another coordinator", async || {
             let now = cluster.coordinator().await;
@@ -180,7 +180,7 @@ fn a_coordinator_that_hears_no_majority_says_how_old_its_weak_reads_may_be() {
         cluster.client().await.write("k", "v").await.unwrap();
         let coordinator = cluster.coordinator().await;
         let address = cluster.address(coordinator);
-        let age = async || match ask::read(address, "k", Level::Weak, TIMEOUT).await? {
+        let age = async || match ask::read(address, "k", Level::Weak, SHORT_TIMEOUT).await? {
             ReadReply::Served { by, heard_ms_ago, .. } if by == coordinator => {
                 heard_ms_ago.ok_or_else(|| "it never had a majority".to_owned())
             }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::{ChangeOptions, DEFAULT_TIMEOUT, Error};
+use quorate_harness::{SmallDisk, free_address, quorate_command, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 
@@ -12,8 +13,6 @@ use crate::alone;
 use crate::cluster::Cluster;
 use crate::contents::node_has;
 use crate::load::{Load, SOME};
-use crate::process::{quorate, until};
-use crate::small_disk::SmallDisk;
 
 /// Room for the first file of a log, but not for a second.
 const SMALL_MIB: u32 = 28;
@@ -69,7 +68,8 @@ async fn fill(cluster: &mut Cluster) -> Filled {
 async fn write_until_it_fails(cluster: &Cluster) -> (Option<i32>, String) {
     until("a write fails", async || {
         let server = &cluster.server_address;
-        let mut command = quorate(["write", "late", "x", "--timeout", "1s", "--server", server]);
+        let mut command =
+            quorate_command(["write", "late", "x", "--timeout", "1s", "--server", server]);
         let written = tokio::task::spawn_blocking(move || command.output()).await;
         let written = written.unwrap().unwrap();
         match written.status.success() {
@@ -101,7 +101,7 @@ async fn every_disk_is_full() {
     let mut cluster = Cluster::with_server().await;
     for (n, disk) in disks.iter().enumerate() {
         let dir = disk.path().join(format!("full-{n}"));
-        cluster.run_node(dir, "127.0.0.1:0").await;
+        cluster.run_node(dir, &free_address()).await;
     }
     let members = cluster.up();
     cluster.settled(&members).await;
@@ -149,7 +149,7 @@ async fn one_on_a_full_disk(small: NodeId) {
     let mut cluster = Cluster::with_server().await;
     for n in 1..=3 {
         match NodeId(n) == small {
-            true => cluster.run_node(disk.path().join("full"), "127.0.0.1:0").await,
+            true => cluster.run_node(disk.path().join("full"), &free_address()).await,
             false => cluster.join().await,
         };
     }

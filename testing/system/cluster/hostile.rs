@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_client::{DEFAULT_TIMEOUT, Error, Level, ReadOptions};
+use quorate_harness::rss_anon_bytes;
 use quorate_protocol::command::{
     CommandError, Compare, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
     Target, Txn,
@@ -29,7 +30,6 @@ use tokio::task::{JoinHandle, JoinSet};
 use crate::alone;
 use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
-use crate::process::rss_anon_bytes;
 use crate::refusals::{expect_close, hello};
 
 /// How much the memory of a process may grow during the attack. This has room for a large frame on each connection that

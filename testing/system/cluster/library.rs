@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use quorate_client::command::{Compare, Get, Operation, Put, Range, Relation, Target, Txn};
 use quorate_client::{ChangeOptions, Error, Key, ReadOptions, Value};
+use quorate_harness::{SHORT_TIMEOUT, until};
 
 use crate::alone;
 use crate::cluster::Cluster;
-use crate::process::{TIMEOUT, until};
 
 const ADDERS: usize = 4;
 const ADDITIONS: usize = 40;
@@ -141,7 +141,7 @@ fn a_watch_misses_nothing_when_the_coordinator_is_lost() {
             client.write("other", "v").await.unwrap();
             client.delete(format!("k{n}")).await.unwrap();
         }
-        let watched = tokio::time::timeout(TIMEOUT, watched).await.unwrap().unwrap();
+        let watched = tokio::time::timeout(SHORT_TIMEOUT, watched).await.unwrap().unwrap();
         for (n, pair) in watched.chunks(2).enumerate() {
             let key = Key::from(format!("k{n}"));
             assert!(pair[0].key == key && pair[0].item.is_some(), "{pair:?}");

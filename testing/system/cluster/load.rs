@@ -16,10 +16,9 @@ use std::time::{Duration, Instant};
 use quorate_client::{
     ChangeOptions, Changed, Client, Error, ReadOptions, Reading, Revision, Token,
 };
+use quorate_harness::SHORT_TIMEOUT;
 use quorate_protocol::record::Value;
 use tokio::task::JoinHandle;
-
-use crate::process::TIMEOUT;
 
 /// How many acknowledged changes count as progress.
 pub(crate) const SOME: usize = 40;
@@ -131,7 +130,7 @@ impl Load {
     /// Waits until `more` changes have been acknowledged.
     pub(crate) async fn progress(&self, more: usize) {
         let wanted = self.acknowledged() + more;
-        crate::process::until(&format!("{more} more changes are acknowledged"), async || {
+        quorate_harness::until(&format!("{more} more changes are acknowledged"), async || {
             self.check_workers();
             let now = self.acknowledged();
             if now >= wanted { Ok(()) } else { Err(format!("{now} of {wanted}")) }
@@ -173,7 +172,7 @@ impl Load {
             journal: Rc::clone(&self.journal),
             client: self.client.clone(),
             stop: Rc::clone(&self.stop),
-            timeout: TIMEOUT,
+            timeout: SHORT_TIMEOUT,
         };
         let checks = (0..CHECKS_AT_ONCE).map(|n| {
             let (checker, keys) = (checker.clone(), keys.clone());
@@ -192,7 +191,10 @@ impl Load {
     pub(crate) async fn finish(mut self) -> BTreeMap<String, Option<Value>> {
         self.stop.set(true);
         for worker in self.workers.drain(..) {
-            tokio::time::timeout(TIMEOUT, worker).await.expect("every change completes").unwrap();
+            tokio::time::timeout(SHORT_TIMEOUT, worker)
+                .await
+                .expect("every change completes")
+                .unwrap();
         }
         self.check_all_keys().await;
         let journal = self.journal.borrow();
@@ -317,7 +319,7 @@ impl Worker {
 }
 
 pub(crate) async fn token(client: &Client) -> Token {
-    client.token(TIMEOUT).await.unwrap()
+    client.token(SHORT_TIMEOUT).await.unwrap()
 }
 
 mod tests {

@@ -3,31 +3,20 @@
 //! Each test starts `quorate server` and `quorate node` in a directory of its own, and breaks something: it kills,
 //! pauses, starves or damages processes. Most tests do so under a load that checks every answer ([`load`]).
 //!
-//! * [`process`]: one process: start, signals, log.
-//! * [`ask`]: calls to one given process, without the client library.
 //! * [`cluster`]: a server and its nodes, and when they count as settled.
 //! * [`load`]: clients that check every answer against a journal.
 //! * [`status_monitor`]: polls `status` during a test, and checks it for contradictions.
-//! * [`small_disk`]: a file system that can be filled.
 //! * [`attacks`]: what strangers and users may try, and how access ends.
 //! * The other modules: the tests, by theme.
 //!
 //! Tests run one at a time, since failure detection needs timely answers and machines may have few cores. They wait for
-//! conditions, with a [`TIMEOUT`](process::TIMEOUT), and sleep only where the passing of time is what they test.
+//! conditions, with a timeout, and sleep only where the passing of time is what they test.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs of a test that failed are for people")]
 
-mod ask;
 mod cluster;
-#[allow(dead_code, reason = "only for its unit tests")]
-#[path = "../network/linear.rs"]
-mod linear;
 mod load;
-mod process;
-#[path = "../../../traces/viewer/tests/view/skip.rs"]
-mod skip;
-mod small_disk;
 mod status_monitor;
 
 mod abandoned;

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{ask, until};
 use quorate_protocol::ids::NodeId;
 
 use crate::alone;
-use crate::ask;
 use crate::cluster::Cluster;
 use crate::contents::all_have;
 use crate::load::{Load, SOME};
-use crate::process::until;
 use crate::status_monitor::StatusMonitor;
 
 /// The deadline of requests that may get no answer.

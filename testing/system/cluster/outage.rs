@@ -3,12 +3,11 @@
 use std::time::Instant;
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{ask, assert_exit, exit_of, until};
 
 use crate::alone;
-use crate::ask;
 use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
-use crate::process::{assert_exit, exit_of, until};
 use crate::status_monitor::StatusMonitor;
 
 #[test]

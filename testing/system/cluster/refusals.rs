@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use quorate_client::DEFAULT_TIMEOUT;
+use quorate_harness::{SHORT_TIMEOUT, assert_exit, exit_of};
 use quorate_protocol::since::PROTOCOL_VERSION;
 use quorate_transport::hello::HELLO_BYTES;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -12,7 +13,6 @@ use tokio::time::timeout;
 use crate::alone;
 use crate::cluster::Cluster;
 use crate::load::{Load, SOME};
-use crate::process::{TIMEOUT, assert_exit, exit_of};
 
 /// The first bytes of a connection to a service.
 pub(crate) fn hello(version: u16, service: u8) -> Vec<u8> {
@@ -29,7 +29,7 @@ pub(crate) async fn expect_close(address: &str, what: &str, bytes: &[u8]) {
     // The other end may close it before everything is sent.
     let _ = stream.write_all(bytes).await;
     let mut answer = Vec::new();
-    let end = timeout(TIMEOUT, stream.read_to_end(&mut answer)).await;
+    let end = timeout(SHORT_TIMEOUT, stream.read_to_end(&mut answer)).await;
     assert!(end.is_ok(), "{address} keeps a connection that sent {what}");
 }
 

@@ -6,12 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_client::{Client, ClusterStatus};
+use quorate_harness::ask;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::Role;
 use quorate_protocol::view::View;
 use tokio::task::JoinHandle;
-
-use crate::ask;
 
 const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 

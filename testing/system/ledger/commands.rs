@@ -4,12 +4,12 @@ use std::fs;
 
 use quorate_client::command::Txn;
 use quorate_client::{Error, Refused};
-use quorate_ledger::format::{Action, Outcome};
-
-use crate::common::{
+use quorate_harness::{
     TIMEOUT, assert_frozen_metrics, is_alive, pids, quorate, run_ok, run_script, stderr, stdout,
     wait_until,
 };
+use quorate_ledger::format::{Action, Outcome};
+
 use crate::load::block_on;
 use crate::parties::Parties;
 

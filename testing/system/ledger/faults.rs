@@ -3,10 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+use quorate_harness::{stdout, wait_until};
 use quorate_ledger::lies::Lie;
 use rustix::process::Signal;
 
-use crate::common::{stdout, wait_until};
 use crate::load::Load;
 use crate::parties::{Parties, copy_dir};
 

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use quorate_client::command::Range;
 use quorate_client::{ChangeOptions, Client, Level, ReadOptions, Revision, Value};
+use quorate_harness::{TIMEOUT, wait_until};
 use quorate_ledger::Ledger;
 
-use crate::common::{TIMEOUT, wait_until};
 use crate::parties::Parties;
 
 const KEY: &str = "counter";

@@ -1,22 +1,22 @@
 //! A ledger as `docs/ledger.md` sets one up on real machines: `keygen`, `init` and `serve`.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output};
+use std::process::{Command, Output};
 
+use quorate_harness::{Daemon, free_pair, quorate, run_ok, stderr, stdout, wait_until};
 use quorate_ledger::{Ledger, LedgerFile, SecretKey};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value as Json;
-
-use crate::common::{free_pair, quorate, run_ok, stderr, stdout, wait_until};
 
 /// Machines are numbered from 1. Those after the fourth are replacements.
 pub(crate) struct Parties {
-    dir: tempfile::TempDir,
     /// The port after each is for its metrics.
     ports: BTreeMap<u8, u16>,
-    running: BTreeMap<u8, Child>,
+    machines: BTreeMap<u8, Daemon>,
+    /// The last field, so that it is dropped after the processes.
+    dir: tempfile::TempDir,
 }
 
 impl Parties {
@@ -24,7 +24,7 @@ impl Parties {
         let mut parties = Self {
             dir: tempfile::tempdir().unwrap(),
             ports: BTreeMap::new(),
-            running: BTreeMap::new(),
+            machines: BTreeMap::new(),
         };
         run_ok(parties.dir(), &["ledger", "keygen", "administrator.key"]);
         let members: Vec<_> = (1..=4).map(|number| parties.keygen(number)).collect();
@@ -73,24 +73,21 @@ impl Parties {
     }
 
     pub(crate) fn serve(&mut self, number: u8, args: &[&str]) {
-        let log =
-            File::options().create(true).append(true).open(self.data(number).with_extension("log"));
-        let child = self.serving(number).args(args).stderr(log.unwrap()).spawn().unwrap();
-        assert!(self.running.insert(number, child).is_none());
+        let mut command = self.serving(number);
+        let log = self.data(number).with_extension("log");
+        self.machines.entry(number).or_insert_with(|| Daemon::new(log)).start(command.args(args));
     }
 
     pub(crate) fn log(&self, number: u8) -> String {
-        fs::read_to_string(self.data(number).with_extension("log")).unwrap()
+        self.machines[&number].log()
     }
 
     pub(crate) fn kill(&mut self, number: u8) {
-        let mut child = self.running.remove(&number).unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.machines.get_mut(&number).unwrap().kill();
     }
 
     pub(crate) fn signal(&self, number: u8, signal: Signal) {
-        kill_process(Pid::from_child(&self.running[&number]), signal).unwrap();
+        self.machines[&number].process().signal(signal);
     }
 
     /// A page of a machine's `--http`.
@@ -158,17 +155,6 @@ impl Parties {
             LedgerFile::from_json(&read("ledger.json")).unwrap(),
             SecretKey::from_text(&read("administrator.key")),
         )
-    }
-}
-
-impl Drop for Parties {
-    fn drop(&mut self) {
-        for number in self.running.keys().copied().collect::<Vec<_>>() {
-            self.kill(number);
-            if std::thread::panicking() {
-                eprintln!("the log of machine {number}:\n{}", self.log(number));
-            }
-        }
     }
 }
 

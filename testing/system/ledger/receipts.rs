@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{stderr, stdout, wait_until};
+use quorate_harness::{skip, stderr, stdout, wait_until};
+
 use crate::parties::{Parties, copy_dir};
-use crate::skip::skip;
 
 /// Where Debian has Go's libraries.
 const GO_PATH: &str = "/usr/share/gocode";

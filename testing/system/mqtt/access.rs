@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_harness::mqtt_client::{Client, clean, persistent, will};
+use quorate_harness::{Fleet, free_pairs, run_ok, stderr, wait_until};
 use quorate_mqtt::core::Version::{self, V3, V5};
 use quorate_transport::tls::MACHINE_NAME;
 use rmqtt_codec::types::QoS;
@@ -15,10 +17,6 @@ use tokio_rustls::rustls::pki_types::pem::PemObject as _;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::version::TLS12;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
-
-use crate::client::{Client, clean, persistent, will};
-use crate::common::{free_pairs, run_ok, stderr, wait_until};
-use crate::fleet::Fleet;
 
 const MACHINE: [&str; 2] = ["--tls", "quorate-certs/machine"];
 

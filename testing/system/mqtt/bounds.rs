@@ -1,5 +1,6 @@
 //! Each bound, and what happens there.
 
+use quorate_harness::mqtt_client::{Client, clean, message, persistent, subscribe, will};
 use quorate_mqtt::core::PACKET_BYTES_MAX;
 use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::{Publish, QoS};
@@ -9,7 +10,6 @@ use rmqtt_codec::v5::{
 };
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean, message, persistent, subscribe, will};
 use crate::stored::Stored;
 
 #[tokio::test]
@@ -163,7 +163,7 @@ async fn a_full_store_refuses_what_needs_room_and_acknowledges_none_of_it() {
     }
     brokers.fleet.run_ok(&["settings", "set", "state_bytes_max", "2MiB"]);
     // The setting takes a moment to arrive.
-    let deadline = std::time::Instant::now() + crate::common::TIMEOUT;
+    let deadline = std::time::Instant::now() + quorate_harness::TIMEOUT;
     while device.publish("small", "!", false).await != PublishAckReason::QuotaExceeded {
         assert!(std::time::Instant::now() < deadline, "the store does not get full");
     }

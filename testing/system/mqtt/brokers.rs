@@ -1,7 +1,6 @@
 //! Machines that are MQTT gateways.
 
-use crate::common::free_pair;
-use crate::fleet::Fleet;
+use quorate_harness::{Fleet, free_address};
 
 pub(crate) struct Brokers {
     pub(crate) fleet: Fleet,
@@ -12,7 +11,7 @@ pub(crate) struct Brokers {
 impl Brokers {
     /// A cluster that serves.
     pub(crate) fn start(machines: usize) -> Self {
-        let addresses = (0..machines).map(|_| format!("127.0.0.1:{}", free_pair())).collect();
+        let addresses = (0..machines).map(|_| free_address()).collect();
         let mut brokers = Self { fleet: Fleet::new(machines), addresses };
         (0..machines).for_each(|machine| brokers.restart(machine, &[]));
         brokers.fleet.wait_whole(machines);

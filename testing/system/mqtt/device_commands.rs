@@ -2,14 +2,14 @@
 
 use std::process::Output;
 
+use quorate_harness::mqtt_client::{Client, clean, persistent, will};
+use quorate_harness::{stderr, stdout, wait_until};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{Connect, ConnectAckReason, PublishAckReason, SubscribeAckReason};
 use serde_json::{Value as Json, json};
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean, persistent, will};
-use crate::common::{stderr, stdout, wait_until};
 
 /// A generated password, because a chosen one takes long to hash.
 const ROOT_PASSWORD: &str = "qd-0123456789abcdef0123456789abcdef";

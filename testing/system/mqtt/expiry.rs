@@ -2,12 +2,12 @@
 
 use std::num::NonZeroU32;
 
+use quorate_harness::mqtt_client::{Client, clean, message, persistent, will};
 use quorate_mqtt::core::Version::{V3, V5};
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, DisconnectReasonCode, Packet};
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean, message, persistent, will};
 use crate::stored::Stored;
 
 /// A CONNECT whose will has the client's id as its payload.

@@ -1,11 +1,11 @@
 //! Topics are keys: the commands for keys read and publish messages.
 
+use quorate_harness::mqtt_client::{Client, clean, persistent};
+use quorate_harness::{TIMEOUT, stderr};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean, persistent};
-use crate::common::{TIMEOUT, stderr};
 
 #[tokio::test]
 async fn read_shows_the_retained_message() {

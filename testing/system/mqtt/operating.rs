@@ -5,6 +5,8 @@ use std::net::TcpStream;
 
 use quorate_client::ReadOptions;
 use quorate_client::command::Get;
+use quorate_harness::mqtt_client::{Client, clean, persistent};
+use quorate_harness::{Fleet, assert_frozen_metrics, free_address, stdout, wait_until};
 use quorate_mqtt::core::Version;
 use quorate_mqtt::core::records::{Meaning, all_keys};
 use rmqtt_codec::types::QoS;
@@ -13,13 +15,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean, persistent};
-use crate::common::{assert_frozen_metrics, free_pair, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// One machine with an MQTT port and an HTTP port, and the addresses of both.
 fn machine() -> (Fleet, String, String) {
-    let [mqtt, http] = [(); 2].map(|()| format!("127.0.0.1:{}", free_pair()));
+    let [mqtt, http] = [(); 2].map(|()| free_address());
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--mqtt", &mqtt, "--http", &http]);
     fleet.wait_whole(1);

@@ -3,22 +3,21 @@
 use std::collections::BTreeMap;
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
+use quorate_harness::mqtt_client::{Client, clean};
+use quorate_harness::{Process, free_pair, skip, stderr, stdout, wait_until};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 
-use crate::client::{Client, clean};
-use crate::common::{free_pair, stderr, stdout, wait_until};
 use crate::device_commands::{Guarded, login};
-use crate::skip::skip;
 
 /// More than Mosquitto queues by default.
 const RETAINED: u16 = 1_500;
 
 /// It is stopped when dropped, and saves its messages then.
-struct Mosquitto(Child);
+struct Mosquitto(Process);
 
 impl Mosquitto {
     /// `None` if it is not installed.
@@ -30,7 +29,7 @@ impl Mosquitto {
         let child = ["mosquitto", "/usr/sbin/mosquitto"].into_iter().find_map(|program| {
             let mut command = Command::new(program);
             command.args(["-c", "mosquitto.conf"]).current_dir(dir).stderr(Stdio::null());
-            command.spawn().ok()
+            Process::try_spawn(&mut command).ok()
         });
         let mosquitto = Self(child?);
         wait_until("Mosquitto listens", || TcpStream::connect(("127.0.0.1", port)).is_ok());
@@ -40,8 +39,8 @@ impl Mosquitto {
 
 impl Drop for Mosquitto {
     fn drop(&mut self) {
-        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
-        self.0.wait().unwrap();
+        self.0.signal(Signal::TERM);
+        self.0.wait_ended();
     }
 }
 
@@ -88,7 +87,7 @@ fn the_home_prints_what_its_page_shows() {
         return skip("Mosquitto's clients are not installed");
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let programs = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
+    let programs = Path::new(quorate_harness::program()).parent().unwrap();
     let dir = tempfile::tempdir().unwrap();
     let mut run = Command::new(root.join("examples/home/run"));
     run.env_clear().env("XDG_CONFIG_HOME", dir.path());

@@ -4,10 +4,8 @@ use std::time::{Duration, Instant};
 
 use quorate_client::ReadOptions;
 use quorate_client::command::Get;
+use quorate_harness::{Fleet, TIMEOUT};
 use quorate_mqtt::core::{Mirror, records};
-
-use crate::common::TIMEOUT;
-use crate::fleet::Fleet;
 
 pub(crate) struct Stored(pub(crate) quorate_client::Client);
 

@@ -1,5 +1,6 @@
 //! MQTT over WebSocket.
 
+use quorate_harness::mqtt_client::{Client, clean};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{self, ConnectAckReason};
@@ -7,7 +8,6 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 
 use crate::brokers::Brokers;
-use crate::client::{Client, clean};
 
 /// Opens a WebSocket as a page of `origin` would. Its frames end anywhere in a packet.
 async fn open(address: &str, host: &str, origin: &str) -> Client {

@@ -7,6 +7,7 @@ use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_harness::{Process, ask, quorate_command, read_log, tail, within};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
 use quorate_protocol::rpc::kv::Role;
@@ -15,9 +16,7 @@ use quorate_protocol::view::View;
 use rustix::process::Signal;
 
 use crate::address::{Host, PORT};
-use crate::ask;
 use crate::hosts::Network;
-use crate::process::{Process, quorate, read_log, tail, within};
 
 /// The timeout for a cluster to recover after all faults are repaired. Generous, for busy machines.
 pub(crate) const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -293,7 +292,7 @@ impl Cluster {
         let servers = self.servers().join(",");
         let args = ["machine", "replace", &old.address(), &new.address(), "--server", &servers];
         within(HEAL_TIMEOUT, "the new machine takes the place of the old one", async || {
-            let mut command = quorate(args.map(OsString::from));
+            let mut command = quorate_command(args.map(OsString::from));
             let output = command.output().unwrap();
             let said = String::from_utf8_lossy(&output.stderr).into_owned();
             if output.status.success() { Ok(()) } else { Err(said) }
@@ -335,8 +334,8 @@ impl Cluster {
 
 /// A command that runs `quorate` on a host.
 fn command_on(host: Host, args: impl IntoIterator<Item = OsString>) -> Command {
-    let local = quorate(args);
-    let mut command = host.command(env!("CARGO_BIN_EXE_quorate"));
+    let local = quorate_command(args);
+    let mut command = host.command(quorate_harness::program());
     command.args(local.get_args());
     for (name, _) in local.get_envs() {
         command.env_remove(name);

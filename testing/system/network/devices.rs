@@ -12,13 +12,13 @@ use std::num::NonZeroU16;
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_harness::mqtt_client::{Client, ack, ack2, message, persistent, subscribe, will};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::address::Host;
-use crate::mqtt_client::{Client, ack, ack2, message, persistent, subscribe, will};
 
 /// A device publishes [`BURST`] messages in each tick, and has at most [`WINDOW`] unacknowledged.
 const TICK: Duration = Duration::from_millis(200);

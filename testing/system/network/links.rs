@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_harness::{ask, within};
+
 use crate::address::{HUB, Host};
-use crate::ask;
 use crate::cluster::{HEAL_TIMEOUT, SERVER};
-use crate::process::within;
 use crate::proxy::Faults;
 use crate::scene::{SOME, Scene, Skipped, hold_fault};
 

@@ -1,4 +1,4 @@
-//! Clients that record every operation with its begin and end, for the check in [`linear`](crate::linear).
+//! Clients that record every operation with its begin and end, for the check in [`linear`].
 //!
 //! Most keys are used for a while and then left alone. So no later write hides a loss, and no key has too many
 //! operations for the check. A few keys are used all the time. Every written value is unique. If the outcome of a
@@ -14,13 +14,13 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use quorate_client::{ChangeOptions, Client, Error, ReadOptions};
+use quorate_harness::linear::{self, Action, Operation};
+use quorate_harness::within;
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinHandle;
 
 use crate::cluster::{Cluster, HEAL_TIMEOUT};
-use crate::linear::{self, Action, Operation};
-use crate::process::within;
 
 const CLIENTS: u64 = 3;
 const WORKERS_EACH: u64 = 2;

@@ -18,8 +18,8 @@
 //! * [`hosts`]: the hosts, their network, and cuts in it.
 //! * [`proxy`]: delays, losses and half-open connections.
 //! * [`cluster`]: the processes, and when they count as healed.
-//! * [`load`]: clients that record every operation; [`linear`]: checks that these are linearizable.
-//! * [`sync_error`]: failing disks; `small_disk`, shared with `testing/system/cluster`: full disks.
+//! * [`load`]: clients that record every operation, for the linearizability check.
+//! * [`sync_error`]: failing disks.
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
 //! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
 //! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
@@ -28,34 +28,18 @@
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
 #![allow(clippy::print_stderr, reason = "figures and logs are for people")]
 
-#[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
-#[path = "../cluster/ask.rs"]
-mod ask;
 mod address;
 mod cluster;
 mod devices;
 mod hosts;
-#[allow(dead_code, reason = "its unit tests run with testing/system/cluster")]
-mod linear;
 mod links;
 mod load;
 mod mqtt;
-#[allow(dead_code, reason = "shared with testing/system/mqtt, which uses all of it")]
-#[path = "../mqtt/client.rs"]
-mod mqtt_client;
-#[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
-#[path = "../cluster/process.rs"]
-mod process;
 mod observers;
 mod promises;
 mod proxy;
 mod scenarios;
 mod scene;
-#[path = "../../../traces/viewer/tests/view/skip.rs"]
-mod skip;
-#[allow(dead_code, reason = "shared with testing/system/cluster, which uses all of it")]
-#[path = "../cluster/small_disk.rs"]
-mod small_disk;
 mod sync_error;
 mod users;
 
@@ -172,7 +156,7 @@ fn main() -> ExitCode {
     hosts::delete_leftovers();
     let probe = std::thread::spawn(|| Network::enter(&[Host(1)], Topology::Proxied).map(drop));
     if let Err(why) = probe.join().expect("it does not panic") {
-        skip::skip(&format!("this machine allows no network namespaces: {why}"));
+        quorate_harness::skip(&format!("this machine allows no network namespaces: {why}"));
         return ExitCode::SUCCESS;
     }
     let first = std::env::var("QUORATE_NETWORK_SEED")
@@ -234,7 +218,7 @@ impl Run {
             }
             Ok(Err(why)) => {
                 self.skipped += 1;
-                skip::skip(&why);
+                quorate_harness::skip(&why);
             }
             Ok(Ok((kills, figures))) => {
                 self.passed += 1;

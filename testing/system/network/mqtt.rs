@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_client::command::{CommandError, Get, Operation, Range, Txn};
 use quorate_client::{Client, Error, ReadOptions, Revision};
+use quorate_harness::{mqtt_client, quorate_command, within};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
 use tokio::task::JoinHandle;
@@ -13,8 +14,6 @@ use tokio::task::JoinHandle;
 use crate::address::Host;
 use crate::cluster::HEAL_TIMEOUT;
 use crate::devices::{Device, Kind, RETAINED_EVERY, State, parse_numbered, status_topic};
-use crate::mqtt_client;
-use crate::process::{quorate, within};
 use crate::promises::{Fault, inject, repair};
 use crate::scene::{Scene, Skipped, hold_fault};
 
@@ -40,7 +39,7 @@ pub(crate) async fn devices_lose_nothing_through_fifty_faults(
 async fn run(scene: &mut Scene, faults: usize) {
     let (hosts, client) = (scene.cluster.nodes(), scene.cluster.client().await);
     let set = ["settings", "set", "history_keep", "1s", "--server", &hosts[0].address()];
-    let output = quorate(set).output().unwrap();
+    let output = quorate_command(set).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     let devices = Devices::start(&hosts);

@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use quorate_client::{ChangeOptions, Client, Level, ReadOptions, Reading};
+use quorate_harness::within;
 
 use crate::address::{HUB, Host};
 use crate::cluster::HEAL_TIMEOUT;
-use crate::process::within;
 use crate::proxy::Faults;
 use crate::scene::{Scene, Skipped};
 

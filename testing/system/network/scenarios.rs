@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_harness::SmallDisk;
 use quorate_protocol::seeded::SeededRng;
 use rustix::process::Signal;
 
@@ -15,7 +16,6 @@ use crate::address::Host;
 use crate::cluster::{Cluster, HEAL_TIMEOUT, SERVER};
 use crate::links;
 use crate::scene::{SOME, Scene, Skipped, hold_fault};
-use crate::small_disk::SmallDisk;
 use crate::sync_error::SyncError;
 
 pub(crate) async fn any_one_process_may_be_killed(scene: &mut Scene) -> Result<(), Skipped> {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_harness::SmallDisk;
 use quorate_protocol::seeded::SeededRng;
 
 use crate::Scenario;
@@ -9,7 +10,6 @@ use crate::address::Host;
 use crate::cluster::{Cluster, hosts};
 use crate::hosts::Network;
 use crate::load::{Figures, Load};
-use crate::small_disk::SmallDisk;
 
 /// How many acknowledged changes count as progress.
 pub(crate) const SOME: usize = 200;

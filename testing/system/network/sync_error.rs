@@ -4,13 +4,15 @@
 //! This needs strace, and the right to attach to a process. Otherwise the scenario is skipped.
 
 use std::io::Read as _;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use crate::process::within;
+use quorate_harness::{Process, until};
 
 /// A running strace. Detached when dropped.
 #[derive(Debug)]
-pub(crate) struct SyncError(Child);
+pub(crate) struct SyncError {
+    _strace: Process,
+}
 
 impl SyncError {
     /// From now on, the `when`th such call of each thread fails.
@@ -20,17 +22,17 @@ impl SyncError {
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-o", "/dev/null", "-e", &trace, "-e", &inject, "-p"]);
         command.arg(pid.to_string()).stdin(Stdio::null()).stderr(Stdio::piped());
-        let child = command.spawn().map_err(|error| format!("strace: {error}"))?;
-        let mut strace = Self(child);
-        let tracer = format!("TracerPid:\t{}\n", strace.0.id());
-        within(crate::process::TIMEOUT, "strace is attached to every thread", async || {
-            if let Some(status) = strace.0.try_wait().unwrap() {
+        let mut strace =
+            Process::try_spawn(&mut command).map_err(|error| format!("strace: {error}"))?;
+        let tracer = format!("TracerPid:\t{}\n", strace.pid());
+        until("strace is attached to every thread", async || {
+            if let Some(status) = strace.exit() {
                 // It was attached, and the process has ended, perhaps by the injected error.
                 if status.success() {
                     return Ok(Ok(()));
                 }
                 let mut said = String::new();
-                let _ = strace.0.stderr.take().map(|mut err| err.read_to_string(&mut said));
+                let _ = strace.child.stderr.take().map(|mut err| err.read_to_string(&mut said));
                 return Ok(Err(said.trim().to_owned()));
             }
             let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
@@ -43,14 +45,6 @@ impl SyncError {
             Ok(Ok(()))
         })
         .await?;
-        Ok(strace)
-    }
-}
-
-impl Drop for SyncError {
-    fn drop(&mut self) {
-        // It has exited already if the process has.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        Ok(Self { _strace: strace })
     }
 }

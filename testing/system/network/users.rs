@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Operation, Put, Range, Txn};
 use quorate_client::{ChangeOptions, Client, Key, LeaseId, Level, ReadOptions, Revision, Value};
+use quorate_harness::within;
 use quorate_protocol::time::Millis;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, HEAL_TIMEOUT};
-use crate::process::within;
 
 /// How many clients watch, read at any node, and take the lock. Together they are likely to use every node.
 const CLIENTS: usize = 4;

@@ -2,10 +2,9 @@
 
 use std::process::Output;
 
+use quorate_harness::{Detached, quorate, run_ok, stderr, stdout, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
-
-use crate::common::{Detached, quorate, run_ok, stderr, stdout, wait_until};
 
 fn cluster() -> Detached {
     Detached::start(&["--temporary", "--nodes", "3"])

@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader};
 use std::process::{Output, Stdio};
 
-use crate::common::{free_pair, quorate};
+use quorate_harness::{free_address, free_pair, quorate};
 
 struct Ended {
     code: i32,
@@ -24,11 +24,6 @@ fn ended(output: Output) -> Ended {
         stdout: String::from_utf8(output.stdout).unwrap(),
         stderr: String::from_utf8(output.stderr).unwrap(),
     }
-}
-
-/// An address without a listener.
-fn closed_address() -> String {
-    std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
 }
 
 #[test]
@@ -119,7 +114,7 @@ fn usage_errors_of_server_and_node_exit_with_2() {
 
 #[test]
 fn without_a_cluster_commands_exit_with_5_and_a_hint() {
-    let closed = closed_address();
+    let closed = free_address();
     let table: [&[&str]; 5] = [
         &["read", "k"],
         &["write", "k", "v"],
@@ -146,14 +141,14 @@ fn without_a_cluster_commands_exit_with_5_and_a_hint() {
 
 #[test]
 fn addresses_with_the_same_fault_share_its_reason() {
-    let both = [closed_address(), closed_address()].join(",");
+    let both = [free_address(), free_address()].join(",");
     let Ended { code, stderr, .. } = run(&["read", "k", "--server", &both]);
     assert_eq!((code, stderr.matches("nobody listens").count()), (5, 1), "{stderr}");
 }
 
 #[test]
 fn without_a_cluster_the_error_ends_with_what_to_do() {
-    let Ended { code, stderr, .. } = run(&["read", "k", "--server", &closed_address()]);
+    let Ended { code, stderr, .. } = run(&["read", "k", "--server", &free_address()]);
     assert_eq!(code, 5, "{stderr}");
     let first = stderr.lines().next().unwrap_or_default();
     assert!(first.ends_with("check the address and the port"), "{stderr}");
@@ -161,7 +156,7 @@ fn without_a_cluster_the_error_ends_with_what_to_do() {
 
 #[test]
 fn status_prints_json_even_without_a_cluster() {
-    let closed = closed_address();
+    let closed = free_address();
     let Ended { code, stdout, stderr } = run(&["status", "--server", &closed, "--json"]);
     assert_eq!(code, 5, "{stderr}");
     assert!(stderr.contains(&closed) && stderr.contains("--server"), "{stderr}");
@@ -173,7 +168,7 @@ fn status_prints_json_even_without_a_cluster() {
 #[test]
 fn doctor_warns_of_unencrypted_connections_to_other_machines() {
     // The first address is reserved for documentation: nobody answers there.
-    for (address, warns) in [("192.0.2.1:4747".to_owned(), true), (closed_address(), false)] {
+    for (address, warns) in [("192.0.2.1:4747".to_owned(), true), (free_address(), false)] {
         let ended = run(&["doctor", "--timeout", "100ms", "--server", &address]);
         assert_eq!(ended.code, 5, "{}", ended.stderr);
         assert_eq!(ended.stdout.contains("not encrypted"), warns, "{}", ended.stdout);
@@ -191,7 +186,7 @@ fn no_environment_variable_abandons_data() {
 
 #[test]
 fn a_flag_overrides_the_environment() {
-    let (here, there) = (closed_address(), closed_address());
+    let (here, there) = (free_address(), free_address());
     let dir = tempfile::tempdir().unwrap();
     let mut command = quorate(dir.path(), &["read", "k"]);
     let by_env = ended(command.env("QUORATE_SERVER", &here).output().unwrap()).stderr;

@@ -1,6 +1,6 @@
 //! Saved connections: which cluster a command reaches.
 
-use crate::common::{free_pairs, quorate, run_ok, stderr};
+use quorate_harness::{free_pairs, quorate, run_ok, stderr};
 
 #[test]
 fn flags_and_the_environment_override_the_current_context() {

@@ -4,45 +4,32 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::browser;
-use crate::common::{Detached, TIMEOUT, free_pairs, quorate, run_ok, stderr, stdout, wait_until};
-use crate::fleet::Fleet;
-use browser::Browser;
+use quorate_harness::browser::Browser;
+use quorate_harness::{
+    Detached, Fleet, TIMEOUT, browser, free_address, free_pairs, quorate, run_ok, stderr,
+    wait_until,
+};
+use rustix::process::Signal;
 use serde_json::{Value as Json, json};
 
 /// Three machines. The browser uses the dashboard of the first one.
 struct Machines {
-    dir: tempfile::TempDir,
-    servers: String,
-    http: Vec<String>,
-    children: Vec<Child>,
+    fleet: Fleet,
+    http: [String; 3],
 }
 
 impl Machines {
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let mut addresses = free_pairs::<6>().map(|port| format!("127.0.0.1:{port}")).to_vec();
-        let http = addresses.split_off(3);
-        let servers = addresses.join(",");
-        let children = addresses.iter().enumerate().map(|(at, address)| {
-            let data = format!("data-{at}");
-            let mut args = vec!["serve", "--cluster", &servers, "--listen", address];
-            args.extend(["--data", &data, "--http", &http[at]]);
-            let log = std::fs::File::create(dir.path().join(format!("log-{at}"))).unwrap();
-            quorate(dir.path(), &args).stderr(log).spawn().unwrap()
-        });
-        let children = children.collect();
-        let machines = Self { dir, servers, http, children };
-        wait_until("all are members", || machines.status()["members"] == json!([1, 2, 3]));
-        machines
-    }
-
-    fn status(&self) -> Json {
-        let status = self.command(&["status", "-o", "json"]).output().unwrap();
-        serde_json::from_str(&stdout(&status)).unwrap_or_default()
+        let mut fleet = Fleet::new(3);
+        let http = [(); 3].map(|()| free_address());
+        for (machine, http) in http.iter().enumerate() {
+            fleet.start(machine, 3, &["--http", http]);
+        }
+        wait_until("all are members", || fleet.status()["members"] == json!([1, 2, 3]));
+        Self { fleet, http }
     }
 
     /// The whole answer of a machine's HTTP port.
@@ -56,35 +43,22 @@ impl Machines {
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 
-    fn command(&self, args: &[&str]) -> std::process::Command {
-        quorate(self.dir.path(), &[args, &["--server", &self.servers]].concat())
-    }
-
     /// The machine of the coordinator. If that is the first one, drains it first, so that another takes
     /// over.
     fn coordinator(&self) -> usize {
         loop {
-            let status = self.status();
+            let status = self.fleet.status();
             let node = status["coordinator"].as_u64().unwrap_or(1);
             // Node ids need not follow the order of the machines, so compare pids.
             let node = status["nodes"].as_array().unwrap().iter().find(|it| it["id"] == node);
-            let pid = node.and_then(|node| node["pid"].as_u64()).unwrap_or_default();
-            let at = self.children.iter().position(|child| u64::from(child.id()) == pid);
+            let at = node.and_then(|node| self.fleet.machine_of(&node["pid"]));
             if let Some(at @ 1..) = at {
                 return at;
             }
-            self.command(&["machine", "drain", &status["coordinator"].to_string()])
+            self.fleet
+                .command(&["machine", "drain", &status["coordinator"].to_string()])
                 .output()
                 .unwrap();
-        }
-    }
-}
-
-impl Drop for Machines {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            let _ = child.kill();
-            let _ = child.wait();
         }
     }
 }
@@ -152,11 +126,11 @@ fn a_member_without_a_majority_is_healthy_but_not_ready() {
     let mut machines = Machines::start();
     machines.coordinator();
     wait_until("it is ready", || machines.get(0, "/readyz").starts_with("HTTP/1.1 200"));
-    for child in &mut machines.children[1..] {
-        child.kill().unwrap();
+    for machine in [1, 2] {
+        machines.fleet.signal(machine, Signal::KILL);
     }
-    for child in &mut machines.children[1..] {
-        child.wait().unwrap();
+    for machine in [1, 2] {
+        machines.fleet.kill(machine);
     }
     let answer = machines.get(0, "/readyz");
     assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("does not serve"), "{answer}");
@@ -167,7 +141,7 @@ fn a_member_without_a_majority_is_healthy_but_not_ready() {
 fn metrics_count_requests_leases_watchers_and_elections() {
     let mut machines = Machines::start();
     let coordinator = machines.coordinator();
-    let run = |args: &[&str]| machines.command(args).output().unwrap().status.code();
+    let run = |args: &[&str]| machines.fleet.command(args).output().unwrap().status.code();
     assert_eq!(run(&["write", "the-key", "v", "--ttl", "1h"]), Some(0));
     assert_eq!(run(&["read", "the-key", "--at", "1000"]), Some(3));
     let text = machines.get(coordinator, "/metrics");
@@ -179,14 +153,14 @@ fn metrics_count_requests_leases_watchers_and_elections() {
     }
     assert_eq!(["queue_seconds_count", "leases", "lag"].map(metric), [2, 1, 0].map(Some));
 
-    let mut watch = machines.command(&["watch", "the-key"]).spawn().unwrap();
+    let mut watch = machines.fleet.command(&["watch", "the-key"]).spawn().unwrap();
     let watchers = || (0..3).filter_map(|at| machines.metric(at, "watchers")).sum::<u64>();
     wait_until("a node counts the watch", || watchers() == 1);
     watch.kill().unwrap();
     watch.wait().unwrap();
 
     let before = machines.metric(0, "elections_total").unwrap();
-    machines.children[coordinator].kill().unwrap();
+    machines.fleet.kill(coordinator);
     wait_until("it counts the election", || machines.metric(0, "elections_total") > Some(before));
 }
 
@@ -205,7 +179,7 @@ fn set_color_scheme(browser: &mut Browser, scheme: &str) {
 /// Opens the dashboard. `None` without a browser.
 fn open(address: &str, section: &str) -> Option<Browser> {
     let Some(program) = browser::find() else {
-        crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
+        quorate_harness::skip("there is no chromium in the path (apt-get install chromium)");
         return None;
     };
     let mut browser = Browser::start(&program);
@@ -263,13 +237,13 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
 
     let takeovers = "document.querySelector('#events').innerText.split('took over from').length";
     let before = browser.run(takeovers);
-    machines.children[coordinator].kill().unwrap();
+    machines.fleet.kill(coordinator);
     until(browser, &format!("{takeovers} > {before}"));
     see(browser, ".node.bad", "does not answer");
     see(browser, ".summary", "No machine may be lost");
     see(browser, "#servers", "(does not answer)");
 
-    machines.children[3 - coordinator].kill().unwrap();
+    machines.fleet.kill(3 - coordinator);
     see(browser, "#alarm.bad", "The cluster does not serve");
     see(browser, "#events", "Outage: the cluster stopped serving");
     until(browser, "!document.querySelector('.node.good, .node.lead')");
@@ -282,7 +256,7 @@ fn the_dashboard_shows_a_takeover_and_then_an_outage() {
     save_picture(browser, "phone");
     assert!(browser.problems().is_empty(), "{:#?}", browser.problems());
 
-    machines.children[0].kill().unwrap();
+    machines.fleet.kill(0);
     see(browser, "#alarm.bad", "This machine does not answer");
 }
 

@@ -3,9 +3,8 @@
 use std::os::unix::fs::PermissionsExt;
 use std::process::Stdio;
 
+use quorate_harness::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 use serde_json::Value as Json;
-
-use crate::common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 
 /// The exit code, standard output and standard error.
 fn run(cluster: &Detached, args: &[&str]) -> (i32, String, String) {
@@ -210,7 +209,7 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
 fn a_lock_has_one_holder_and_a_lost_lock_writes_nothing() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let dir = cluster.dir();
-    let program = env!("CARGO_BIN_EXE_quorate");
+    let program = quorate_harness::program();
     // Both increment the same counter, slowly. Without the lock, one increment would be lost.
     let next = format!(
         "n=$({program} read n || echo 0); sleep 0.2; {program} write n $((n + 1)); echo $QUORATE_TOKEN"
@@ -288,7 +287,7 @@ fn a_leader_that_is_killed_takes_its_command_along() {
     leader.wait().unwrap();
     let pid = std::fs::read_to_string(dir.join("pid")).unwrap();
     let pid = pid.trim().parse().unwrap();
-    wait_until("the command has ended", || !crate::common::is_alive(pid));
+    wait_until("the command has ended", || !quorate_harness::is_alive(pid));
 }
 
 #[test]

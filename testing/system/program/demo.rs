@@ -4,10 +4,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Command;
 
+use quorate_harness::{quorate, stderr, stdout};
 use regex::Regex;
 use rustix::process::{Pid, Signal, getuid, kill_process};
-
-use crate::common::{quorate, stderr, stdout};
 
 /// The demo, with its temporary directory in `dir`.
 fn demo(dir: &Path) -> Command {

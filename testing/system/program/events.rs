@@ -1,42 +1,23 @@
 //! Events, headers and cursors, with the command line and with the library.
 
-use std::fs::{self, File};
-use std::process::Child;
+use std::fs;
 use std::time::Duration;
 
 use quorate_client::command::{Command, Operation, Put, Range, Txn};
 use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, ReadOptions, Revision};
+use quorate_harness::{Fleet, Process, TIMEOUT, is_alive, run_script, stderr, stdout, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
-
-use crate::common::{TIMEOUT, is_alive, run_script, stderr, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// So long that only a reader that lets go makes way for the next.
 const TTL: Duration = Duration::from_secs(600);
 
 const WATCH: [&str; 6] = ["watch", "--prefix", "e/", "--events", "--cursor", "c"];
 
-/// A `watch --cursor --exec`, whose messages go to the file `NAME.log`. Killed when dropped.
-struct Rule(Child);
-
-impl Rule {
-    fn start(fleet: &Fleet, name: &str, ttl: &str, command: &str) -> Self {
-        let log = File::create(fleet.dir().join(format!("{name}.log"))).unwrap();
-        let mut rule = fleet.command(&[&WATCH[..], &["--ttl", ttl, "--exec", command]].concat());
-        Self(rule.env("NAME", name).stderr(log).spawn().unwrap())
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.0), signal).unwrap();
-    }
-}
-
-impl Drop for Rule {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
+/// Starts a `watch --cursor --exec`, whose messages go to the file `NAME.log`.
+fn start_rule(fleet: &Fleet, name: &str, ttl: &str, command: &str) -> Process {
+    let mut rule = fleet.command(&[&WATCH[..], &["--ttl", ttl, "--exec", command]].concat());
+    Process::spawn_logged(rule.env("NAME", name), &fleet.dir().join(format!("{name}.log")))
 }
 
 fn file(fleet: &Fleet, name: &str) -> String {
@@ -124,10 +105,10 @@ fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
     watch(&fleet, "0");
     fleet.run_ok(&["txn", "publish e/a 1", "publish e/a 2"]);
     let command = "v=$(cat); test $v != 2 -o -e mended && echo $NAME $v >>fired";
-    let mut first = Rule::start(&fleet, "first", "10m", command);
+    let mut first = start_rule(&fleet, "first", "10m", command);
     wait_for(&fleet, "first.log", "trying again");
     fs::write(fleet.dir().join("mended"), "").unwrap();
-    let _second = Rule::start(&fleet, "second", "10m", command);
+    let _second = start_rule(&fleet, "second", "10m", command);
     wait_for(&fleet, "second.log", "standing by");
     assert_eq!(fleet.run(&["cursor", "remove", "c"]).status.code(), Some(3));
 
@@ -136,7 +117,7 @@ fn a_rule_repeats_a_run_that_fails_and_hands_over_when_it_is_stopped() {
         cursor(&fleet)["revision"].as_u64() >= published["revision"].as_u64()
     });
     first.signal(Signal::TERM);
-    assert!(first.0.wait().unwrap().success());
+    assert!(first.wait_ended().success());
     fleet.run_ok(&["publish", "e/a", "4"]);
     wait_for(&fleet, "fired", "4");
     assert_eq!(file(&fleet, "fired"), "first 1\nfirst 2\nfirst 3\nsecond 4\n");
@@ -149,10 +130,10 @@ fn a_rule_that_is_killed_or_cut_off_ends_its_command_and_the_event_fires_again()
     fleet.run_ok(&["publish", "e/a", "1"]);
     let command = "echo $$ >pid; echo $NAME $(cat) >>fired; test -e mended || exec sleep 600";
     let pid = || file(&fleet, "pid").trim().parse::<u32>().unwrap();
-    let first = Rule::start(&fleet, "first", "3s", command);
+    let first = start_rule(&fleet, "first", "3s", command);
     wait_for(&fleet, "fired", "first 1");
     let running = pid();
-    let _second = Rule::start(&fleet, "second", "3s", command);
+    let _second = start_rule(&fleet, "second", "3s", command);
     first.signal(Signal::KILL);
     wait_for(&fleet, "fired", "second 1");
     assert!(!is_alive(running));

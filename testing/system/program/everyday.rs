@@ -2,9 +2,8 @@
 
 use std::fmt::Write as _;
 
+use quorate_harness::{Detached, free_address, quorate, run_ok, stderr};
 use serde_json::Value as Json;
-
-use crate::common::{Detached, free_pair, quorate, run_ok, stderr};
 
 #[test]
 fn ls_shows_one_level_and_keys_expire() {
@@ -12,7 +11,7 @@ fn ls_shows_one_level_and_keys_expire() {
     let dir = cluster.dir();
     let code = |args: &[&str]| quorate(dir, args).output().unwrap().status.code().unwrap();
     // The cluster of `quorate up` comes before the current context.
-    run_ok(dir, &["context", "add", "far", "--server", &format!("127.0.0.1:{}", free_pair())]);
+    run_ok(dir, &["context", "add", "far", "--server", &free_address()]);
     run_ok(dir, &["context", "use", "far"]);
 
     // More keys than fit into one page of `ls`.
@@ -67,7 +66,7 @@ fn exec_runs_once_for_each_revision() {
     assert_eq!(run_ok(dir, &["history", "--prefix", "k/"]).lines().count(), 4);
 
     // The first run makes the change that the second one reports.
-    let exec = format!("cat; {} write k/a next --if-value 1; true", env!("CARGO_BIN_EXE_quorate"));
+    let exec = format!("cat; {} write k/a next --if-value 1; true", quorate_harness::program());
     let args = ["watch", "k/a", "--initial", "--limit", "1", "--exec", &exec];
     assert_eq!(run_ok(dir, &args), "1next");
 }
@@ -75,7 +74,7 @@ fn exec_runs_once_for_each_revision() {
 #[test]
 fn errors_are_json_if_the_output_is() {
     let dir = tempfile::tempdir().unwrap();
-    let closed = format!("127.0.0.1:{}", free_pair());
+    let closed = free_address();
     let table: [(&[&str], &str, i32); 3] = [
         (&["--json", "--server", &closed, "read", "k"], "unavailable", 5),
         (&["settings", "-o", "json", "--server", &closed, "get", "x"], "unavailable", 5),
@@ -92,7 +91,7 @@ fn errors_are_json_if_the_output_is() {
 
 #[test]
 fn a_command_that_ran_and_failed_is_not_called_refused() {
-    let output = crate::fleet::Fleet::founded(1).run(&["--json", "lock", "job", "--", "false"]);
+    let output = quorate_harness::Fleet::founded(1).run(&["--json", "lock", "job", "--", "false"]);
     let said: Json = serde_json::from_str(stderr(&output).lines().last().unwrap()).unwrap();
     assert_eq!((&said["error"], &said["code"]), (&"command".into(), &1.into()), "{said}");
     assert_eq!(output.status.code(), Some(1));

@@ -3,8 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use crate::common::{TIMEOUT, free_pair, run_ok, wait_until};
-use crate::fleet::Fleet;
+use quorate_harness::{Fleet, TIMEOUT, free_address, run_ok, wait_until};
 
 /// Sends these bytes on a new connection.
 fn send(address: &str, bytes: &[u8]) -> TcpStream {
@@ -24,7 +23,7 @@ fn get(address: &str, path: &str) -> String {
 
 /// Starts all machines of a fleet. Returns the address of the first one's `--http`.
 fn start(fleet: &mut Fleet, more: &[&str]) -> String {
-    let (http, machines) = (format!("127.0.0.1:{}", free_pair()), fleet.addresses.len());
+    let (http, machines) = (free_address(), fleet.addresses.len());
     fleet.start(0, machines, &[&["--http", &http], more].concat());
     for machine in 1..machines {
         fleet.start(machine, machines, more);

@@ -6,13 +6,11 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 
+use quorate_harness::{Fleet, Process, free_address, stderr, stdout, wait_until};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::{Value as Json, json};
-
-use crate::common::{free_pair, stderr, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// `etcdctl`, with the options that reach one server.
 #[derive(Clone)]
@@ -63,7 +61,7 @@ impl Etcdctl {
 
 /// An etcd, and an empty cluster of one machine.
 struct Move {
-    etcd: Child,
+    _etcd: Process,
     /// Of etcd.
     address: String,
     old: Etcdctl,
@@ -79,13 +77,13 @@ impl Move {
     fn start_with(has_tls: bool) -> Option<Self> {
         let is_there = |program| Command::new(program).arg("--help").output().is_ok();
         if !is_there("etcd") || !is_there("etcdctl") {
-            crate::skip::skip(
+            quorate_harness::skip(
                 "etcd or etcdctl is missing (apt-get install etcd-server etcd-client)",
             );
             return None;
         }
         let mut fleet = Fleet::new(1);
-        let [address, peer, new] = [(); 3].map(|()| format!("127.0.0.1:{}", free_pair()));
+        let [address, peer, new] = [(); 3].map(|()| free_address());
         fleet.start(0, 1, &["--etcd", &new]);
         let url = format!("{}://{address}", if has_tls { "https" } else { "http" });
         let mut line = format!(
@@ -104,9 +102,9 @@ impl Move {
         }
         let mut etcd = Command::new("etcd");
         etcd.args(line.split(' ')).current_dir(fleet.dir());
-        let etcd = etcd.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let etcd = Process::spawn(etcd.stdout(Stdio::null()).stderr(Stdio::null()));
         let (old, new) = (Etcdctl(old), Etcdctl(vec![format!("--endpoints={new}")]));
-        let both = Self { etcd, address, old, new, fleet };
+        let both = Self { _etcd: etcd, address, old, new, fleet };
         wait_until("etcd listens", || TcpStream::connect(&both.address).is_ok());
         wait_until("etcd serves", || both.old.run(&["get", "k"], b"").status.success());
         both.fleet.wait_whole(1);
@@ -135,13 +133,6 @@ impl Move {
             });
         });
         self.fleet.run(&["import", "--from-etcd", &proxy, "--json", "--timeout", "60s"])
-    }
-}
-
-impl Drop for Move {
-    fn drop(&mut self) {
-        let _ = self.etcd.kill();
-        let _ = self.etcd.wait();
     }
 }
 
@@ -316,11 +307,11 @@ fn a_user_logs_in_with_a_password_from_the_environment() {
 
 #[test]
 fn what_is_not_an_etcd_gets_a_clear_error() {
-    let (mut fleet, http) = (Fleet::new(1), format!("127.0.0.1:{}", free_pair()));
+    let (mut fleet, http) = (Fleet::new(1), free_address());
     fleet.start(0, 1, &["--http", &http]);
     fleet.wait_whole(1);
     let import = |args: &[&str]| fleet.run(&[&["import", "--from-etcd"], args].concat());
-    let closed = format!("http://127.0.0.1:{}", free_pair());
+    let closed = format!("http://{}", free_address());
     assert_ends(&import(&[&closed]), 5, &[&closed, "refused", "check the URL"]);
     assert_ends(&import(&[&http]), 5, &["does not answer as etcd does", "404"]);
     for args in [&["http://root:secret@db"][..], &["db", "--etcd-user", "root:secret"]] {

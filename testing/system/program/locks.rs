@@ -1,17 +1,14 @@
 //! A lock has one holder, whatever happens to the keys of its queue.
 
 use std::path::Path;
-use std::process::{Child, Stdio};
 
 use quorate_client::Client;
-use rustix::process::{Pid, Signal, kill_process};
-
-use crate::common::{is_alive, stderr, wait_until};
-use crate::fleet::Fleet;
+use quorate_harness::{Fleet, Process, is_alive, stderr, wait_until};
+use rustix::process::Signal;
 
 /// A process that runs a command under the lock or election `x`. Killed when dropped.
 struct Holder {
-    child: Child,
+    process: Process,
     name: &'static str,
 }
 
@@ -26,9 +23,9 @@ impl Holder {
         );
         // The outer shell ends at once on a signal.
         let command = [kind, "x", "--", "sh", "-c", "sh -c \"$0\"; true", &script];
-        let child = fleet.command(&command).stdin(Stdio::null()).spawn().unwrap();
+        let process = Process::spawn(&mut fleet.command(&command));
         wait_until("it is in the queue", || queue(fleet).len() > before);
-        Self { child, name }
+        Self { process, name }
     }
 
     fn wait_holds(&self, fleet: &Fleet) {
@@ -37,15 +34,7 @@ impl Holder {
 
     /// Waits until it has ended by itself, and returns its exit code.
     fn wait_ended(&mut self) -> Option<i32> {
-        wait_until("it ends", || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap().code()
-    }
-}
-
-impl Drop for Holder {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        self.process.wait_ended().code()
     }
 }
 
@@ -98,7 +87,7 @@ fn a_lock_that_is_broken_passes_on_only_when_its_command_has_ended() {
         assert_eq!(first.wait_ended(), Some(5));
 
         // A dead holder cannot let go.
-        second.child.kill().unwrap();
+        second.process.kill();
         second.wait_ended();
         let forced = fleet.run(&[kind, flag, "x", "--wait", "0"]);
         assert!(forced.status.success() && stderr(&forced).contains("by force"));
@@ -109,8 +98,9 @@ fn a_lock_that_is_broken_passes_on_only_when_its_command_has_ended() {
 #[test]
 fn register_puts_back_a_key_that_was_deleted() {
     let fleet = Fleet::founded(1);
-    let child = fleet.command(&["register", "web", "here", "--", "sleep", "600"]).spawn().unwrap();
-    let _register = Holder { child, name: "web" };
+    let process =
+        Process::spawn(&mut fleet.command(&["register", "web", "here", "--", "sleep", "600"]));
+    let _register = Holder { process, name: "web" };
     for _ in 0..3 {
         wait_until("the key is there", || fleet.run(&["delete", "web"]).status.success());
     }
@@ -124,7 +114,7 @@ fn after_a_signal_the_lock_is_held_until_the_children_of_the_command_have_ended(
     let mut first = Holder::queue(&fleet, "lock", "first");
     first.wait_holds(&fleet);
     let second = Holder::queue(&fleet, "lock", "second");
-    kill_process(Pid::from_child(&first.child), Signal::TERM).unwrap();
+    first.process.signal(Signal::TERM);
     second.wait_holds(&fleet);
     assert_eq!(events(fleet.dir()), "first begins\nfirst ends\nsecond begins\n");
     first.wait_ended();

@@ -5,10 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 
 use quorate_client::Client;
+use quorate_harness::{Fleet, stderr, stdout, wait_until};
 use quorate_protocol::view::node_beside;
-
-use crate::common::{stderr, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// A client that writes one new key after the other. Every write must succeed.
 struct Writer {
@@ -140,7 +138,7 @@ fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease()
         wait_until("it is evicted", || fleet.status()["members"].as_array().unwrap().len() == 2);
         fleet.start(*follower, 3, &[]);
         fleet.wait_whole(3);
-        assert!(begun.elapsed() < crate::common::TIMEOUT, "after {crashes} crashes");
+        assert!(begun.elapsed() < quorate_harness::TIMEOUT, "after {crashes} crashes");
     }
     let log = fleet.log(followers[0]);
     assert!(!log.contains("ERROR") && !log.contains("keys=0"), "{log}");

@@ -13,13 +13,6 @@
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
 
-#[allow(dead_code, reason = "the tests of the trace page use the rest")]
-#[path = "../../../traces/viewer/tests/view/browser.rs"]
-mod browser;
-mod common;
-mod fleet;
-#[path = "../../../traces/viewer/tests/view/skip.rs"]
-mod skip;
 mod source;
 
 mod bench;

@@ -4,8 +4,7 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::time::{Instant, SystemTime};
 
-use crate::common::{TIMEOUT, assert_frozen_metrics, free_pair, wait_until};
-use crate::fleet::Fleet;
+use quorate_harness::{Fleet, TIMEOUT, assert_frozen_metrics, free_address, wait_until};
 
 /// The metrics at an address; empty if it does not listen yet.
 fn scrape(address: &str) -> String {
@@ -19,14 +18,10 @@ fn value(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
-fn address() -> String {
-    format!("127.0.0.1:{}", free_pair())
-}
-
 #[test]
 fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-    let (mut fleet, http, etcd, before) = (Fleet::new(1), address(), address(), now());
+    let (mut fleet, http, etcd, before) = (Fleet::new(1), free_address(), free_address(), now());
     fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
     fleet.wait_whole(1);
     for (port, has_etcd) in [(&http, false), (&etcd, true)] {
@@ -45,7 +40,7 @@ fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
 
 #[test]
 fn the_metrics_of_version_1_0_keep_their_names_types_and_labels() {
-    let (mut fleet, http, etcd) = (Fleet::new(1), address(), address());
+    let (mut fleet, http, etcd) = (Fleet::new(1), free_address(), free_address());
     fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
     fleet.wait_whole(1);
     fleet.run_ok(&["write", "k", "v"]);
@@ -59,7 +54,7 @@ fn the_metrics_of_version_1_0_keep_their_names_types_and_labels() {
 
 #[test]
 fn history_does_not_count_for_the_alerts_about_size() {
-    let (mut fleet, etcd) = (Fleet::new(1), address());
+    let (mut fleet, etcd) = (Fleet::new(1), free_address());
     fleet.start(0, 1, &["--etcd", &etcd]);
     fleet.wait_whole(1);
     for _ in 0..10 {
@@ -80,7 +75,7 @@ fn history_does_not_count_for_the_alerts_about_size() {
 
 #[test]
 fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
-    let (mut fleet, ports) = (Fleet::new(3), [address(), address(), address()]);
+    let (mut fleet, ports) = (Fleet::new(3), [free_address(), free_address(), free_address()]);
     for (machine, port) in ports.iter().enumerate() {
         fleet.start(machine, 3, &["--etcd", port]);
     }

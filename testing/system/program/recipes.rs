@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::common::{Detached, quorate, stderr, stdout};
+use quorate_harness::{Detached, quorate, stderr, stdout};
 
 /// Each command in the examples, with its expected output.
 fn examples(text: &str) -> Vec<(String, String)> {
@@ -23,7 +23,7 @@ fn examples(text: &str) -> Vec<(String, String)> {
 fn every_example_prints_what_the_page_shows() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
     let text = include_str!("../../../docs/recipes.md");
-    let program = Path::new(env!("CARGO_BIN_EXE_quorate"));
+    let program = Path::new(quorate_harness::program());
     let path =
         format!("{}:{}", program.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let examples = examples(text);

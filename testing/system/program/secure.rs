@@ -1,20 +1,17 @@
 //! TLS, users and roles, against a real process.
 
-use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
-use std::process::Child;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::common::{
-    assert_frozen_metrics, free_pair, quorate, run_ok, stderr, stdout, wait_until,
-};
-use crate::fleet::Fleet;
 use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
 use quorate_client::{
     Client, Credentials, Denial, Error, Login, ReadOptions, Refused, Revision, Tls,
+};
+use quorate_harness::{
+    Fleet, assert_frozen_metrics, free_pair, quorate, run_ok, stderr, stdout, wait_until,
 };
 use quorate_protocol::entry_id::Promise;
 use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
@@ -29,33 +26,30 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster of one machine, with TLS.
 struct Machine {
-    dir: tempfile::TempDir,
+    fleet: Fleet,
     server: String,
-    child: Child,
 }
 
 impl Machine {
     fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        run_ok(dir.path(), &["certs", "init"]);
-        run_ok(dir.path(), &["certs", "issue", "machine"]);
-        run_ok(dir.path(), &["certs", "issue", "--client", "root", "alice"]);
-        let port = free_pair();
-        let server = format!("127.0.0.1:{port}");
-        let log = File::create(dir.path().join("log")).unwrap();
+        let mut fleet = Fleet::new(1);
+        run_ok(fleet.dir(), &["certs", "init"]);
+        run_ok(fleet.dir(), &["certs", "issue", "machine"]);
+        run_ok(fleet.dir(), &["certs", "issue", "--client", "root", "alice"]);
+        let server = fleet.addresses[0].clone();
         let args = ["serve", "--cluster", &server, "--tls", "quorate-certs/machine"];
-        let child = quorate(dir.path(), &args).stderr(log).spawn().unwrap();
-        let machine = Self { dir, server, child };
+        fleet.start_command(0, &mut quorate(fleet.dir(), &args));
+        let machine = Self { fleet, server };
         wait_until("it serves", || machine.run("machine", &["read", "k"]).status.code() == Some(1));
         machine
     }
 
     fn path(&self) -> &Path {
-        self.dir.path()
+        self.fleet.dir()
     }
 
     fn log(&self) -> String {
-        std::fs::read_to_string(self.path().join("log")).unwrap()
+        self.fleet.log(0)
     }
 
     /// Waits until the audit log has `count` lines with this text.
@@ -99,13 +93,6 @@ impl Machine {
     fn node(&self) -> String {
         let (host, port) = self.server.rsplit_once(':').unwrap();
         format!("{host}:{}", port.parse::<u16>().unwrap() + 1)
-    }
-}
-
-impl Drop for Machine {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -347,7 +334,7 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     let forger = Client::connect_as([&machine.server], with("a\nforged", "wrong")).await;
     let forger = forger.unwrap();
     let is_logged = || machine.log().contains("wrong password for user with an invalid name");
-    let deadline = Instant::now() + crate::common::TIMEOUT;
+    let deadline = Instant::now() + quorate_harness::TIMEOUT;
     let mut was_refused = false;
     while !(was_refused && is_logged()) {
         // The machine may still be checking attempts that have timed out.
@@ -446,7 +433,7 @@ const MACHINE_TLS: [&str; 2] = ["--tls", "quorate-certs/machine"];
 #[test]
 fn the_http_port_speaks_every_version_that_its_tls_offers() {
     if std::process::Command::new("curl").arg("--version").output().is_err() {
-        return crate::skip::skip("there is no curl in the path (apt-get install curl)");
+        return quorate_harness::skip("there is no curl in the path (apt-get install curl)");
     }
     // On a loopback address it would use no TLS.
     let port = free_pair();

@@ -21,9 +21,9 @@ struct Terminal {
 impl Terminal {
     /// `None` if this machine has no `script`.
     fn start(home: &Path, args: &str) -> Option<Self> {
-        let line = format!("{} {args}", env!("CARGO_BIN_EXE_quorate"));
+        let line = format!("{} {args}", quorate_harness::program());
         let mut command = Command::new("script");
-        for (name, _) in crate::common::quorate(home, &[]).get_envs() {
+        for (name, _) in quorate_harness::quorate(home, &[]).get_envs() {
             command.env_remove(name);
         }
         command.args(["-q", "-e", "-c", &line, "/dev/null"]).current_dir(home);
@@ -51,7 +51,7 @@ impl Terminal {
     /// Consumes the output up to and including `text`.
     #[track_caller]
     fn wait_for(&mut self, text: &str) {
-        let deadline = Instant::now() + crate::common::TIMEOUT;
+        let deadline = Instant::now() + quorate_harness::TIMEOUT;
         loop {
             if let Some(at) = self.seen.find(text) {
                 self.seen.drain(..at + text.len());

@@ -6,9 +6,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use crate::common::{free_pairs, wait_until};
-use crate::fleet::Fleet;
-use crate::skip::skip;
+use quorate_harness::{Fleet, free_pairs, skip, wait_until};
 
 /// The id of the thread with this name.
 fn thread_id(pid: u32, name: &str) -> String {

@@ -4,7 +4,7 @@
 //!   map with a random order.
 //! * Sibling modules do not import one another in a circle.
 //! * Files and functions are short enough to read.
-//! * No system test is ignored.
+//! * No system test is ignored, or includes a file by its path.
 //! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
 //!   `docs/guarantees.md` names as proof.
 
@@ -96,6 +96,16 @@ fn no_system_test_is_ignored() {
         text.lines().any(|line| line.trim_start().starts_with("#[ignore"))
     });
     assert!(files.is_empty(), "make these tests faster instead of ignoring them: {files:?}");
+}
+
+#[test]
+fn no_system_test_includes_a_module_by_its_path() {
+    let mut files = sources(&root().join("testing/system"));
+    files.retain(|file| {
+        let text = fs::read_to_string(file).unwrap();
+        text.lines().any(|line| line.trim_start().starts_with("#[path"))
+    });
+    assert!(files.is_empty(), "move the shared code to testing/harness instead: {files:?}");
 }
 
 /// The folder of a file's crate, and the path of its module in that crate.

@@ -1,15 +1,14 @@
 //! `quorate up` with real processes. Each test has its own directory, and so its own cluster.
 
-use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use serde_json::Value as Json;
-
-use crate::common::{
-    Detached, is_alive, pids, quorate, run_ok, run_script, runtime, stderr, stdout, wait_until,
+use quorate_harness::{
+    Detached, Process, is_alive, pids, quorate, run_ok, run_script, runtime, stderr, stdout,
+    wait_until,
 };
+use serde_json::Value as Json;
 
 /// Waits until exactly these nodes are members.
 #[track_caller]
@@ -213,18 +212,6 @@ fn any_machine_may_go_and_status_says_what_is_left() {
     assert_eq!(run_ok(dir, &["read", "k"]), "v\n");
 }
 
-/// Processes that are killed when dropped.
-struct Children(Vec<Child>);
-
-impl Drop for Children {
-    fn drop(&mut self) {
-        for child in &mut self.0 {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
 #[test]
 fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     let cluster = Detached::start(&["--nodes", "3"]);
@@ -238,17 +225,15 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
     }
     run_ok(dir, &["down"]);
     // Another test may use the old ports by now.
-    let servers = crate::common::free_pairs::<3>().map(|port| format!("127.0.0.1:{port}"));
+    let servers = quorate_harness::free_pairs::<3>().map(|port| format!("127.0.0.1:{port}"));
     let all = servers.join(",");
     let start = |slot: usize, server: &str| {
         let data = dir.join(format!(".quorate/node-{slot}"));
         std::fs::remove_dir_all(data.join("server")).unwrap();
         let args = ["serve", "--listen", server, "--cluster", &all, "--data"];
-        let log = File::create(dir.join(format!("log-{slot}"))).unwrap();
-        quorate(dir, &args).arg(data).stderr(log).spawn().unwrap()
+        Process::spawn_logged(quorate(dir, &args).arg(data), &dir.join(format!("log-{slot}")))
     };
-    let started = [3, 2, 1].map(|slot| start(slot, &servers[slot - 1])).into();
-    let _children = Children(started);
+    let _machines = [3, 2, 1].map(|slot| start(slot, &servers[slot - 1]));
 
     // The empty servers do not start a new cluster, since their nodes belong to one.
     wait_until("status suggests `quorate rebuild`", || {
@@ -276,11 +261,10 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
 #[test]
 fn clients_get_the_address_of_advertise_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, port) = (dir.path(), crate::common::free_pair());
+    let (dir, port) = (dir.path(), quorate_harness::free_pair());
     let server = format!("127.0.0.1:{port}");
     let args = ["serve", "--cluster", &server, "--advertise-clients", "localhost"];
-    let log = File::create(dir.join("log")).unwrap();
-    let _children = Children(vec![quorate(dir, &args).stderr(log).spawn().unwrap()]);
+    let _machine = Process::spawn_logged(&mut quorate(dir, &args), &dir.join("log"));
     wait_until("it serves", || {
         quorate(dir, &["status", "--server", &server]).output().unwrap().status.success()
     });
@@ -411,8 +395,8 @@ fn check_status(status: &Json, pids: &[u32]) {
 
 /// `quorate up` in the foreground. Its script ends when this is dropped.
 struct Foreground {
+    up: Process,
     dir: tempfile::TempDir,
-    up: Child,
 }
 
 impl Foreground {
@@ -420,20 +404,12 @@ impl Foreground {
         let dir = tempfile::tempdir().unwrap();
         let mut command = quorate(dir.path(), &["up", "--nodes", "3"]);
         let log = dir.path().join("log");
-        command.stdin(Stdio::piped()).stderr(File::create(&log).unwrap());
-        let mut up = command.spawn().unwrap();
-        up.stdin.as_mut().unwrap().write_all(b"write k v\n").unwrap();
+        let mut up = Process::spawn_logged(command.stdin(Stdio::piped()), &log);
+        up.child.stdin.as_mut().unwrap().write_all(b"write k v\n").unwrap();
         let mut first = String::new();
-        BufReader::new(up.stdout.as_mut().unwrap()).read_line(&mut first).unwrap();
+        BufReader::new(up.child.stdout.as_mut().unwrap()).read_line(&mut first).unwrap();
         assert_eq!(first, "(written)\n", "{}", std::fs::read_to_string(log).unwrap());
         Self { dir, up }
-    }
-}
-
-impl Drop for Foreground {
-    fn drop(&mut self) {
-        let _ = self.up.kill();
-        let _ = self.up.wait();
     }
 }
 
@@ -441,8 +417,7 @@ impl Drop for Foreground {
 fn the_children_stop_when_up_is_killed() {
     let mut cluster = Foreground::start();
     let pids = pids(cluster.dir.path());
-    cluster.up.kill().unwrap();
-    cluster.up.wait().unwrap();
+    cluster.up.kill();
     wait_until("the children noticed", || pids.iter().all(|pid| !is_alive(*pid)));
     // The old runtime file does not prevent a new start.
     let again = run_script(cluster.dir.path(), &["up"], "read k\n");
@@ -462,7 +437,7 @@ fn a_foreground_cluster_can_be_controlled_from_another_terminal() {
     assert!(before[2] != after[2] && is_alive(after[2]));
     run_ok(dir, &["down"]);
     assert!(after.iter().all(|pid| !is_alive(*pid)));
-    cluster.up.wait().unwrap();
+    cluster.up.wait_ended();
     assert!(runtime(dir).is_none());
 }
 

@@ -2,9 +2,8 @@
 
 use std::path::Path;
 
+use quorate_harness::{Detached, quorate, run_ok, run_script, runtime, stderr, stdout};
 use serde_json::{Value as Json, json};
-
-use crate::common::{Detached, quorate, run_ok, run_script, runtime, stderr, stdout};
 
 fn cluster() -> Detached {
     Detached::start(&["--temporary", "--nodes", "1"])

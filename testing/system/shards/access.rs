@@ -4,9 +4,10 @@ use quorate_client::command::{Attempt, Range, ShardCommand, Txn};
 use quorate_client::{
     ChangeOptions, Client, Credentials, Denial, Error, Login, Refused, Revision, ShardId, Tls,
 };
+use quorate_harness::eventually;
 use quorate_protocol::ids::AttemptId;
 
-use crate::cluster::{Cluster, eventually};
+use crate::cluster::Cluster;
 
 fn put_both(one: &str, other: &str) -> Txn {
     Txn::of([Txn::put(one, "1").then, Txn::put(other, "1").then].concat())

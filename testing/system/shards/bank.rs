@@ -3,19 +3,19 @@
 //! `QUORATE_ACTS` is the number of kills of each kind, and `QUORATE_SEED` chooses the moves.
 
 use std::collections::BTreeMap;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use quorate_client::command::{CommandError, Get, Item, Operation, OperationResult, Range, Txn};
 use quorate_client::{BackupReader, Changes, Client, Error, Key, ReadOptions, Transaction, Value};
+use quorate_harness::{Process, TIMEOUT, wait_until};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::seeded::SeededRng;
 use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Operator};
-use crate::common::{TIMEOUT, wait_until};
 
 /// The accounts are those of `quorate bench --workload transfer`, so that a client can be a process.
 const ACCOUNTS: u64 = 12;
@@ -223,7 +223,7 @@ impl Drop for StopGuard<'_> {
 }
 
 /// A process that transfers as fast as it can. It is killed when dropped, most likely in the middle of a commit.
-struct Customer(Child);
+struct Customer(Process);
 
 impl Customer {
     /// Returns once it has committed some transfers.
@@ -239,19 +239,12 @@ impl Customer {
         let mut before = None;
         let mut command = cluster.command(&args);
         command.args(["--duration", "1h"]).stderr(Stdio::inherit());
-        let mut customer = Self(command.spawn().unwrap());
+        let mut customer = Self(Process::spawn(&mut command));
         wait_until("the customer transfers", || {
-            assert_eq!(customer.0.try_wait().unwrap(), None);
+            assert_eq!(customer.0.exit(), None);
             changes().is_some_and(|now| now >= *before.get_or_insert(now) + 8)
         });
         customer
-    }
-}
-
-impl Drop for Customer {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
     }
 }
 

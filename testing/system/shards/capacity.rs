@@ -3,9 +3,9 @@
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::command::{Get, Range};
 use quorate_client::{ChangeOptions, Client, Error, ReadOptions, Refused, Value};
+use quorate_harness::{TIMEOUT, eventually};
 
-use crate::cluster::{Cluster, eventually};
-use crate::common::TIMEOUT;
+use crate::cluster::Cluster;
 
 const STATE_BYTES_MAX: u64 = 256 << 20;
 const VALUE_BYTES: usize = 64 << 10;

@@ -8,15 +8,11 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{Answer, CommandError, Range, ShardAnswer, ShardCommand, ShardError};
 use quorate_client::{ChangeOptions, Client, Credentials, Error, Health, ShardId, Tls};
+use quorate_harness::{Fleet, POLL_INTERVAL, TIMEOUT, eventually, run_ok, succeeds, within};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::Site;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
-
-use crate::common::{TIMEOUT, run_ok, stderr, stdout};
-use crate::fleet::Fleet;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long one look at a shard may take.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -164,9 +160,7 @@ impl Cluster {
 
     #[track_caller]
     pub(crate) fn run_ok(&self, args: &[&str]) -> String {
-        let output = self.run(args);
-        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
-        stdout(&output)
+        succeeds(&mut self.command(args))
     }
 
     /// Moves the keys with this prefix, and waits until every shard's map has that.
@@ -223,14 +217,11 @@ impl Operator {
         what: &str,
         holds: impl Fn(&ShardStatus) -> bool,
     ) -> ShardStatus {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            match self.status(shard).await {
-                Some(status) if holds(&status) => return status,
-                other => assert!(Instant::now() < deadline, "not in time: {what}: {other:?}"),
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+        within(TIMEOUT, what, async || match self.status(shard).await {
+            Some(status) if holds(&status) => Ok(status),
+            other => Err(format!("{other:?}")),
+        })
+        .await
     }
 
     /// The status of each shard that answers.
@@ -278,17 +269,5 @@ impl Operator {
         for status in self.statuses().await {
             self.wait_for(status.id.0, "the map has the move", is_mapped).await;
         }
-    }
-}
-
-/// Waits until `look` finds something.
-pub(crate) async fn eventually<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        if let Some(found) = look().await {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -4,10 +4,10 @@ use std::io::{BufRead as _, BufReader};
 
 use quorate_client::command::{Operation, Put, Range, Txn};
 use quorate_client::{ReadOptions, Revision};
+use quorate_harness::{stderr, wait_until};
 use serde_json::Value as Json;
 
 use crate::cluster::Cluster;
-use crate::common::{stderr, wait_until};
 
 pub(crate) fn two_shards() -> Cluster {
     let cluster = Cluster::start(2, 1);
@@ -63,7 +63,7 @@ fn transactions(cluster: &Cluster) {
 
 /// The lock is in the first shard, and the key in the second.
 fn conditions_under_a_lock(cluster: &Cluster) {
-    let held = ["lock", "job", "--", env!("CARGO_BIN_EXE_quorate")];
+    let held = ["lock", "job", "--", quorate_harness::program()];
     cluster.run_ok(&[&held[..], &["write", "b/locked", "1", "--if-absent"]].concat());
     let again = [&held[..], &["write", "b/locked", "2", "--if-absent"]].concat();
     fails(cluster, &again, 6, "b/locked is at revision");
@@ -76,7 +76,7 @@ fn leases(cluster: &Cluster) {
     ok(cluster, "write b/ttl/1 v --ttl 1h");
     cluster.run_ok(&["txn", "write a/ttl v --ttl 1h", "write b/ttl/2 v --ttl 1h"]);
     ok(cluster, "expire b/locked 1h");
-    let registered = ["register", "b/service", "up", "--", env!("CARGO_BIN_EXE_quorate")];
+    let registered = ["register", "b/service", "up", "--", quorate_harness::program()];
     assert_eq!(cluster.run_ok(&[&registered[..], &["read", "b/service"]].concat()), "up\n");
     fails(cluster, &["read", "b/service"], 1, "");
     // A lease that names no key could not move.

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use quorate_client::command::{CommandError, Range};
 use quorate_client::feed::{Delivery, Feed, Subscriber, WatchId};
 use quorate_client::{Error, ReadOptions};
+use quorate_harness::postgres::Postgres;
+use quorate_harness::{TIMEOUT, free_pairs, stderr, wait_until};
 use quorate_transport::budget::Budget;
 
 use crate::cluster::Cluster;
 use crate::commands::{fails, ok, two_shards};
-use crate::common::{TIMEOUT, free_pairs, stderr, wait_until};
-use crate::postgres::Postgres;
 
 /// The next deliveries: for each watch, whether it has ended with `Compacted`.
 async fn next(subscriber: &mut Subscriber<()>, count: usize) -> Vec<(WatchId, bool)> {
@@ -98,7 +98,9 @@ fn etcd_and_mqtt_serve_their_own_shard_and_name_the_other() {
         command.env("ETCDCTL_API", "3").args(["--endpoints", &etcd[shard - 1]]);
         command.args(line.split(' ')).output()
     };
-    let Ok(put) = etcdctl(2, "put b/k v") else { return crate::skip::skip("there is no etcdctl") };
+    let Ok(put) = etcdctl(2, "put b/k v") else {
+        return quorate_harness::skip("there is no etcdctl");
+    };
     assert!(put.status.success(), "{}", stderr(&put));
     for line in ["get b/k", "put b/k v", "get --prefix b", "watch b/k"] {
         let said = stderr(&etcdctl(1, line).unwrap());

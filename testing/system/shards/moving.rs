@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quorate_client::command::{CommandError, Get, Operation, Put, Range, Txn};
 use quorate_client::{Changes, Client, Error, Lease, ReadOptions};
+use quorate_harness::{TIMEOUT, eventually};
 use tokio::time::timeout;
 
-use crate::cluster::{Cluster, eventually};
-use crate::common::TIMEOUT;
+use crate::cluster::Cluster;
 
 /// The next changes of a watch, as `KEY=VALUE`, or `KEY` for a delete.
 async fn next(changes: &mut Changes, count: usize) -> Vec<String> {

@@ -6,12 +6,12 @@ use std::process::{Child, Output};
 
 use quorate_client::command::{Attempt, Operation, Put, ShardCommand, Txn};
 use quorate_client::{EntryId, ShardId};
+use quorate_harness::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
 use quorate_protocol::ids::AttemptId;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::Cluster;
-use crate::common::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
 
 /// Generous, for busy machines.
 const TIMEOUT: (&str, &str) = ("QUORATE_TIMEOUT", "30s");

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use quorate_client::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
 use quorate_client::{ChangeOptions, Client, Error, ReadOptions, ShardId};
+use quorate_harness::TIMEOUT;
 use quorate_protocol::ids::AttemptId;
 
 use crate::cluster::Cluster;
-use crate::common::TIMEOUT;
 
 /// The timeout of a request that must fail.
 const BRIEF: Duration = Duration::from_millis(300);

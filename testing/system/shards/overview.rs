@@ -5,13 +5,13 @@ use std::net::TcpStream;
 
 use quorate_client::command::{Attempt, Range, ShardCommand, Txn};
 use quorate_client::{EntryId, ShardId};
+use quorate_harness::browser::{self, Browser};
+use quorate_harness::{assert_frozen_metrics, free_address, stderr, stdout, wait_until};
 use quorate_protocol::ids::AttemptId;
 use serde_json::json;
 
-use crate::browser::{self, Browser};
 use crate::cluster::Cluster;
 use crate::commands::{fails, json_lines, ok};
-use crate::common::{assert_frozen_metrics, free_pair, stderr, stdout, wait_until};
 
 fn get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();
@@ -21,7 +21,7 @@ fn get(address: &str, path: &str) -> String {
 
 #[test]
 fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
-    let http = format!("127.0.0.1:{}", free_pair());
+    let http = free_address();
     let args =
         |shard| if shard == 1 { vec!["--http".to_owned(), http.clone()] } else { Vec::new() };
     let mut cluster = Cluster::apart_with(2, args);
@@ -66,7 +66,9 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     }
     fails(&cluster, &["read", "b/k", "--timeout", "200ms"], 5, "shard 2");
 
-    let Some(program) = browser::find() else { return crate::skip::skip("there is no chromium") };
+    let Some(program) = browser::find() else {
+        return quorate_harness::skip("there is no chromium");
+    };
     let mut browser = Browser::start(&program);
     browser.call("Page.navigate", &json!({ "url": format!("http://{http}/") }));
     wait_until("the dashboard shows the shards", || {

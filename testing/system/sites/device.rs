@@ -1,22 +1,19 @@
 //! A device: `quorate spool`, with a pipe to its standard input.
 
-use std::fs::File;
 use std::io::Write as _;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_harness::{Daemon, Fleet, quorate, stdout, wait_until};
+use rustix::process::Signal;
 use serde_json::Value as Json;
-
-use crate::common::{quorate, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// The key of every device's readings.
 pub(crate) const KEY: &str = "boiler/temperature";
 
 /// It is killed when dropped.
 pub(crate) struct Device {
-    child: Child,
+    daemon: Daemon,
     dir: PathBuf,
 }
 
@@ -32,22 +29,24 @@ impl Device {
 
     pub(crate) fn spawn(fleet: &Fleet, name: &str, mut command: Command) -> Self {
         let dir = fleet.dir().join(name);
-        let log = File::create(dir.with_extension("log")).unwrap();
-        Self { child: command.stdin(Stdio::piped()).stderr(log).spawn().unwrap(), dir }
+        let log = dir.with_extension("log");
+        // Tests must not find the messages of an earlier start.
+        std::fs::write(&log, "").unwrap();
+        Self { daemon: Daemon::started(command.stdin(Stdio::piped()), log), dir }
     }
 
     pub(crate) fn write(&mut self, bytes: impl AsRef<[u8]>) {
-        self.child.stdin.as_mut().unwrap().write_all(bytes.as_ref()).unwrap();
+        self.daemon.process_mut().child.stdin.as_mut().unwrap().write_all(bytes.as_ref()).unwrap();
     }
 
     /// What it has said since its start.
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
+        self.daemon.log()
     }
 
     #[track_caller]
     pub(crate) fn wait_for_log(&self, text: &str) {
-        wait_until(text, || self.log().contains(text));
+        self.daemon.wait_for_log(text);
     }
 
     /// What `--status` says; null before the directory exists.
@@ -67,33 +66,22 @@ impl Device {
     }
 
     pub(crate) fn kill(&mut self) {
-        let _ = self.child.kill();
-        self.child.wait().unwrap();
+        self.daemon.process_mut().kill();
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+        self.daemon.process().signal(signal);
     }
 
     /// Ends its input, and returns its exit code.
     #[track_caller]
     pub(crate) fn finish(&mut self) -> i32 {
-        self.child.stdin = None;
+        self.daemon.process_mut().child.stdin = None;
         self.exit_code()
     }
 
     #[track_caller]
     pub(crate) fn exit_code(&mut self) -> i32 {
-        wait_until("the spool ends", || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap().code().unwrap()
-    }
-}
-
-impl Drop for Device {
-    fn drop(&mut self) {
-        self.kill();
-        if std::thread::panicking() {
-            eprintln!("--- the spool in {}\n{}", self.dir.display(), self.log());
-        }
+        self.daemon.process_mut().wait_ended().code().unwrap()
     }
 }

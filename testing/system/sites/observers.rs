@@ -1,15 +1,12 @@
 //! Processes that run `quorate observe`.
 
-use std::fs::File;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output};
+use std::process::{Command, ExitStatus, Output};
 
+use quorate_harness::{Daemon, Fleet, TIMEOUT, free_pair, quorate, succeeds, wait_until};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, NodeStatus, ObserverReport};
 use quorate_transport::{Credentials, KnownCluster, Link, Service, Tls};
-
-use crate::common::{TIMEOUT, free_pair, quorate, stderr, stdout, wait_until};
-use crate::fleet::Fleet;
 
 /// Sends a signal, such as `STOP`.
 pub(crate) fn signal(pid: u32, name: &str) {
@@ -26,7 +23,7 @@ pub(crate) struct Observer {
     pub(crate) data: PathBuf,
     more: Vec<String>,
     dir: PathBuf,
-    child: Option<Child>,
+    daemon: Daemon,
 }
 
 impl Observer {
@@ -39,7 +36,7 @@ impl Observer {
             data: dir.join(format!("observer-{port}")),
             more: more.iter().map(|&flag| flag.to_owned()).collect(),
             dir: dir.to_owned(),
-            child: None,
+            daemon: Daemon::new(dir.join(format!("observer-log-{port}"))),
         }
     }
 
@@ -62,18 +59,14 @@ impl Observer {
     /// Starts it, and waits until its port is open.
     #[track_caller]
     pub(crate) fn start(&mut self) {
-        assert!(self.child.is_none(), "it runs");
-        let log = File::options().create(true).append(true).open(self.log_path()).unwrap();
-        self.child = Some(self.observe().stderr(log).spawn().unwrap());
+        self.daemon.start(&mut self.observe());
         wait_until("the observer listens", || {
-            TcpStream::connect(&self.address).is_ok() || self.ended().is_some()
+            TcpStream::connect(&self.address).is_ok() || !self.daemon.process_mut().is_alive()
         });
     }
 
     pub(crate) fn kill(&mut self) {
-        let mut child = self.child.take().expect("it runs");
-        child.kill().unwrap();
-        child.wait().unwrap();
+        self.daemon.kill();
     }
 
     /// A planned stop.
@@ -83,32 +76,23 @@ impl Observer {
         assert!(self.wait_ended().success());
     }
 
-    fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.as_mut().expect("it was started").try_wait().unwrap()
-    }
-
     #[track_caller]
     pub(crate) fn wait_ended(&mut self) -> ExitStatus {
-        wait_until("the observer ends", || self.ended().is_some());
-        self.child.take().unwrap().wait().unwrap()
+        self.daemon.wait_ended()
     }
 
     pub(crate) fn pid(&self) -> u32 {
-        self.child.as_ref().expect("it runs").id()
-    }
-
-    fn log_path(&self) -> PathBuf {
-        self.dir.join(format!("log-{}", self.address))
+        self.daemon.process().pid()
     }
 
     /// What all its runs have logged.
     pub(crate) fn log(&self) -> String {
-        std::fs::read_to_string(self.log_path()).unwrap_or_default()
+        self.daemon.log()
     }
 
     #[track_caller]
     pub(crate) fn wait_for_log(&self, text: &str) {
-        wait_until(&format!("the observer logs: {text}"), || self.log().contains(text));
+        self.daemon.wait_for_log(text);
     }
 
     /// A command that knows only the observer's address.
@@ -124,9 +108,7 @@ impl Observer {
 
     #[track_caller]
     pub(crate) fn run_ok(&self, args: &[&str]) -> String {
-        let output = self.run(args);
-        assert!(output.status.success(), "{args:?}: {}", stderr(&output));
-        stdout(&output)
+        succeeds(&mut self.command(args))
     }
 
     /// Its status, asked for with its own certificate if it has one. Also for tests that have a runtime.
@@ -167,20 +149,5 @@ impl Observer {
     #[track_caller]
     pub(crate) fn wait_current(&self) {
         wait_until("the observer is current", || self.status().is_some_and(|it| !it.is_behind));
-    }
-}
-
-impl Drop for Observer {
-    fn drop(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-        if std::thread::panicking() {
-            let log = self.log();
-            let lines: Vec<_> = log.lines().collect();
-            let last = lines[lines.len().saturating_sub(40)..].join("\n");
-            eprintln!("--- observer at {}\n{last}", self.address);
-        }
     }
 }

@@ -4,13 +4,12 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::process::Output;
 
+use quorate_harness::{
+    Detached, Fleet, TIMEOUT, assert_frozen_metrics, free_address, is_alive, quorate, run_ok,
+    run_script, runtime, stderr, stdout, wait_until,
+};
 use serde_json::Value as Json;
 
-use crate::common::{
-    Detached, TIMEOUT, assert_frozen_metrics, free_pair, is_alive, quorate, run_ok, run_script,
-    runtime, stderr, stdout, wait_until,
-};
-use crate::fleet::Fleet;
 use crate::observers::{Observer, signal};
 
 /// Checks the exit code, and that the command has said this on either stream.
@@ -139,7 +138,7 @@ fn max_age_refuses_an_old_read_and_one_of_unknown_age() {
 
 #[test]
 fn status_doctor_and_metrics_show_an_observer_from_both_sides() {
-    let [at_machine, at_observer] = [(); 2].map(|()| format!("127.0.0.1:{}", free_pair()));
+    let [at_machine, at_observer] = [(); 2].map(|()| free_address());
     let mut fleet = Fleet::new(1);
     fleet.start(0, 1, &["--http", &at_machine]);
     fleet.wait_whole(1);

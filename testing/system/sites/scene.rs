@@ -7,16 +7,13 @@
 //! `QUORATE_SEED` chooses the kills, and `QUORATE_ACTS` how many acts there are. Timing is not replayed.
 
 use std::fmt::Write as _;
-use std::fs::File;
-use std::process::Child;
 use std::time::Duration;
 
+use quorate_harness::postgres::Postgres;
+use quorate_harness::{Daemon, Fleet, stderr, wait_until};
 use quorate_protocol::seeded::SeededRng;
 
-use crate::common::{stderr, wait_until};
 use crate::device::{Device, KEY};
-use crate::fleet::Fleet;
-use crate::postgres::Postgres;
 
 const SITES: usize = 3;
 
@@ -56,7 +53,7 @@ struct Scene {
     /// The site that is not started again for now.
     away: Option<usize>,
     device: Device,
-    sinks: [Option<Child>; SITES],
+    sinks: [Daemon; SITES],
     databases: Vec<Postgres>,
     fleet: Fleet,
 }
@@ -75,11 +72,11 @@ fn three_sites_have_each_reading_once_whatever_is_killed() {
         scene.take_away(site);
         scene.kill_at_random();
         scene.push_out_of_history();
-        let fills = scene.sink_log(site).matches("filling a gap").count();
+        let fills = scene.sinks[site].log().matches("filling a gap").count();
         scene.away = None;
         scene.kill_at_random();
         scene.settle();
-        assert!(scene.sink_log(site).matches("filling a gap").count() > fills);
+        assert!(scene.sinks[site].log().matches("filling a gap").count() > fills);
         scene.check();
         eprintln!("act {act}: all sites have all {} readings", scene.readings.len());
     }
@@ -97,7 +94,9 @@ impl Scene {
             durable: 0,
             away: None,
             device: start_device(&fleet),
-            sinks: Default::default(),
+            sinks: std::array::from_fn(|site| {
+                Daemon::new(fleet.dir().join(format!("sink-{site}")))
+            }),
             databases,
             fleet,
         };
@@ -259,9 +258,9 @@ impl Scene {
             Victim::Database(site) if self.databases[site].is_running() => {
                 self.databases[site].kill();
             }
-            Victim::Sink(site) if self.sinks[site].is_some() => {
+            Victim::Sink(site) if self.sinks[site].is_started() => {
                 self.assert_sink_runs(site);
-                kill(self.sinks[site].take());
+                self.sinks[site].kill();
             }
             _ => {}
         }
@@ -276,16 +275,14 @@ impl Scene {
             Victim::Database(site) if !self.databases[site].is_running() => {
                 self.databases[site].restart();
             }
-            Victim::Sink(site) if self.sinks[site].is_none() => {
+            Victim::Sink(site) if !self.sinks[site].is_started() => {
                 let url = self.databases[site].url();
                 let mut sink =
                     self.fleet.command(&["sink", "postgres", &url, "--prefix", "boiler/"]);
                 for sibling in (0..SITES).filter(|other| *other != site) {
                     sink.args(["--fill-from", &self.databases[sibling].url()]);
                 }
-                let log = self.fleet.dir().join(format!("sink-{site}"));
-                let log = File::options().create(true).append(true).open(log).unwrap();
-                self.sinks[site] = Some(sink.stderr(log).spawn().unwrap());
+                self.sinks[site].start(&mut sink);
             }
             _ => {}
         }
@@ -293,39 +290,12 @@ impl Scene {
 
     #[track_caller]
     fn assert_sink_runs(&mut self, site: usize) {
-        let ended = self.sinks[site].as_mut().unwrap().try_wait().unwrap();
+        let ended = self.sinks[site].process_mut().exit();
         assert_eq!(ended, None, "the sink of site {site} has ended by itself");
-    }
-
-    fn sink_log(&self, site: usize) -> String {
-        std::fs::read_to_string(self.fleet.dir().join(format!("sink-{site}"))).unwrap_or_default()
-    }
-}
-
-impl Drop for Scene {
-    fn drop(&mut self) {
-        for site in 0..SITES {
-            kill(self.sinks[site].take());
-            if std::thread::panicking() {
-                let log = self.sink_log(site);
-                let lines: Vec<_> = log.lines().collect();
-                eprintln!(
-                    "--- sink {site}\n{}",
-                    lines[lines.len().saturating_sub(30)..].join("\n")
-                );
-            }
-        }
     }
 }
 
 /// The short timeout leaves some batches without an answer.
 fn start_device(fleet: &Fleet) -> Device {
     Device::start(fleet, "spool", &["--offline-after", "200ms", "--timeout", "500ms"])
-}
-
-fn kill(child: Option<Child>) {
-    if let Some(mut child) = child {
-        let _ = child.kill();
-        let _ = child.wait();
-    }
 }

@@ -6,12 +6,11 @@ use std::ops::RangeInclusive;
 use std::process::Command;
 
 use quorate_client::take_bytes;
+use quorate_harness::{Fleet, stderr, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;
 
-use crate::common::{stderr, wait_until};
 use crate::device::{Device, KEY};
-use crate::fleet::Fleet;
 
 const POSITION_KEY: &str = "boiler/temperature.spool";
 
@@ -319,7 +318,7 @@ fn a_disk_that_fails_ends_the_input_and_loses_no_durable_line() {
     // Files may have one block of 512 or 1,024 bytes.
     let script = r#"trap '' XFSZ; ulimit -f 1; exec "$0" spool "$1" --dir a --server "$2""#;
     let mut command = Command::new("sh");
-    command.args(["-c", script, env!("CARGO_BIN_EXE_quorate"), KEY, &fleet.addresses[0]]);
+    command.args(["-c", script, quorate_harness::program(), KEY, &fleet.addresses[0]]);
     command.env_clear().current_dir(fleet.dir());
     let mut device = Device::spawn(&fleet, "a", command);
     device.write("1\n");

@@ -1,31 +1,29 @@
 //! A machine that runs `quorate serve` with all its ports, and the commands of its operator.
 
 use std::ffi::OsString;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Command;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use quorate_client::{Client, Credentials, Denial, Error, Login, Refused, Tls};
 use tempfile::TempDir;
 
 use super::web;
-use crate::process::{Process, quorate, read_log, tail, until};
-
-/// The ports of machines: above those of [`Cluster`](crate::cluster::Cluster), and below the ephemeral range.
-const FIRST_PORT: u16 = 30_000;
+use crate::daemon::Daemon;
+use crate::ports::{free_address, free_pair};
+use crate::program::{quorate_command, stderr, succeeds};
+use crate::wait::until;
 
 /// Every user's first password.
-pub(super) const PASSWORD: &str = "first";
+pub const PASSWORD: &str = "first";
 
 /// It is killed when dropped.
-pub(super) struct Machine {
-    process: Option<Process>,
-    pub(super) server: String,
-    pub(super) node: String,
-    pub(super) http: String,
-    pub(super) etcd: String,
+pub struct Machine {
+    daemon: Daemon,
+    pub server: String,
+    pub node: String,
+    pub http: String,
+    pub etcd: String,
     /// Also that of its certificate.
     name: &'static str,
     has_tls: bool,
@@ -35,14 +33,14 @@ pub(super) struct Machine {
 
 impl Machine {
     /// A cluster of one machine without TLS.
-    pub(super) async fn plain() -> Self {
+    pub async fn plain() -> Self {
         let mut machine = Self::new(Rc::new(tempfile::tempdir().unwrap()), "first", false);
         machine.start_alone(&[]).await;
         machine
     }
 
     /// A cluster of one machine with TLS. Root, alice and bob have certificates, and alice and bob the role `app`.
-    pub(super) async fn with_certificates() -> Self {
+    pub async fn with_certificates() -> Self {
         let [mut machine] = Self::with_tls(["first"]);
         machine.start_alone(&[]).await;
         machine.add_users(&["--certificate"]);
@@ -50,14 +48,14 @@ impl Machine {
     }
 
     /// The same users, with passwords and without TLS.
-    pub(super) async fn with_passwords() -> Self {
+    pub async fn with_passwords() -> Self {
         let machine = Self::plain().await;
         machine.add_users(&[]);
         machine
     }
 
     /// Machines with a certificate each. None runs yet.
-    pub(super) fn with_tls<const N: usize>(names: [&'static str; N]) -> [Self; N] {
+    pub fn with_tls<const N: usize>(names: [&'static str; N]) -> [Self; N] {
         let dir = Rc::new(tempfile::tempdir().unwrap());
         let machines = names.map(|name| Self::new(dir.clone(), name, true));
         machines[0].certs(&["init"]);
@@ -68,7 +66,7 @@ impl Machine {
 
     /// Starts these machines as one cluster, with the users of [`with_certificates`](Self::with_certificates), who also
     /// have passwords. Returns the `--cluster` list.
-    pub(super) async fn found(machines: &mut [Self]) -> String {
+    pub async fn found(machines: &mut [Self]) -> String {
         let servers: Vec<_> = machines.iter().map(|machine| machine.server.as_str()).collect();
         let cluster = servers.join(",");
         for machine in &mut *machines {
@@ -82,26 +80,38 @@ impl Machine {
     }
 
     fn new(dir: Rc<TempDir>, name: &'static str, has_tls: bool) -> Self {
-        let [server, node, http, etcd] = free_addresses();
-        Self { process: None, server, node, http, etcd, name, has_tls, dir }
+        let port = free_pair();
+        let [server, node] = [port, port + 1].map(|port| format!("127.0.0.1:{port}"));
+        let daemon = Daemon::new(dir.path().join(format!("log-{name}")));
+        Self {
+            daemon,
+            server,
+            node,
+            http: free_address(),
+            etcd: free_address(),
+            name,
+            has_tls,
+            dir,
+        }
     }
 
     /// Starts it with this `--cluster` list, and waits until it listens.
-    pub(super) async fn start(&mut self, cluster: &str, more: &[&str]) {
-        let mut command = quorate(["serve", "--cluster", cluster, "--listen", &self.server]);
+    pub async fn start(&mut self, cluster: &str, more: &[&str]) {
+        let mut command =
+            quorate_command(["serve", "--cluster", cluster, "--listen", &self.server]);
         command.args(["--http", &self.http, "--etcd", &self.etcd]).args(more);
         command.arg("--data").arg(self.data()).args(self.tls_args(self.name));
         command.current_dir(self.dir.path());
-        self.process = Some(Process::start_command(command, &self.log_path()).await);
+        self.daemon.start_listening(command).await;
     }
 
     /// Starts it as a cluster of its own, and waits until that serves.
-    pub(super) async fn start_alone(&mut self, more: &[&str]) {
+    pub async fn start_alone(&mut self, more: &[&str]) {
         self.start(&self.server.clone(), more).await;
         self.ready().await;
     }
 
-    pub(super) async fn ready(&self) {
+    pub async fn ready(&self) {
         until("it is ready", async || {
             std::net::TcpStream::connect(&self.http).map_err(|why| why.to_string())?;
             let (code, text) = web::get(&self.http, "/readyz", "");
@@ -111,7 +121,7 @@ impl Machine {
     }
 
     /// Waits until so many watches wait at its node.
-    pub(super) async fn has_watchers(&self, count: usize) {
+    pub async fn has_watchers(&self, count: usize) {
         until("the watches wait", async || {
             let (_, metrics) = web::get(&self.http, "/metrics", "");
             let has = metrics.contains(&format!("\nquorate_watchers {count}\n"));
@@ -120,32 +130,31 @@ impl Machine {
         .await;
     }
 
-    pub(super) fn kill(&mut self) {
-        self.process = None;
+    /// Does nothing if it does not run.
+    pub fn kill(&mut self) {
+        if self.daemon.is_started() {
+            self.daemon.kill();
+        }
     }
 
-    pub(super) fn pid(&self) -> u32 {
-        self.process.as_ref().expect("it runs").pid()
+    pub fn pid(&self) -> u32 {
+        self.daemon.process().pid()
     }
 
-    pub(super) fn path(&self, name: impl AsRef<Path>) -> PathBuf {
+    pub fn path(&self, name: impl AsRef<Path>) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    pub(super) fn data(&self) -> PathBuf {
+    pub fn data(&self) -> PathBuf {
         self.path(format!("data-{}", self.name))
     }
 
-    fn log_path(&self) -> PathBuf {
-        self.path(format!("log-{}", self.name))
-    }
-
-    pub(super) fn log(&self) -> String {
-        read_log(&self.log_path())
+    pub fn log(&self) -> String {
+        self.daemon.log()
     }
 
     /// Adds root, and alice and bob with all rights on the prefix app/.
-    pub(super) fn add_users(&self, how: &[&str]) {
+    pub fn add_users(&self, how: &[&str]) {
         let root = [&["user", "add", "root"], how].concat();
         succeeds(&mut self.command(self.has_tls.then_some("root"), &root));
         self.run_ok("root", &["role", "allow", "app", "app/"]);
@@ -156,13 +165,13 @@ impl Machine {
     }
 
     /// Runs `quorate certs`, for what needs no cluster.
-    pub(super) fn certs(&self, args: &[&str]) {
-        succeeds(quorate(["certs"]).args(args).current_dir(self.dir.path()));
+    pub fn certs(&self, args: &[&str]) {
+        succeeds(quorate_command(["certs"]).args(args).current_dir(self.dir.path()));
     }
 
     /// A command of `who`: with that certificate if there is TLS, or else with [`PASSWORD`].
-    pub(super) fn command(&self, who: Option<&str>, args: &[&str]) -> Command {
-        let mut command = quorate(args);
+    pub fn command(&self, who: Option<&str>, args: &[&str]) -> Command {
+        let mut command = quorate_command(args);
         command.current_dir(self.dir.path()).env("QUORATE_SERVER", &self.server);
         command.env("QUORATE_NEW_PASSWORD", PASSWORD);
         match who {
@@ -174,13 +183,13 @@ impl Machine {
     }
 
     #[track_caller]
-    pub(super) fn run_ok(&self, who: &str, args: &[&str]) -> String {
+    pub fn run_ok(&self, who: &str, args: &[&str]) -> String {
         succeeds(&mut self.command(Some(who), args))
     }
 
     /// Runs a command that must fail with these words.
     #[track_caller]
-    pub(super) fn refuses(&self, who: &str, args: &[&str], words: &str) {
+    pub fn refuses(&self, who: &str, args: &[&str], words: &str) {
         let output = self.command(Some(who), args).output().unwrap();
         let said = stderr(&output);
         assert!(!output.status.success() && said.contains(words), "{who}: {args:?}: {said}");
@@ -191,17 +200,17 @@ impl Machine {
     }
 
     /// The directory with the certificate of `who`.
-    pub(super) fn certificate(&self, who: &str) -> PathBuf {
+    pub fn certificate(&self, who: &str) -> PathBuf {
         self.path("quorate-certs").join(who)
     }
 
-    pub(super) fn credentials(&self, who: &str) -> Credentials {
+    pub fn credentials(&self, who: &str) -> Credentials {
         let tls = self.has_tls.then(|| Tls::open(&self.certificate(who)).unwrap());
         let login = (!self.has_tls).then(|| Login::new(who.to_owned(), PASSWORD.to_owned()));
         Credentials { tls, login, is_machine: false }
     }
 
-    pub(super) async fn client(&self, who: &str) -> Client {
+    pub async fn client(&self, who: &str) -> Client {
         Client::connect_as([&self.server], self.credentials(who)).await.unwrap()
     }
 }
@@ -209,44 +218,17 @@ impl Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         self.kill();
-        if std::thread::panicking() {
-            eprintln!("--- {}\n{}", self.name, tail(&self.log_path()));
-        } else {
+        if !std::thread::panicking() {
             assert!(!self.log().contains("panicked"), "{}", self.log());
         }
     }
 }
 
-/// Runs a command that must succeed, and returns its standard output.
-#[track_caller]
-pub(super) fn succeeds(command: &mut Command) -> String {
-    let output = command.output().unwrap();
-    assert!(output.status.success(), "{command:?}: {}", stderr(&output));
-    String::from_utf8(output.stdout).unwrap()
-}
-
-pub(super) fn stderr(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
 /// Why a request was denied, which it must have been.
 #[track_caller]
-pub(super) fn denial<T: std::fmt::Debug>(outcome: Result<T, Error>) -> Denial {
+pub fn denial<T: std::fmt::Debug>(outcome: Result<T, Error>) -> Denial {
     match outcome {
         Err(Error::Refused(Refused::Denied(denial))) => denial,
         other => panic!("it was not denied: {other:?}"),
-    }
-}
-
-/// Addresses with consecutive ports that are free.
-fn free_addresses() -> [String; 4] {
-    static TAKEN: AtomicU16 = AtomicU16::new(0);
-    loop {
-        let block = (std::process::id() + u32::from(TAKEN.fetch_add(1, Ordering::Relaxed))) % 600;
-        let first = u32::from(FIRST_PORT) + 4 * block;
-        let addresses = [0, 1, 2, 3].map(|n| format!("127.0.0.1:{}", first + n));
-        if addresses.iter().all(|address| TcpListener::bind(address).is_ok()) {
-            return addresses;
-        }
     }
 }

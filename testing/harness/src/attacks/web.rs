@@ -7,23 +7,23 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 
-use crate::process::TIMEOUT;
+use crate::wait::SHORT_TIMEOUT;
 
 /// The status code, and the whole response.
-pub(super) type Response = (u16, String);
+pub type Response = (u16, String);
 
 /// A connection that stays open between requests.
-pub(super) struct Connection(pub(super) BufReader<TcpStream>);
+pub struct Connection(pub BufReader<TcpStream>);
 
 impl Connection {
-    pub(super) fn open(address: &str) -> Self {
+    pub fn open(address: &str) -> Self {
         let stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
         Self(BufReader::new(stream))
     }
 
     /// Sends a request. Each of `headers` ends with a line break; `Host` is added unless it is among them.
-    pub(super) fn send(&mut self, method_and_path: &str, headers: &str, body: &str) {
+    pub fn send(&mut self, method_and_path: &str, headers: &str, body: &str) {
         let host = if headers.contains("Host:") { "" } else { "Host: localhost\r\n" };
         let length = body.len();
         let head = format!("{method_and_path} HTTP/1.1\r\n{host}{headers}Content-Length: {length}");
@@ -31,18 +31,18 @@ impl Connection {
     }
 
     /// The other end may answer and hang up before everything is sent.
-    pub(super) fn write(&mut self, text: &str) {
+    pub fn write(&mut self, text: &str) {
         let _ = self.0.get_mut().write_all(text.as_bytes());
     }
 
     /// Sends a request to etcd's API.
-    pub(super) fn send_etcd(&mut self, path: &str, token: &str, body: &Json) {
+    pub fn send_etcd(&mut self, path: &str, token: &str, body: &Json) {
         let headers = format!("Authorization: {token}\r\nContent-Type: application/json\r\n");
         self.send(&format!("POST /v3/{path}"), &headers, &body.to_string());
     }
 
     /// Reads a response that is not a stream.
-    pub(super) fn response(&mut self) -> Response {
+    pub fn response(&mut self) -> Response {
         let mut text = String::new();
         while !text.ends_with("\r\n\r\n") {
             assert!(self.0.read_line(&mut text).unwrap() > 0, "it hung up after: {text}");
@@ -54,27 +54,27 @@ impl Connection {
     }
 
     /// Reads a stream up to a line with one of these words, and returns that line.
-    pub(super) fn line_with(&mut self, words: &[&str]) -> String {
+    pub fn line_with(&mut self, words: &[&str]) -> String {
         let mut lines = (&mut self.0).lines().map(Result::unwrap);
         lines.find(|line| words.iter().any(|word| line.contains(word))).unwrap()
     }
 }
 
-pub(super) fn get(address: &str, path: &str, headers: &str) -> Response {
+pub fn get(address: &str, path: &str, headers: &str) -> Response {
     let mut connection = Connection::open(address);
     connection.send(&format!("GET {path}"), headers, "");
     connection.response()
 }
 
 /// Calls etcd's API.
-pub(super) fn etcd(address: &str, path: &str, token: &str, body: &Json) -> Response {
+pub fn etcd(address: &str, path: &str, token: &str, body: &Json) -> Response {
     let mut connection = Connection::open(address);
     connection.send_etcd(path, token, body);
     connection.response()
 }
 
 /// Logs in at etcd's API.
-pub(super) fn token(address: &str, name: &str, password: &str) -> String {
+pub fn token(address: &str, name: &str, password: &str) -> String {
     let login = json!({ "name": name, "password": password });
     let (code, text) = etcd(address, "auth/authenticate", "", &login);
     assert_eq!(code, 200, "{text}");
@@ -83,11 +83,11 @@ pub(super) fn token(address: &str, name: &str, password: &str) -> String {
 }
 
 /// The body of a request to etcd's API about one key.
-pub(super) fn key(key: &str) -> Json {
+pub fn key(key: &str) -> Json {
     json!({ "key": STANDARD.encode(key) })
 }
 
 /// The header that logs in at the dashboard.
-pub(super) fn basic(name: &str, password: &str) -> String {
+pub fn basic(name: &str, password: &str) -> String {
     format!("Authorization: Basic {}\r\n", STANDARD.encode(format!("{name}:{password}")))
 }

@@ -33,7 +33,7 @@ struct Seen<'a> {
 }
 
 /// Checks a whole file. Returns how many slices, arrows and spans it has.
-pub(super) fn check(file: &str) -> (usize, usize, usize) {
+pub fn check(file: &str) -> (usize, usize, usize) {
     let file: Value = serde_json::from_str(file).expect("it is JSON");
     let events = file["traceEvents"].as_array().expect("an object with a list of events");
     let mut seen = Seen::default();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value};
 
 /// The edges between the events of a document.
-pub(crate) struct Expected {
+pub struct Expected {
     process: Vec<usize>,
     names: Vec<String>,
     before: Vec<Vec<usize>>,
@@ -14,14 +14,14 @@ pub(crate) struct Expected {
 }
 
 /// Which events are before one of them, and which after.
-pub(crate) struct Cone {
+pub struct Cone {
     event: usize,
     past: Vec<bool>,
     future: Vec<bool>,
 }
 
 impl Expected {
-    pub(crate) fn new(document: &Value) -> Self {
+    pub fn new(document: &Value) -> Self {
         let column = |name: &str| -> Vec<i64> {
             let list = document["events"][name].as_array().unwrap();
             list.iter().map(|value| value.as_i64().unwrap()).collect()
@@ -44,16 +44,16 @@ impl Expected {
     }
 
     /// The send of a receive.
-    pub(crate) fn from(&self, event: usize) -> Option<usize> {
+    pub fn from(&self, event: usize) -> Option<usize> {
         self.from[event]
     }
 
-    pub(crate) fn cone(&self, event: usize) -> Cone {
+    pub fn cone(&self, event: usize) -> Cone {
         Cone { event, past: reached(&self.before, event), future: reached(&self.after, event) }
     }
 
     /// The event's clock: how many events of each process it has in its past, itself included.
-    pub(crate) fn clock(&self, cone: &Cone) -> Value {
+    pub fn clock(&self, cone: &Cone) -> Value {
         let mut clock = Map::new();
         for (event, process) in self.process.iter().enumerate() {
             if cone.past[event] || event == cone.event {
@@ -66,19 +66,19 @@ impl Expected {
 }
 
 impl Cone {
-    pub(crate) fn past(&self) -> usize {
+    pub fn past(&self) -> usize {
         self.past.iter().filter(|&&is| is).count()
     }
 
-    pub(crate) fn future(&self) -> usize {
+    pub fn future(&self) -> usize {
         self.future.iter().filter(|&&is| is).count()
     }
 
-    pub(crate) fn concurrent(&self) -> usize {
+    pub fn concurrent(&self) -> usize {
         self.past.len() - 1 - self.past() - self.future()
     }
 
-    pub(crate) fn shade(&self, event: usize) -> &'static str {
+    pub fn shade(&self, event: usize) -> &'static str {
         match (self.past[event], self.future[event]) {
             _ if event == self.event => "self",
             (true, _) => "past",
@@ -102,7 +102,7 @@ fn reached(edges: &[Vec<usize>], start: usize) -> Vec<bool> {
 }
 
 /// A column of strings, one for each event. Missing ones are empty.
-pub(crate) fn strings_of(document: &Value, column: &str) -> Vec<String> {
+pub fn strings_of(document: &Value, column: &str) -> Vec<String> {
     let strings = document["strings"].as_array().unwrap();
     let of = |index: &Value| {
         let index = usize::try_from(index.as_i64().unwrap()).ok()?;

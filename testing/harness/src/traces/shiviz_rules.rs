@@ -8,7 +8,7 @@ use regex::RegexBuilder;
 type Clock = BTreeMap<String, u64>;
 
 /// Checks a file as it is uploaded: the expression, the delimiter, and the log.
-pub(super) fn check(file: &str) {
+pub fn check(file: &str) {
     let mut lines = file.splitn(3, '\n');
     let parser = lines.next().unwrap().trim();
     assert_eq!(lines.next().unwrap().trim(), "", "one execution: no delimiter");

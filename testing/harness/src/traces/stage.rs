@@ -1,7 +1,6 @@
 //! Shows documents in a browser, one page after the other.
 
 use std::fs;
-use std::path::Path;
 
 use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
@@ -11,15 +10,15 @@ use crate::browser::{self, Browser};
 /// One browser at a time: several would only slow each other down.
 static ONE: Mutex<()> = Mutex::new(());
 
-pub(crate) struct Stage {
-    pub(crate) browser: Browser,
+pub struct Stage {
+    pub browser: Browser,
     dir: tempfile::TempDir,
     _one: MutexGuard<'static, ()>,
 }
 
 impl Stage {
     /// Prints why and returns `None` if there is no browser.
-    pub(crate) fn new() -> Option<Self> {
+    pub fn new() -> Option<Self> {
         let Some(program) = browser::find() else {
             crate::skip::skip("there is no chromium in the path (apt-get install chromium)");
             return None;
@@ -30,22 +29,22 @@ impl Stage {
         Some(Self { browser, dir: tempfile::tempdir().unwrap(), _one: one })
     }
 
-    pub(crate) fn show(&mut self, document: &str, hash: &str) -> Value {
+    pub fn show(&mut self, document: &str, hash: &str) -> Value {
         let file = self.dir.path().join("page.html");
         fs::write(&file, quorate_trace_viewer::view::page(document, "A trace of a test")).unwrap();
         self.browser.open(&file, hash)
     }
 
-    pub(crate) fn run(&mut self, expression: &str) -> Value {
+    pub fn run(&mut self, expression: &str) -> Value {
         self.browser.run(expression)
     }
 
-    pub(crate) fn state(&mut self) -> Value {
+    pub fn state(&mut self) -> Value {
         self.run("quorate.state()")
     }
 
     /// Waits until the condition holds on the page.
-    pub(crate) fn until(&mut self, condition: &str) {
+    pub fn until(&mut self, condition: &str) {
         let done = format!(
             "new Promise((resolve) => {{
                const end = performance.now() + 60000;
@@ -60,8 +59,11 @@ impl Stage {
         assert_eq!(self.run(&done), true, "waited for {condition}");
     }
 
-    pub(crate) fn picture(&mut self, name: &str) {
-        let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("view");
+    pub fn picture(&mut self, name: &str) {
+        // Cargo sets `CARGO_TARGET_TMPDIR` only while it compiles a test program.
+        let test = std::env::current_exe().unwrap();
+        let tmp = test.ancestors().map(|dir| dir.join("tmp")).find(|tmp| tmp.is_dir());
+        let dir = tmp.expect("Cargo creates target/tmp").join("view");
         fs::create_dir_all(&dir).unwrap();
         self.run("quorate.draw && quorate.draw()");
         let picture = self.browser.picture();

@@ -5,14 +5,14 @@ use std::process::{Child, Output, Stdio};
 
 use quorate_client::command::Range;
 use quorate_client::{ChangeOptions, Denial, ReadOptions, Revision};
+use quorate_harness::attacks::machine::{Machine, PASSWORD, denial};
+use quorate_harness::attacks::web::{self, Connection};
+use quorate_harness::{SHORT_TIMEOUT, stderr, succeeds, until};
 use quorate_protocol::access::AccessChange;
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::machine::{Machine, PASSWORD, denial, stderr, succeeds};
-use super::web::{self, Connection};
 use crate::alone;
-use crate::process::{TIMEOUT, until};
 
 /// Waits until a command has ended by itself.
 async fn output_of(mut child: Child) -> Output {
@@ -86,7 +86,7 @@ fn a_removed_user_gets_nothing_more_even_if_the_name_returns() {
         machine.run_ok("root", &["user", "remove", "alice"]);
         machine.run_ok("root", &["write", "app/k", "later"]);
         let ended = Denial::LoginEnded { user: "alice".parse().unwrap() };
-        assert_eq!(denial(timeout(TIMEOUT, waiting).await.unwrap().unwrap()), ended);
+        assert_eq!(denial(timeout(SHORT_TIMEOUT, waiting).await.unwrap().unwrap()), ended);
 
         machine.run_ok("root", &["user", "add", "alice", "--certificate"]);
         machine.run_ok("root", &["user", "grant", "alice", "app"]);
@@ -112,14 +112,14 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
 
             machine.run_ok("root", &["certs", "revoke", &directory]);
             // Root's certificates are in a list that reaches the nodes a moment later.
-            let soon = ReadOptions::default().timeout(TIMEOUT / 40);
+            let soon = ReadOptions::default().timeout(SHORT_TIMEOUT / 40);
             until("the open connection ends", async || {
                 open.read_with("app/k", soon).await.err().ok_or_else(|| "it reads".to_owned())
             })
             .await;
             machine.refuses(&leaked, &write, "revoked");
             let mut watch = open.changes(Range::Key("app/never".into()), Revision(1));
-            denial(timeout(TIMEOUT, watch.next()).await.expect("the watch hangs"));
+            denial(timeout(SHORT_TIMEOUT, watch.next()).await.expect("the watch hangs"));
             machine.run_ok(user, &write);
         }
         machine.refuses("leaked-root", &["settings", "set", "client_rate", "9"], "revoked");

@@ -3,10 +3,11 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use super::machine::{Machine, PASSWORD, stderr, succeeds};
-use super::web;
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web;
+use quorate_harness::{stderr, succeeds, until};
+
 use crate::alone;
-use crate::process::until;
 
 #[test]
 fn a_rebuild_keeps_users_and_revoked_certificates() {

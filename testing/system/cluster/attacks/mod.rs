@@ -1,13 +1,9 @@
 //! What strangers and users may try against a machine that runs `quorate serve`, and how their access ends.
 //!
-//! * [`machine`]: such a machine, with its certificates and users; [`web`]: requests to its ports for HTTP and etcd.
 //! * [`strangers`]: callers without an account.
 //! * [`neighbours`]: one user against the others.
 //! * [`ending`]: new passwords, removed users and revoked certificates.
 //! * [`keeping`]: users outlive a disaster, changes leave a trace, and files are private.
-
-mod machine;
-mod web;
 
 mod ending;
 mod keeping;

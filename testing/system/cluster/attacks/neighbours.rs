@@ -4,16 +4,16 @@ use std::rc::Rc;
 
 use quorate_client::command::{Command, Compare, Operation, Put, Range, Relation, Target, Txn};
 use quorate_client::{ChangeOptions, Denial, LeaseId, Revision, Value};
+use quorate_harness::attacks::machine::{Machine, PASSWORD, denial};
+use quorate_harness::attacks::web::{self, Connection};
+use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, Read, Role};
 use quorate_protocol::time::Millis;
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::{KnownCluster, Link, Service};
 use tokio::task::JoinSet;
 
-use super::machine::{Machine, PASSWORD, denial};
-use super::web::{self, Connection};
 use crate::alone;
-use crate::process::{TIMEOUT, rss_anon_bytes};
 
 /// How much the memory of a machine may grow under an attack.
 const GROWTH_BYTES_MAX: u64 = 256 << 20;
@@ -31,10 +31,10 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
         let link = Link::<KvRequest, KvResponse>::new(&machine.node, Service::Kv, known.clone());
         let (link, request) = (Rc::new(link), KvRequest::Read { read: read.clone(), user: None });
         let reader = link.clone();
-        waiting.spawn_local(async move { drop(reader.call(request, 6 * TIMEOUT).await) });
+        waiting.spawn_local(async move { drop(reader.call(request, 6 * SHORT_TIMEOUT).await) });
         // The read goes first, so after this answer it waits at the node. The last ones are turned away.
         tokio::task::yield_now().await;
-        let _ = link.call(KvRequest::Status {}, TIMEOUT).await;
+        let _ = link.call(KvRequest::Status {}, SHORT_TIMEOUT).await;
     }
     while waiting.try_join_next().is_some() {}
     assert!(waiting.len() >= CLIENT_CONNECTIONS_MAX - 10, "only {} reads wait", waiting.len());
@@ -57,7 +57,7 @@ fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
         let root = machines[0].client("root").await;
         let mut killed = 0;
         for machine in &mut machines {
-            let status = root.status_of(&machine.node, TIMEOUT).await.unwrap();
+            let status = root.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
             if killed == 0 && status.role == Role::Coordinator {
                 machine.kill();
                 killed += 1;
@@ -82,7 +82,7 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
         let mut costly = JoinSet::new();
         for _ in 0..COSTLY {
             let (alice, txn) = (alice.clone(), txn.clone());
-            let options = ChangeOptions::default().timeout(6 * TIMEOUT);
+            let options = ChangeOptions::default().timeout(6 * SHORT_TIMEOUT);
             costly.spawn_local(async move { alice.txn_with(txn, options).await.unwrap() });
         }
         // All of them are under way by now.
@@ -111,16 +111,16 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
         let denials = [
             denial(alice.txn(attach).await),
             denial(alice.revoke(lease).await),
-            denial(alice.keep_alive(lease, TIMEOUT).await),
+            denial(alice.keep_alive(lease, SHORT_TIMEOUT).await),
         ];
         assert!(denials.iter().all(|it| matches!(it, Denial::NoRight { .. })), "{denials:?}");
-        assert_eq!(alice.leases(None, TIMEOUT).await.unwrap().len(), 0);
-        assert_eq!(bob.leases(None, TIMEOUT).await.unwrap().len(), 1);
+        assert_eq!(alice.leases(None, SHORT_TIMEOUT).await.unwrap().len(), 0);
+        assert_eq!(bob.leases(None, SHORT_TIMEOUT).await.unwrap().len(), 1);
         bob.revoke(lease).await.unwrap();
 
         let root = machine.client("root").await;
         root.write("secret", "of root").await.unwrap();
-        let again = options.token(root.token(TIMEOUT).await.unwrap());
+        let again = options.token(root.token(SHORT_TIMEOUT).await.unwrap());
         let answer = root.txn_with(Txn::get("secret"), again).await;
         assert!(format!("{answer:?}").contains("of root"), "{answer:?}");
         let stolen = alice.txn_with(Txn::get("app/k"), again).await;
@@ -140,7 +140,7 @@ fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
             machine.client("alice").await.txn(Txn::get("app/large")).await.unwrap();
         }
         bob.write("app/k", "v").await.unwrap();
-        let status = bob.status_of(&machine.node, TIMEOUT).await.unwrap();
+        let status = bob.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
         assert!((32 << 20..80 << 20).contains(&status.memory.sessions), "{:?}", status.memory);
     });
 }

@@ -3,13 +3,13 @@
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web::{self, Connection};
+use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::json;
 
-use super::machine::{Machine, PASSWORD};
-use super::web::{self, Connection};
 use crate::alone;
-use crate::process::{TIMEOUT, rss_anon_bytes};
 
 #[test]
 fn no_web_page_can_use_the_ports_on_loopback() {
@@ -153,7 +153,7 @@ fn responses_that_a_stranger_never_reads_are_counted() {
     alone(async {
         let machine = Machine::with_passwords().await;
         let mut stream = TcpStream::connect(&machine.etcd).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        stream.set_read_timeout(Some(SHORT_TIMEOUT)).unwrap();
         // HTTP/2 with a window of zero: the machine may send heads, and no bodies.
         stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
         stream.write_all(&frame(4, 0, 0, &[0, 4, 0, 0, 0, 0])).unwrap();

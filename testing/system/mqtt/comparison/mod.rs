@@ -7,19 +7,20 @@ mod peer;
 mod side;
 
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
+
+use quorate_harness::{Process, free_pair, wait_until};
 
 use self::script::Script;
 use self::side::Side;
 use crate::brokers::Brokers;
-use crate::common::{free_pair, wait_until};
 use crate::stored::Stored;
 
 const STEPS: usize = 100;
 
 struct Mosquitto {
     address: String,
-    child: Child,
+    _process: Process,
     _dir: tempfile::TempDir,
 }
 
@@ -35,20 +36,14 @@ impl Mosquitto {
         );
         std::fs::write(&path, settings).unwrap();
         let mut command = Command::new("mosquitto");
-        let Ok(child) = command.arg("-c").arg(path).stderr(Stdio::null()).spawn() else {
-            crate::skip::skip("there is no mosquitto in the path (apt-get install mosquitto)");
+        let Ok(process) = Process::try_spawn(command.arg("-c").arg(path).stderr(Stdio::null()))
+        else {
+            quorate_harness::skip("there is no mosquitto in the path (apt-get install mosquitto)");
             return None;
         };
-        let mosquitto = Self { address: format!("127.0.0.1:{port}"), child, _dir: dir };
+        let mosquitto = Self { address: format!("127.0.0.1:{port}"), _process: process, _dir: dir };
         wait_until("Mosquitto listens", || TcpStream::connect(&mosquitto.address).is_ok());
         Some(mosquitto)
-    }
-}
-
-impl Drop for Mosquitto {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::net::{Shutdown, TcpStream};
 use std::num::NonZeroU16;
 
+use quorate_harness::mqtt_client::{Client, ack, ack2};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, Packet, PublishAckReason};
-
-use crate::client::{Client, ack, ack2};
 
 /// The topic of the messages that show that all earlier ones have arrived. No filter of a script matches it.
 pub(super) const MARKER: &str = "$marker";

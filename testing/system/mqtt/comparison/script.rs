@@ -2,12 +2,11 @@
 
 use std::num::{NonZeroU16, NonZeroU32};
 
+use quorate_harness::mqtt_client::{clean, message, subscribe, will};
 use quorate_mqtt::core::Version;
 use quorate_protocol::seeded::SeededRng;
 use rmqtt_codec::types::{Publish, QoS};
 use rmqtt_codec::v5::{self, DisconnectReasonCode, RetainHandling};
-
-use crate::client::{clean, message, subscribe, will};
 
 pub(super) const CLIENTS: usize = 4;
 

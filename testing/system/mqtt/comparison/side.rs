@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use quorate_harness::mqtt_client::{Client, ack, ack2, clean, message, persistent, subscribe};
 use quorate_mqtt::core::records::SessionId;
 use quorate_mqtt::core::{Mirror, Version};
 use rmqtt_codec::types::{Publish, QoS};
@@ -9,7 +10,6 @@ use rmqtt_codec::v5::{self, Packet};
 
 use super::peer::{MARKER, Peer};
 use super::script::{CLIENTS, Step, Withhold};
-use crate::client::{Client, ack, ack2, clean, message, persistent, subscribe};
 use crate::stored::Stored;
 
 const WITHHOLDER: &str = "withholder";

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 
 use quorate_etcd::pb;
 use quorate_etcd::pb::{v3electionpb, v3lockpb};
+use quorate_harness::{Process, free_address, free_pairs};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_prost::prost::Message;
 
 use super::calls::connect;
-use super::{Server, call_with_token, start_quorate};
-use crate::common::{free_pair, free_pairs};
+use super::{call_with_token, start_quorate};
 
 pub(crate) trait Request: Message + Clone + Debug + 'static {}
 
@@ -73,7 +73,7 @@ pub(crate) struct Both {
     pub tokens: [String; 2],
     /// Printed if the answers differ.
     pub seed: u64,
-    _servers: [Server; 2],
+    _servers: [Process; 2],
     _dir: tempfile::TempDir,
 }
 
@@ -82,7 +82,7 @@ impl Both {
     pub(crate) async fn start() -> Option<Self> {
         let (dir, ports) = (tempfile::tempdir().unwrap(), free_pairs::<2>());
         let Some(etcd) = start_etcd(dir.path(), ports[0]) else {
-            crate::skip::skip("there is no etcd in the path (apt-get install etcd-server)");
+            quorate_harness::skip("there is no etcd in the path (apt-get install etcd-server)");
             return None;
         };
         let quorate = start_quorate(dir.path(), ports[1]);
@@ -138,9 +138,9 @@ impl Both {
     }
 }
 
-fn start_etcd(dir: &Path, port: u16) -> Option<Server> {
+fn start_etcd(dir: &Path, port: u16) -> Option<Process> {
     let client = format!("http://127.0.0.1:{port}");
-    let peer = format!("http://127.0.0.1:{}", free_pair());
+    let peer = format!("http://{}", free_address());
     let args = ["--listen-client-urls", &client, "--advertise-client-urls", &client];
     let peers = ["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer];
     let cluster = format!("default={peer}");
@@ -149,5 +149,5 @@ fn start_etcd(dir: &Path, port: u16) -> Option<Server> {
         .args(peers)
         .args(["--initial-cluster", &cluster, "--data-dir"])
         .arg(dir.join("etcd"));
-    etcd.stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok().map(Server)
+    Process::try_spawn(etcd.stdout(Stdio::null()).stderr(Stdio::null())).ok()
 }

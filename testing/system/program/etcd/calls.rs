@@ -8,6 +8,7 @@ use futures::channel::mpsc::{UnboundedSender, unbounded};
 use quorate_etcd::pb;
 use quorate_etcd::pb::request_op::Request as Operation;
 use quorate_etcd::pb::watch_request::RequestUnion;
+use quorate_harness::TIMEOUT;
 use tokio::time::timeout;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -17,7 +18,6 @@ use tonic_prost::ProstCodec;
 use tonic_prost::prost::Message;
 
 use super::call;
-use crate::common::TIMEOUT;
 
 /// Names and values that are sent with a call.
 pub(super) type Metadata<'a> = &'a [(&'static str, &'a str)];

@@ -6,12 +6,11 @@ use std::net::TcpStream;
 use quorate_client::command::{Answer, Command, Range, Txn, WatchPosition, WatchScope};
 use quorate_client::{ChangeOptions, Client, Error, Key, Revision};
 use quorate_etcd::pb;
+use quorate_harness::{Fleet, TIMEOUT, free_pairs};
 use quorate_protocol::rpc::kv::Watch;
 
 use super::call;
 use super::calls::{Watches, connect, delete, http, range, write};
-use crate::common::{TIMEOUT, free_pairs};
-use crate::fleet::Fleet;
 
 /// `\xff\xff~layer/key`, for JSON and for a query.
 const KEY_BASE64: &str = "//9+bGF5ZXIva2V5";

@@ -5,6 +5,7 @@ use std::time::Instant;
 use quorate_etcd::pb;
 use quorate_etcd::pb::request_op::Request as Operation;
 use quorate_etcd::pb::response_op::Response;
+use quorate_harness::{Fleet, TIMEOUT, free_pairs, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -14,8 +15,6 @@ use super::calls::{
     Exchange, Metadata, Watches, compact, connect, delete, delete_of, error, grant, http, put_of,
     range, range_of, status, txn, txn_of, watch_of, write,
 };
-use crate::common::{TIMEOUT, free_pairs, wait_until};
-use crate::fleet::Fleet;
 
 const HAS_LEADER: Metadata<'static> = &[("hasleader", "true")];
 

@@ -21,15 +21,15 @@ mod ranges;
 mod users;
 mod watches;
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Stdio};
+use std::process::Stdio;
 
-use crate::common::{free_pair, quorate, wait_until};
 use futures::{Stream, StreamExt as _};
 use quorate_etcd::pb;
+use quorate_harness::{Process, free_address, free_pair, quorate, wait_until};
 use serde_json::{Value as Json, json};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -38,22 +38,12 @@ use tonic::{IntoRequest as _, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tonic_prost::prost::Message;
 
-struct Server(Child);
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-fn start_quorate(dir: &Path, port: u16) -> Server {
-    let server = format!("127.0.0.1:{}", free_pair());
+fn start_quorate(dir: &Path, port: u16) -> Process {
+    let server = free_address();
     let etcd = format!("127.0.0.1:{port}");
     let args = ["serve", "--cluster", &server, "--etcd", &etcd];
-    let log = File::create(dir.join("quorate.log")).unwrap();
-    let child = quorate(dir, &args).stderr(log).stdout(Stdio::null()).spawn().unwrap();
-    let child = Server(child);
+    let log = dir.join("quorate.log");
+    let child = Process::spawn_logged(quorate(dir, &args).stdout(Stdio::null()), &log);
     wait_until("it serves", || {
         quorate(dir, &["status", "--server", &server]).output().unwrap().status.success()
     });
@@ -183,7 +173,7 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
 }
 
 /// A cluster of one node, and a connection to it.
-async fn connected() -> ((Server, tempfile::TempDir), Channel) {
+async fn connected() -> ((Process, tempfile::TempDir), Channel) {
     let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
     let quorate = start_quorate(dir.path(), port);
     let channel = Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
@@ -196,7 +186,7 @@ async fn a_lock_ignores_other_keys_below_its_name() {
     put(&channel, b"config/a").await;
     let lock = pb::v3lockpb::LockRequest { name: b"config".to_vec(), lease: 0 };
     let locked = call::<_, pb::v3lockpb::LockResponse>(&channel, "/v3lockpb.Lock/Lock", lock);
-    tokio::time::timeout(crate::common::TIMEOUT / 6, locked).await.unwrap().unwrap();
+    tokio::time::timeout(quorate_harness::TIMEOUT / 6, locked).await.unwrap().unwrap();
 }
 
 /// Watches the key `k` on a stream of its own.
@@ -221,7 +211,7 @@ async fn a_long_change_is_reported_before_the_next_one() {
     });
     let txn = pb::TxnRequest { success: success.into(), ..Default::default() };
     let _: pb::TxnResponse = call(&channel, "/etcdserverpb.KV/Txn", txn).await.unwrap();
-    let answer = tokio::time::timeout(crate::common::TIMEOUT / 6, watch.message()).await.unwrap();
+    let answer = tokio::time::timeout(quorate_harness::TIMEOUT / 6, watch.message()).await.unwrap();
     assert_eq!(answer.unwrap().unwrap().events.len(), 1);
 }
 

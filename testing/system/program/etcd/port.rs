@@ -5,11 +5,11 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use quorate_etcd::{VERSION, pb};
+use quorate_harness::{TIMEOUT, assert_frozen_metrics, free_pair, stderr, stdout};
 use serde_json::Value as Json;
 
 use super::calls::{connect, http, range, range_of, write};
 use super::start_quorate;
-use crate::common::{TIMEOUT, assert_frozen_metrics, free_pair, stderr, stdout};
 
 #[tokio::test]
 async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
@@ -122,7 +122,9 @@ async fn old_clients_are_served_although_their_authority_is_malformed() {
     }
     let args = ["--endpoints", &format!("http://127.0.0.1:{port}"), "endpoint", "status"];
     let Ok(output) = Command::new("etcdctl").args(args).output() else {
-        return crate::skip::skip("there is no etcdctl in the path (apt-get install etcd-client)");
+        return quorate_harness::skip(
+            "there is no etcdctl in the path (apt-get install etcd-client)",
+        );
     };
     assert!(stdout(&output).contains(VERSION), "{}", stderr(&output));
 }

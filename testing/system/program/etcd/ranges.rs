@@ -78,7 +78,7 @@ async fn check_ranges(count: u8) -> usize {
         (pb::RangeRequest { limit, ..sorted }, by_age[..most].to_vec()),
         (pb::RangeRequest { min_mod_revision: 4, ..all() }, filtered),
     ];
-    let (pid, mut growth) = (server.0.id(), 0);
+    let (pid, mut growth) = (server.pid(), 0);
     for (request, kvs) in cases {
         // Resets the peak to the present size.
         fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();

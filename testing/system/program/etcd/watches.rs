@@ -1,6 +1,7 @@
 //! Watches under strain: slow readers, large revisions, concurrent writes, and rights that end.
 
 use quorate_etcd::pb;
+use quorate_harness::{free_pair, wait_until};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -8,7 +9,6 @@ use super::calls::{
     Watches, connect, delete, delete_of, grant, http, put_of, revision_of, span, watch_of, write,
 };
 use super::{call, call_with_token, connected, start_quorate};
-use crate::common::{free_pair, wait_until};
 
 /// Runs `work` while two writers keep putting the keys `a/busy` and `b/busy`.
 async fn during_writes<T>(channel: &Channel, token: &str, work: impl Future<Output = T>) -> T {

@@ -1,17 +1,19 @@
 //! Each archive `RELEASE.tar.gz` has the files that a release left after [`write`]: two shards, an observer, a spool, a
 //! backup, a trace and a ledger. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
+use quorate_harness::{
+    Detached, Process, TIMEOUT, quorate, run_ok, run_script, stderr, succeeds, wait_until,
+};
+use rustix::process::Signal;
 
 use super::{frozen_dir, is_to_freeze};
-use crate::common::{Detached, TIMEOUT, quorate, run_ok, run_script, stderr, stdout, wait_until};
 
 // The files contain these addresses. No other test uses their hosts.
 const FIRST: &str = "127.1.0.1:11747";
@@ -30,7 +32,7 @@ const MESSAGE_KEEP: Duration = Duration::from_secs(3_650 * 24 * 3_600);
 /// Processes in one directory, which are killed when it is dropped.
 struct Scene<'a> {
     dir: &'a Path,
-    children: Vec<Child>,
+    children: Vec<Process>,
 }
 
 impl<'a> Scene<'a> {
@@ -49,14 +51,11 @@ impl<'a> Scene<'a> {
 
     #[track_caller]
     fn run(&self, line: &str) -> String {
-        let output = self.command(line).output().unwrap();
-        assert!(output.status.success(), "{line}: {}", stderr(&output));
-        stdout(&output)
+        succeeds(&mut self.command(line))
     }
 
     fn start(&mut self, line: &str) {
-        let log = File::options().create(true).append(true).open(self.dir.join("log")).unwrap();
-        self.children.push(self.command(line).stderr(log).spawn().unwrap());
+        self.children.push(Process::spawn_logged(&mut self.command(line), &self.dir.join("log")));
     }
 
     fn start_shards(&mut self) {
@@ -86,18 +85,15 @@ impl<'a> Scene<'a> {
     /// A planned stop, at which the observer writes its checkpoint.
     fn stop(&mut self) {
         while let Some(mut child) = self.children.pop() {
-            kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
-            child.wait().unwrap();
+            child.signal(Signal::TERM);
+            child.wait_ended();
         }
     }
 }
 
 impl Drop for Scene<'_> {
     fn drop(&mut self) {
-        for child in &mut self.children {
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        self.children.clear();
         if std::thread::panicking() {
             eprintln!("{}", fs::read_to_string(self.dir.join("log")).unwrap_or_default());
         }

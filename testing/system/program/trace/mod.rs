@@ -1,17 +1,7 @@
 //! Traces a cluster under load while the coordinator and another node are killed. Then checks the raw logs and
 //! everything that `quorate trace` makes of them: merged trace, ShiViz log, explanations, page.
 
-#[path = "../../../../traces/viewer/src/print/tests/chrome_rules.rs"]
-mod chrome_rules;
-#[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../../../traces/viewer/tests/view/expected.rs"]
-mod expected;
 mod logs;
-#[path = "../../../../traces/viewer/src/print/tests/shiviz_rules.rs"]
-mod shiviz_rules;
-#[allow(dead_code, reason = "the tests of the page use the rest")]
-#[path = "../../../../traces/viewer/tests/view/stage.rs"]
-mod stage;
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
@@ -20,11 +10,11 @@ use std::process::Stdio;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use quorate_harness::traces::expected::{Expected, strings_of};
+use quorate_harness::traces::stage::Stage;
+use quorate_harness::traces::{chrome_rules, shiviz_rules};
+use quorate_harness::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
 use serde_json::{Value as Json, json};
-
-use crate::common::{Detached, quorate, run_ok, run_script, stderr, stdout, wait_until};
-use expected::{Expected, strings_of};
-use stage::Stage;
 
 /// How many answers count as progress of the load.
 const SOME: usize = 60;

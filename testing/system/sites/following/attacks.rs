@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::{Client, Credentials};
+use quorate_harness::{TIMEOUT, free_address, free_pair};
 use quorate_protocol::access::{AccessChange, Author, Name, Principal, Proof, Via};
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::entry_id::Promise;
@@ -27,7 +28,6 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
 use super::secured::{Secured, assert_fails};
-use crate::common::{TIMEOUT, free_pair};
 
 struct Thief<'a> {
     secured: &'a Secured,
@@ -122,7 +122,7 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
     let registry =
         Link::<_, RegistryResponse>::new(secured.server(), Service::Registry, stolen(&secured));
     let view = Promise { epoch: status.promised.epoch, coordinator: NodeId(1) };
-    let address = format!("127.0.0.1:{}", free_pair());
+    let address = free_address();
     let report = Report { epoch: Epoch(1), reporter: NodeId(1), vote: NodeId(1) };
     let change = SettingChange { name: "client_rate".to_owned(), value: "1".to_owned() };
     for request in [
@@ -239,7 +239,7 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         let before = audited();
         let answer = post(&secured, etcd, "observer", path, body).await;
         assert!(answer.contains("permission denied"), "{path}: {answer}");
-        crate::common::wait_until("the refusal is in the audit log", || audited() > before);
+        quorate_harness::wait_until("the refusal is in the audit log", || audited() > before);
         let answer = post(&secured, etcd, "root", path, body).await;
         assert!(answer.starts_with("HTTP") && !answer.contains("denied"), "{path}: {answer}");
     }

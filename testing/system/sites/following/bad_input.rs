@@ -2,10 +2,10 @@
 
 use std::process::Command;
 
+use quorate_harness::{Fleet, quorate};
+
 use super::recovery::wait_for_value;
 use super::secured::{Secured, assert_fails};
-use crate::common::quorate;
-use crate::fleet::Fleet;
 use crate::observers::Observer;
 
 /// A machine, and an observer that has the key `k`.

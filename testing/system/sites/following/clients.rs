@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use quorate_client::command::{Range, Txn};
 use quorate_client::{ChangeOptions, Client, Delivery, Level, ReadOptions, Value};
+use quorate_harness::{Fleet, TIMEOUT};
 use quorate_protocol::ids::NodeId;
 
-use crate::common::TIMEOUT;
-use crate::fleet::Fleet;
 use crate::observers::{Observer, signal};
 
 /// No lease of a test runs out by accident.

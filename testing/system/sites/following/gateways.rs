@@ -5,21 +5,16 @@ use std::net::TcpStream;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use quorate_harness::mqtt_client::{Client, clean, persistent, will};
+use quorate_harness::postgres::Postgres;
+use quorate_harness::{Fleet, TIMEOUT, free_address, wait_until};
 use quorate_mqtt::core::Version::V5;
 use rmqtt_codec::types::QoS;
 use rmqtt_codec::v5::{self, ConnectAckReason as Greeting, PublishAckReason};
 use serde_json::{Value as Json, json};
 
 use super::secured::Secured;
-use crate::common::{TIMEOUT, free_pair, wait_until};
-use crate::fleet::Fleet;
-use crate::mqtt_client::{Client, clean, persistent, will};
 use crate::observers::Observer;
-use crate::postgres::Postgres;
-
-fn free_address() -> String {
-    format!("127.0.0.1:{}", free_pair())
-}
 
 /// Calls the JSON gateway of an etcd port. Returns the HTTP status and the body.
 fn post(address: &str, path: &str, token: &str, body: &Json) -> (u16, Json) {

@@ -1,13 +1,12 @@
 //! Restarts, snapshots, and new histories.
 
 use quorate_client::{Client, Level, ReadOptions};
+use quorate_harness::{Fleet, stdout, wait_until};
 use quorate_node::checkpoint;
 use quorate_protocol::ids::Revision;
 use quorate_protocol::rpc::kv::AGE_UNKNOWN;
 
 use super::secured::assert_fails;
-use crate::common::{stdout, wait_until};
-use crate::fleet::Fleet;
 use crate::observers::Observer;
 
 /// Waits until a weak read at the observer gives this value.

@@ -2,9 +2,9 @@
 
 use quorate_client::command::Range;
 use quorate_client::{Client, Error, Refused};
+use quorate_harness::{quorate, stderr, stdout, wait_until};
 
 use super::secured::{Secured, assert_fails, run_at};
-use crate::common::{quorate, stderr, stdout, wait_until};
 
 #[tokio::test]
 async fn users_have_their_rights_at_an_observer_until_they_are_removed() {

@@ -4,9 +4,8 @@ use std::path::PathBuf;
 use std::process::Output;
 
 use quorate_client::{Credentials, Tls};
+use quorate_harness::{Fleet, run_ok, stderr, wait_until};
 
-use crate::common::{run_ok, stderr, wait_until};
-use crate::fleet::Fleet;
 use crate::observers::Observer;
 
 /// There are certificates for a machine, an observer, and the users root, admin, alice and bob.
@@ -55,7 +54,7 @@ impl Secured {
     pub(super) fn administer(&self, command: &str) -> String {
         let output = self.run("machine", command);
         assert!(output.status.success(), "{command}: {}", stderr(&output));
-        crate::common::stdout(&output)
+        quorate_harness::stdout(&output)
     }
 
     pub(super) fn observer(&self, more: &[&str]) -> Observer {

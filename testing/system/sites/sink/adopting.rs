@@ -2,9 +2,9 @@
 
 use std::process::Command;
 
+use quorate_harness::{Fleet, stderr};
+
 use super::site::{Site, put};
-use crate::common::stderr;
-use crate::fleet::Fleet;
 
 /// The values of a schema's changes, and the reasons of its gaps.
 fn story(site: &Site, schema: &str) -> String {

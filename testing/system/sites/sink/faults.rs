@@ -1,10 +1,10 @@
 //! A sink while its database fails, and two sinks at once.
 
+use quorate_harness::postgres::give_away;
+use quorate_harness::{SmallDisk, wait_until};
+
 use super::site::{Site, put, reading};
-use crate::common::wait_until;
 use crate::observers::signal;
-use crate::postgres::give_away;
-use crate::small_disk::SmallDisk;
 
 const COUNT: &str = "SELECT count(*) FROM changes";
 

@@ -1,9 +1,9 @@
 //! Cursors, gaps, siblings, and `--keep`.
 
 use quorate_client::command::{Delete, Operation, Range};
+use quorate_harness::{free_address, stdout, wait_until};
 
 use super::site::{Site, key, put, reading};
-use crate::common::{free_pair, stdout, wait_until};
 
 /// All rows of a schema that the sites must agree on.
 fn rows(site: &Site, schema: &str) -> String {
@@ -62,7 +62,7 @@ fn a_gap_is_filled_from_a_sibling_or_recorded_with_the_current_keys() {
     assert_eq!(gaps(&site, "whole"), "");
 
     // A sibling that is away may have what the one with a gap lacks.
-    let absent = format!("postgres://postgres@127.0.0.1:{}/postgres", free_pair());
+    let absent = format!("postgres://postgres@{}/postgres", free_address());
     let mut sink = site.spawn(&filled, &["--fill-from", &alone, "--fill-from", &absent]);
     sink.wait_for_log("waiting to fill a gap");
     assert_eq!(sink.terminate(), 0);

@@ -2,8 +2,9 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
+use quorate_harness::stderr;
+
 use super::site::Site;
-use crate::common::stderr;
 
 const RULES: &str =
     "host all postgres 127.0.0.1/32 trust\nhostssl all sink 127.0.0.1/32 scram-sha-256\n";

@@ -1,9 +1,9 @@
 //! Follows `docs/sites.md`, and runs the SQL of the Grafana dashboard.
 
+use quorate_harness::{assert_frozen_metrics, free_address, quorate, stderr};
 use serde_json::Value as Json;
 
 use super::site::{Running, Site, put, reading};
-use crate::common::{assert_frozen_metrics, free_pair, quorate, stderr};
 
 const PAGE: &str = include_str!("../../../../docs/sites.md");
 
@@ -87,7 +87,7 @@ fn the_commands_and_the_sql_of_the_page_work() {
 #[test]
 fn the_page_and_the_alerts_name_metrics_that_exist() {
     let dir = tempfile::tempdir().unwrap();
-    let nowhere = format!("127.0.0.1:{}", free_pair());
+    let nowhere = free_address();
     let args = [
         "sink",
         "postgres",

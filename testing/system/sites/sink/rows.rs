@@ -1,10 +1,9 @@
 //! What a sink writes.
 
 use quorate_client::command::{Delete, Operation, Put, Range};
+use quorate_harness::{Fleet, free_address, quorate, stderr, wait_until};
 
 use super::site::{Running, Site, key, put, reading};
-use crate::common::{free_pair, quorate, stderr, wait_until};
-use crate::fleet::Fleet;
 
 #[test]
 fn a_sink_writes_every_change_and_no_payload_stops_it() {
@@ -135,7 +134,7 @@ fn keeps_a_large_revision_whole(site: &Site) {
 }
 
 fn goes_on_at_an_observer(site: &Site) {
-    let address = format!("127.0.0.1:{}", free_pair());
+    let address = free_address();
     let args = ["observe", &site.fleet.addresses[0], "--listen", &address];
     let _observer = Running::start(quorate(site.fleet.dir(), &args), site.fleet.dir());
     let revision = site.apply([put("far", "away")]);

@@ -1,19 +1,16 @@
 //! One machine, one PostgreSQL server, and sinks between them.
 
-use std::fs::File;
 use std::io::Write as _;
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::path::Path;
+use std::process::Command;
 
 use quorate_client::command::{Operation, Publish, Put, Txn};
 use quorate_client::{Client, Key, Value, device_time};
+use quorate_harness::postgres::Postgres;
+use quorate_harness::{Daemon, Fleet, free_pair, stderr, wait_until};
 use serde_json::Value as Json;
 use tokio::runtime::Runtime;
-
-use crate::common::{free_pair, stderr, wait_until};
-use crate::fleet::Fleet;
-use crate::postgres::Postgres;
 
 /// The prefix that the sinks follow.
 pub(super) const PREFIX: &str = "sensors/";
@@ -27,8 +24,7 @@ pub(super) struct Site {
 
 /// A sink that is killed when dropped.
 pub(super) struct Running {
-    child: Child,
-    log: PathBuf,
+    daemon: Daemon,
     http: String,
 }
 
@@ -108,17 +104,16 @@ impl Running {
         let port = free_pair();
         let log = dir.join(format!("sink-{port}"));
         let http = format!("127.0.0.1:{port}");
-        let child = command.args(["--http", &http]).stderr(File::create(&log).unwrap()).spawn();
-        Self { child: child.unwrap(), log, http }
+        Self { daemon: Daemon::started(command.args(["--http", &http]), log), http }
     }
 
     pub(super) fn log(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap()
+        self.daemon.log()
     }
 
     #[track_caller]
     pub(super) fn wait_for_log(&self, text: &str) {
-        wait_until(&format!("the sink logs '{text}'"), || self.log().contains(text));
+        self.daemon.wait_for_log(text);
     }
 
     /// The answer to a request, with its head. Empty while the port is closed.
@@ -142,24 +137,12 @@ impl Running {
     /// Waits for its end, and returns the exit code.
     #[track_caller]
     pub(super) fn wait(&mut self) -> i32 {
-        wait_until("the sink ends", || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap().code().unwrap()
+        self.daemon.process_mut().wait_ended().code().unwrap()
     }
 
     pub(super) fn terminate(&mut self) -> i32 {
-        let pid = rustix::process::Pid::from_child(&self.child);
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+        self.daemon.process().signal(rustix::process::Signal::TERM);
         self.wait()
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        if std::thread::panicking() {
-            eprintln!("--- the sink at {}\n{}", self.http, self.log());
-        }
     }
 }
 

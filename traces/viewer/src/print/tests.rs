@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use proptest::prelude::*;
+use quorate_harness::traces::{chrome_rules, shiviz_rules};
 use serde_json::Value;
 
 use super::*;
 use crate::read::Trace;
 use crate::read::fixture::{BEGIN_NS, Scene, corrupt, scene_of, step};
 
-mod chrome_rules;
 mod cluster;
-mod shiviz_rules;
 
 /// Compares with a file of `golden/`; `UPDATE_GOLDENFILES=1` writes it anew.
 fn golden(name: &str, text: &str) {

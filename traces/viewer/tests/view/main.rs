@@ -1,22 +1,17 @@
 //! The page of a trace, in a real browser.
 //!
-//! Without a Chromium the tests are skipped, except in the gate: see [`skip`].
+//! Without a Chromium the tests are skipped, except in the gate: see [`quorate_harness::skip`].
 //! `QUORATE_BROWSER_PATH` names another browser. The pictures are left in `target/tmp/view/`.
 
 #![allow(clippy::unwrap_used, reason = "a test's helpers are test code")]
-#![allow(clippy::print_stderr, reason = "a test that is skipped says so")]
 
-mod browser;
 mod cluster;
-mod expected;
-mod skip;
-mod stage;
 
+use quorate_harness::traces::expected::{Expected, strings_of};
+use quorate_harness::traces::stage::Stage;
 use serde_json::json;
 
 use cluster::EpochIndex;
-use expected::{Expected, strings_of};
-use stage::Stage;
 
 const SMALL: EpochIndex = EpochIndex { nodes: 3, clients: 2, events: 3000, think_us: 15_000 };
 

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::time::Duration;
 
+use quorate_harness::TIMEOUT;
 use quorate_protocol::seeded::SeededRng;
 use tokio::time::{sleep, timeout};
 use tonic::client::Grpc;
@@ -15,7 +16,6 @@ use tonic_prost::prost::Message;
 
 use super::cluster::MACHINES;
 use super::history::{History, KEYS, KEYS_OF_PREFIX, Read, Revision, State, Value};
-use crate::common::TIMEOUT;
 
 /// A client gives up after this long. A machine may be frozen for longer, and carry out the call afterwards.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);

@@ -1,0 +1,4 @@
+//! The target of the attack tests and of the attack benchmark.
+
+pub mod machine;
+pub mod web;

@@ -1,0 +1,63 @@
+//! Runs real Quorate processes and clusters for the tests in `testing/system`.
+//!
+//! Many tests run at once, in several test programs. This crate gives each test its own ports and directory, kills its
+//! processes when it ends, and prints their logs when it fails.
+//!
+//! The building blocks:
+//!
+//! * [`wait_until`], [`until`]: wait for a condition with a deadline, in blocking and in async tests.
+//! * [`free_pair`], [`free_address`]: ports that stay reserved until the test program exits.
+//! * [`quorate`], [`run_ok`]: commands that are isolated from the environment of the test run.
+//! * [`Process`]: a child process that is killed when dropped. [`Daemon`]: a restartable one with a log.
+//! * [`Fleet`]: a cluster of machines. The fixtures for gateways, shards and sites wrap it.
+//! * [`Detached`]: a cluster that `quorate up` manages.
+//!
+//! Helpers that several test programs share:
+//!
+//! * [`ask`], [`mqtt_client`]: low-level clients. [`linear`]: a linearizability checker.
+//! * [`postgres`], [`browser`], [`SmallDisk`]: external tools. Call [`skip()`] if a tool is missing.
+//! * [`attacks`]: a machine with TLS and users. [`traces`]: checks of exported traces and of the trace page.
+//!
+//! The crate does not build `quorate`. Cargo does that for the tests of the package in `cli/`, and [`program()`] finds
+//! the result. Nothing here is simulated: see `testing/sim` for that.
+
+#![allow(clippy::unwrap_used, reason = "a helper fails its test by panicking")]
+#![allow(clippy::print_stderr, reason = "the logs of a failed test are for people")]
+
+mod wait;
+
+mod ports;
+
+mod program;
+
+mod process;
+
+mod daemon;
+
+mod fleet;
+
+mod detached;
+
+pub mod ask;
+pub mod attacks;
+pub mod browser;
+pub mod linear;
+mod metrics;
+pub mod mqtt_client;
+pub mod postgres;
+mod skip;
+mod small_disk;
+pub mod traces;
+
+pub use daemon::Daemon;
+pub use detached::{Detached, pids, runtime};
+pub use fleet::Fleet;
+pub use metrics::assert_frozen_metrics;
+pub use ports::{free_address, free_pair, free_pairs, hold_default_ports};
+pub use process::{Process, assert_exit, exit_of, is_alive, read_log, rss_anon_bytes, tail};
+pub use program::{
+    executable, program, quorate, quorate_command, run_ok, run_script, stderr, stdout, succeeds,
+};
+pub use skip::skip;
+pub use small_disk::SmallDisk;
+pub use wait::{POLL_INTERVAL, SHORT_TIMEOUT, TIMEOUT, eventually, until, wait_until, within};
