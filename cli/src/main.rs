@@ -28,47 +28,17 @@ mod args;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
-use clap::error::ErrorKind;
 
 use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
 use args::{Certs, Cli, Command, LedgerCommand, SinkCommand, UpgradeCommand, invocation};
 use data::{backup, lock};
-use quorate_cli_common::args::{ConnectArgs, Format};
+use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::{connect, context, logging, output};
 
 fn main() -> ExitCode {
-    let words: Vec<_> = std::env::args_os().collect();
-    let (command, format) = match invocation::parse(&words) {
-        Ok(parsed) => parsed,
-        Err(error) if error.use_stderr() && invocation::asks_for_json(&words) => {
-            let text = error.to_string();
-            output::print_json_error(Code::Usage, text.trim_start_matches("error: ").trim_end());
-            return ExitCode::from(Code::Usage as u8);
-        }
-        Err(error) => {
-            if error.kind() == ErrorKind::InvalidUtf8 {
-                output::print_message(
-                    "quorate: arguments must be UTF-8; read other values from standard input (-) \
-                     or from a file (@FILE)",
-                );
-            }
-            error.exit()
-        }
-    };
-    ExitCode::from(match run(command) {
-        Ok(code) => code as u8,
-        Err(Failure::StdoutClosed) => Code::Done as u8,
-        Err(Failure::Error { code, why, status }) => {
-            match (format, status) {
-                (Format::Text, _) => output::print_message(&format!("quorate: {why}")),
-                (Format::Json, None) => output::print_json_error(code, &why),
-                (Format::Json, Some(status)) => output::print_named_error("command", status, &why),
-            }
-            status.unwrap_or(code as u8)
-        }
-    })
+    quorate_cli_common::invocation::main(invocation::parse, run)
 }
 
 fn run(command: Command) -> Result<Code, Failure> {

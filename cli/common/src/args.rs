@@ -266,6 +266,14 @@ pub fn parse_revision(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "write a revision, such as 17".to_owned())
 }
 
+/// Rejects an empty prefix, so that an unset variable in a script does not delete everything.
+pub fn parse_delete_prefix(text: &str) -> Result<String, String> {
+    match text {
+        "" => Err("it is empty; to delete all keys, use --all".to_owned()),
+        _ => Ok(text.to_owned()),
+    }
+}
+
 /// Parses the time of `sleep`, in milliseconds.
 pub fn parse_sleep(text: &str) -> Result<u64, String> {
     match text.parse().ok().or_else(|| units::parse(text, TIMES)) {

@@ -3,6 +3,8 @@
 //! * `args`: shared arguments; `connect`: finds the cluster that they name.
 //! * `context`: saved connections; `local`: the files of a cluster on this machine.
 //! * `exit`: exit codes and errors; `output`: standard output and standard error.
+//! * `invocation`: what each program does before and after its command.
+//! * `data`: the input and output of commands on keys.
 //! * `password`, `address`, `logging`, `signals`, `process`: small services of a command-line process.
 //!
 //! Apart from `quorate context`, nothing here knows a particular command.
@@ -13,6 +15,8 @@ pub mod context;
 pub mod local;
 pub mod exit;
 pub mod output;
+pub mod invocation;
+pub mod data;
 pub mod password;
 pub mod address;
 pub mod ledger_files;

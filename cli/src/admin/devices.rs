@@ -20,9 +20,9 @@ use serde::Serialize;
 
 use crate::args::{DeviceCommand, NewDevice};
 use crate::data::shards;
-use crate::data::time::span;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
+use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{escaped, json_line, print_data, print_message, table};
 

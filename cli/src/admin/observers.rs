@@ -3,7 +3,7 @@
 use quorate_client::{Health, Observer, ObserverState};
 use quorate_protocol::view::View;
 
-use crate::data::time::span;
+use quorate_cli_common::data::time::span;
 use quorate_cli_common::output::table;
 
 /// One line for each observer, after an empty line. Nothing if there are none.

@@ -13,7 +13,8 @@ use quorate_client::parse_address;
 
 use super::{At, LedgerChange};
 use quorate_cli_common::args::{
-    ConnectArgs, Consistency, RequestArgs, parse_duration, parse_number, parse_revision, parse_wait,
+    ConnectArgs, Consistency, RequestArgs, parse_delete_prefix, parse_duration, parse_number,
+    parse_revision, parse_wait,
 };
 
 #[derive(Debug, Subcommand)]
@@ -225,14 +226,6 @@ pub(crate) struct Delete {
     pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
-}
-
-/// Rejects an empty prefix, so that an unset variable in a script does not delete everything.
-pub(crate) fn parse_delete_prefix(text: &str) -> Result<String, String> {
-    match text {
-        "" => Err("it is empty; to delete all keys, use --all".to_owned()),
-        _ => Ok(text.to_owned()),
-    }
 }
 
 #[derive(Debug, Args)]

@@ -42,7 +42,6 @@ pub(crate) use cluster::{
 pub(crate) use data::{
     Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
     Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
-    parse_delete_prefix,
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;

@@ -11,10 +11,10 @@ use quorate_node::checkpoint::load_file;
 use quorate_node::shell::saved_news;
 use quorate_protocol::access::SystemKey;
 
-use super::backup_file::BackupFile;
 use super::keys::prefix_range;
-use super::time;
 use crate::args::{Backup, Data};
+use quorate_cli_common::data::backup_file::BackupFile;
+use quorate_cli_common::data::time;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 

@@ -12,10 +12,11 @@ use rustix::process::Signal;
 use serde::Serialize;
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
+use super::shards;
 use super::watch::{Run, print, watched_range};
-use super::{shards, time};
 use crate::args::{self, CursorCommand};
 use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{
     CommandOutput, escaped, json_line, print_data, print_message, table,

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_cli_common::data::lines::item_lines;
 use quorate_client::command::{
     Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
@@ -16,11 +17,12 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::origin::origin;
-use super::{hints, shards, time};
+use super::{at, hints, shards};
 use crate::args::{self, Holding};
-use quorate_cli_common::args::{Consistency, Format, RequestArgs};
+use quorate_cli_common::args::{Consistency, RequestArgs};
+use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{CommandOutput, escaped, print_data, print_message};
+use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 
 pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> ReadOptions {
     ReadOptions::default()
@@ -75,7 +77,7 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
     let args::Read { key, at, consistency, common, .. } = args;
     let options = read_options(common.request, consistency);
     let range = Range::Key(key.as_str().into());
-    let at = time::revision(client, at, &range, options).await?;
+    let at = at::revision(client, at, &range, options).await?;
     let get = Get { at, ..Get::of(range) };
     let txn = Txn::of([Operation::Get(get)]);
     let found = client.query(txn, options).await?;
@@ -335,7 +337,7 @@ pub(crate) async fn list(
         None => Range::Span(args.from.unwrap_or_default().into(), args.to.map(Key::from)),
     };
     let options = read_options(common.request, consistency);
-    let (at, keys_only) = (time::revision(client, args.at, &range, options).await?, keys || count);
+    let (at, keys_only) = (at::revision(client, args.at, &range, options).await?, keys || count);
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
     let mut listing = client.list(get, options);
     let mut counted = 0;
@@ -344,20 +346,7 @@ pub(crate) async fn list(
         if count {
             continue;
         }
-        let mut lines = Vec::new();
-        for item in &items {
-            let value = (!keys).then_some(&item.value);
-            let line = match (common.request.format(), value) {
-                (Format::Json, _) => item_json(item, value).to_string(),
-                (Format::Text, None) => escaped(item.key.as_bytes()),
-                (Format::Text, Some(value)) => {
-                    format!("{}\t{}", escaped(item.key.as_bytes()), escaped(value.as_bytes()))
-                }
-            };
-            lines.extend(line.into_bytes());
-            lines.push(b'\n');
-        }
-        print_data(lines)?;
+        print_data(item_lines(&items, keys, common.request.format()))?;
     }
     if let Some(found) = listing.first().filter(|_| common.request.verbose) {
         let moment = match listing.cut().map(|cut| &cut.0[..]) {

@@ -1,14 +1,14 @@
 //! The commands on keys, which applications and their developers type.
 //!
 //! * `keys`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
-//! * `checkpoint`: a backup from an observer's files; `backup_file`: the file that a backup is written to.
+//! * `checkpoint`: a backup from an observer's files.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
 //! * `origin`: which node answered a read, and which agreed.
 //! * `setup`: what a restore writes besides keys.
 //! * [`shards`]: what differs if the cluster has shards.
 //! * `ledger`: what differs if the store is a ledger.
-//! * `time`, [`value`], [`words`]: how times, values and lines are written.
+//! * `at`: which revision `--at` means.
 
 mod keys;
 pub(crate) mod tree;
@@ -19,26 +19,24 @@ mod cursor;
 mod origin;
 pub(crate) mod backup;
 mod checkpoint;
-mod backup_file;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
 mod ledger;
 pub(crate) mod shards;
-pub(crate) mod time;
-pub(crate) mod value;
-pub(crate) mod words;
+mod at;
 
 use std::path::Path;
 
+use quorate_cli_common::data::statements::Statements;
 use quorate_client::Client;
 
 use self::hints::DirectoryHint;
 use self::ledger::LedgerCall;
-use self::value::take_value;
 use crate::args::Data;
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::connect::{Target, data_dir};
+use quorate_cli_common::data::value::take_value;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::RuntimeFile;
 use quorate_cli_common::output::{CommandOutput, print_data, print_error, print_message};
@@ -50,7 +48,7 @@ use quorate_cli_common::connect::STATUS_TIMEOUT;
 pub(crate) struct Input {
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
-    txn: txn::Statements,
+    txn: Statements,
     etcd: Option<from_etcd::Origin>,
 }
 
@@ -71,7 +69,9 @@ impl Input {
             }
             Data::Publish(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
-            Data::Txn(args) => input.txn = txn::take(args, stdin_is_free)?,
+            Data::Txn(args) => {
+                input.txn = Statements::take(&args.lines, args.file.as_deref(), stdin_is_free)?
+            }
             Data::Restore(args) | Data::Import(args)
                 if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
             {

@@ -4,7 +4,7 @@ use quorate_client::{AGE_UNKNOWN, QueryResult};
 use quorate_protocol::rpc::kv::Agreement;
 use quorate_protocol::view::Members;
 
-use super::time;
+use quorate_cli_common::data::time;
 
 /// One line for the answer, and one for its confirmation.
 pub(super) fn origin(found: &QueryResult, what: &str) -> String {

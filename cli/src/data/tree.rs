@@ -7,7 +7,7 @@ use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision};
 use serde::Serialize;
 
 use super::keys::read_options;
-use super::{hints, time};
+use super::{at, hints};
 use crate::args::{self};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
@@ -118,7 +118,7 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
     let is_prefix = name.is_empty() || name.ends_with('/');
     let prefix = if is_prefix { name.clone() } else { format!("{name}/") };
     let options = read_options(common.request, consistency);
-    let at = time::revision(client, at, &Range::prefix(&prefix.as_str().into()), options).await?;
+    let at = at::revision(client, at, &Range::prefix(&prefix.as_str().into()), options).await?;
     let print = |child: &Key| {
         let is_directory = child.len() > prefix.len() && child.as_bytes().ends_with(b"/");
         let key = BytesField::new("key", child.as_bytes());

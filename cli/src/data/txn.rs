@@ -1,173 +1,85 @@
-//! `txn` and `add`: atomic changes of several keys, written as lines. `add` is a transaction of one line.
-//!
-//! The cluster can compare values, but not do arithmetic. So keys with numbers are read first, and the transaction is
-//! retried if one of them has changed since.
+//! `txn` and `add` at a cluster: with leases, locks and shards. [`Statements`] has the lines.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{
-    Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
-    Txn,
-};
-use quorate_client::{Client, Committed, Key, Lease, ReadOptions, Revision, item_json};
-use serde::Serialize;
-use serde_json::Value as Json;
-
-use super::keys::{LOCK_LOST, fenced, lease_for, prefix_range, reply_to, unfenced};
-use super::shards;
-use super::value::{read_file, take_value};
-use super::words::split_words;
-use crate::args::{self, Holding};
 use quorate_cli_common::args::RequestArgs;
+use quorate_cli_common::data::statements::{
+    CONTENDED, Leases, Numbers, Statements, add_output, not_added_output, not_applied_output,
+    txn_output,
+};
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, escaped};
+use quorate_cli_common::output::CommandOutput;
+use quorate_client::command::OperationResult;
+use quorate_client::{Client, Committed, Key, ReadOptions};
 
-/// The parsed lines of a transaction.
-#[derive(Debug, Default)]
-pub(crate) struct Statements {
-    /// Conditions that the cluster can check.
-    compares: Vec<Compare>,
-    number_conditions: Vec<NumberCondition>,
-    then: Branch,
-    otherwise: Branch,
+use super::keys::{LOCK_LOST, fenced, lease_for, unfenced};
+use super::shards;
+use crate::args::{self, Holding};
+
+pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
+    let args::Add { key, number, ttl, holding, common, .. } = args;
+    let statements = Statements::add(key.as_str().into(), number, ttl);
+    let (committed, numbers) = commit(client, &statements, common.request, &holding).await?;
+    if let Err(why) = result(&committed) {
+        return Ok(not_added_output(&key, why, why == LOCK_LOST));
+    }
+    let output = add_output(&key, number, &numbers, committed.result.revision)?;
+    Ok(output.with_origin(origin(&committed)))
 }
 
-/// `if KEY >= N`.
-#[derive(Debug)]
-struct NumberCondition {
-    key: Key,
-    is: fn(&i64, &i64) -> bool,
-    than: i64,
-}
-
-#[derive(Debug, Default)]
-struct Branch {
-    operations: Vec<Operation>,
-    adds: Vec<AddLine>,
-    /// The `--ttl` of writes, by their index in `operations`.
-    ttls: BTreeMap<usize, Duration>,
-}
-
-/// `add KEY N`.
-#[derive(Debug)]
-struct AddLine {
-    key: Key,
-    more: i64,
-    /// Applies only if the key is new.
-    ttl: Option<Duration>,
-    /// How many of the other operations come before it.
-    after: usize,
-}
-
-/// The keys that should have numbers, as they were read; `None` if there is no such key.
-type Numbers = BTreeMap<Key, Option<Item>>;
-
-/// The lease for each key that gets a time to live.
-type Leases = BTreeMap<(Key, Duration), Lease>;
-
-/// Reads and parses the lines.
-pub(crate) fn take(args: &args::Txn, stdin_is_free: bool) -> Result<Statements, Failure> {
-    let text = match (&args.file, args.lines.as_slice()) {
-        (Some(file), _) => String::from_utf8(read_file(file)?).map_err(Failure::usage)?,
-        (None, [dash]) if dash == "-" => {
-            String::from_utf8(take_value("-", stdin_is_free)?).map_err(Failure::usage)?
-        }
-        (None, lines) => lines.join("\n"),
+pub(crate) async fn txn(
+    client: &Client,
+    args: args::Txn,
+    statements: Statements,
+) -> Result<CommandOutput, Failure> {
+    let (committed, _) = commit(client, &statements, args.common.request, &args.holding).await?;
+    let output = match result(&committed) {
+        Ok(outcome) => txn_output(&statements, outcome, committed.result.revision),
+        Err(why) => not_applied_output(why, why == LOCK_LOST),
     };
-    parse(&text).map_err(|why| {
-        // Every line but `else` has several words.
-        let is_word = |line: &String| !line.contains(' ') && line != "else";
-        Failure::usage(match args.lines.len() > 1 && args.lines.iter().any(is_word) {
-            true => "put each line in quotes: quorate txn 'add acct/ada -100' 'add acct/bob 100'",
-            false => why.as_str(),
-        })
-    })
+    Ok(output.with_origin(origin(&committed)))
 }
 
-impl Statements {
-    /// Commits the transaction, and retries if a number has changed meanwhile. Also returns the numbers that it read.
-    async fn commit(
-        &self,
-        client: &Client,
-        request: RequestArgs,
-        holding: &Holding,
-    ) -> Result<(Committed, Numbers), Failure> {
-        let deadline = Instant::now() + request.timeout;
-        let mut leases = Leases::new();
-        loop {
-            let numbers = self.read_numbers(client, request).await?;
-            let wanted = [self.then.ttls(&numbers), self.otherwise.ttls(&numbers)].concat();
-            grant_missing(client, request, wanted, &mut leases).await?;
-            let txn = fenced(self.txn(&numbers, &leases)?, holding)?;
-            let committed = shards::commit(client, txn, request.timeout).await?;
-            let numbers_changed = unfenced(&committed).is_some_and(|(unchanged, _)| !unchanged);
-            if numbers_changed && Instant::now() < deadline {
+fn origin(committed: &Committed) -> String {
+    format!("{} answered: revision {}", committed.by, committed.result.revision)
+}
+
+/// Commits the transaction, and retries if a number has changed meanwhile. Also returns the numbers that it read.
+async fn commit(
+    client: &Client,
+    statements: &Statements,
+    request: RequestArgs,
+    holding: &Holding,
+) -> Result<(Committed, Numbers), Failure> {
+    let deadline = Instant::now() + request.timeout;
+    let mut leases = Leases::new();
+    loop {
+        let options = ReadOptions::default().timeout(request.timeout);
+        let query = |gets| async move { Ok(client.query(gets, options).await?.result) };
+        let numbers = statements.read_numbers(query).await?;
+        let wanted = [statements.ttls(true, &numbers), statements.ttls(false, &numbers)].concat();
+        grant_missing(client, request, wanted, &mut leases).await?;
+        let txn = fenced(statements.txn(&numbers, &leases)?, holding)?;
+        let committed = shards::commit(client, txn, request.timeout).await?;
+        let numbers_changed = unfenced(&committed).is_some_and(|(unchanged, _)| !unchanged);
+        if numbers_changed && Instant::now() < deadline {
+            continue;
+        }
+        let mut used = Vec::new();
+        if let Ok((succeeded, _)) = result(&committed) {
+            statements.check_taken(succeeded, &numbers)?;
+            used = statements.ttls(succeeded, &numbers);
+        }
+        let mut settled: BTreeSet<_> = used.iter().map(|it| leases[it].id()).collect();
+        for lease in leases.into_values() {
+            if !settled.insert(lease.id()) {
                 continue;
             }
-            let mut used = Vec::new();
-            if let Ok((succeeded, _)) = result(&committed) {
-                // An impossible branch was sent without its operations, so nothing was done. Say why.
-                let taken = if succeeded { &self.then } else { &self.otherwise };
-                taken.sums(&numbers)?;
-                used = taken.ttls(&numbers);
-            }
-            let mut settled: BTreeSet<_> = used.iter().map(|it| leases[it].id()).collect();
-            for lease in leases.into_values() {
-                if !settled.insert(lease.id()) {
-                    continue;
-                }
-                // The lease has no key. If this fails, it expires by itself.
-                let _ = lease.revoke().await;
-            }
-            return Ok((committed, numbers));
+            // The lease has no key. If this fails, it expires by itself.
+            let _ = lease.revoke().await;
         }
-    }
-
-    /// Reads the keys that should have numbers.
-    async fn read_numbers(
-        &self,
-        client: &Client,
-        request: RequestArgs,
-    ) -> Result<Numbers, Failure> {
-        let adds = self.then.adds.iter().chain(&self.otherwise.adds).map(|add| &add.key);
-        let compared = self.number_conditions.iter().map(|condition| &condition.key);
-        let keys: BTreeSet<_> = compared.chain(adds).collect();
-        if keys.is_empty() {
-            return Ok(Numbers::new());
-        }
-        let gets = keys.iter().map(|key| Operation::Get(Get::of(Range::Key((*key).clone()))));
-        let options = ReadOptions::default().timeout(request.timeout);
-        let found = client.query(Txn::of(gets.collect::<Vec<_>>()), options).await?;
-        let items = found.result.results.into_iter().map(|done| match done {
-            OperationResult::Get(got) => got.items.into_iter().next(),
-            _ => None,
-        });
-        Ok(keys.into_iter().cloned().zip(items).collect())
-    }
-
-    /// The transaction for these numbers, inside one that requires that they are still the same.
-    ///
-    /// Only the cluster knows which branch it takes. So a branch whose sums are impossible is not an error yet: it is sent
-    /// without operations.
-    fn txn(&self, numbers: &Numbers, leases: &Leases) -> Result<Txn, Failure> {
-        let operations = |branch: &Branch| branch.operations(numbers, leases).unwrap_or_default();
-        let mut inner = Txn {
-            compares: self.compares.clone(),
-            then: operations(&self.then),
-            otherwise: operations(&self.otherwise),
-        };
-        for condition in &self.number_conditions {
-            if !condition.holds(numbers)? {
-                inner.compares.push(never(&condition.key));
-            }
-        }
-        let unchanged = numbers.iter().map(|(key, item)| Compare {
-            range: Range::Key(key.clone()),
-            relation: Relation::Equal,
-            target: Target::Modified(item.as_ref().map_or(Revision(0), |item| item.modified)),
-        });
-        Ok(Txn { compares: unchanged.collect(), ..Txn::of([Operation::Txn(Box::new(inner))]) })
+        return Ok((committed, numbers));
     }
 }
 
@@ -190,369 +102,11 @@ async fn grant_missing(
     Ok(())
 }
 
-impl NumberCondition {
-    fn holds(&self, numbers: &Numbers) -> Result<bool, Failure> {
-        let number = whole_number(numbers, &self.key)?;
-        Ok((self.is)(&number, &self.than))
-    }
-}
-
-/// A condition on this key that never holds: no revision is below zero.
-fn never(key: &Key) -> Compare {
-    Compare {
-        range: Range::Key(key.clone()),
-        relation: Relation::Less,
-        target: Target::Modified(Revision(0)),
-    }
-}
-
-impl Branch {
-    fn is_empty(&self) -> bool {
-        self.operations.is_empty() && self.adds.is_empty()
-    }
-
-    /// The new numbers. Fails if a key has no number, or it would be too large.
-    fn sums(&self, numbers: &Numbers) -> Result<Vec<i64>, Failure> {
-        self.adds.iter().map(|add| sum(numbers, &add.key, add.more)).collect()
-    }
-
-    fn add(&mut self, key: Key, more: i64, ttl: Option<Duration>) {
-        self.adds.push(AddLine { key, more, ttl, after: self.operations.len() });
-    }
-
-    /// The keys that need a lease, with its time to live.
-    fn ttls(&self, numbers: &Numbers) -> Vec<(Key, Duration)> {
-        let new_counters = self.adds.iter().filter(|add| numbers[&add.key].is_none());
-        let written = self.ttls.iter().filter_map(|(at, ttl)| match &self.operations[*at] {
-            Operation::Put(put) => Some((put.key.clone(), *ttl)),
-            _ => None,
-        });
-        new_counters.filter_map(|add| Some((add.key.clone(), add.ttl?))).chain(written).collect()
-    }
-
-    /// All operations, in the order of their lines.
-    fn operations(&self, numbers: &Numbers, leases: &Leases) -> Result<Vec<Operation>, Failure> {
-        let mut operations = self.operations.clone();
-        for (at, ttl) in &self.ttls {
-            if let Operation::Put(put) = &mut operations[*at] {
-                put.lease = Some(leases[&(put.key.clone(), *ttl)].id());
-            }
-        }
-        for (add, sum) in self.adds.iter().zip(self.sums(numbers)?).rev() {
-            let put = Put::of(add.key.clone(), sum.to_string().into());
-            let lease = match (&numbers[&add.key], add.ttl) {
-                // `None` keeps the lease of a key, which a new key does not have.
-                (Some(_), _) => None,
-                (None, Some(ttl)) => Some(leases[&(add.key.clone(), ttl)].id()),
-                (None, None) => put.lease,
-            };
-            operations.insert(add.after, Operation::Put(Put { lease, ..put }));
-        }
-        Ok(operations)
-    }
-}
-
 /// Whether the conditions held, and the results; or why nothing was done.
 fn result(committed: &Committed) -> Result<(bool, &[OperationResult]), &'static str> {
     match unfenced(committed) {
         Some((_, [OperationResult::Txn { succeeded, results }])) => Ok((*succeeded, results)),
-        Some(_) => Err("not done: other clients keep changing these keys"),
+        Some(_) => Err(CONTENDED),
         None => Err(LOCK_LOST),
-    }
-}
-
-#[derive(Serialize)]
-struct NotAddedJson {
-    key: String,
-    done: bool,
-    lock_lost: bool,
-}
-
-#[derive(Serialize)]
-struct AddedJson {
-    key: String,
-    value: i64,
-}
-
-pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
-    let args::Add { key: name, number, ttl, holding, common, .. } = args;
-    let key = Key::from(name.as_str());
-    let mut then = Branch::default();
-    then.add(key.clone(), number, ttl);
-    let statements = Statements { then, ..Statements::default() };
-    let (committed, numbers) = statements.commit(client, common.request, &holding).await?;
-    if let Err(why) = result(&committed) {
-        let json = NotAddedJson { key: name, done: false, lock_lost: why == LOCK_LOST };
-        return Ok(CommandOutput::unmet(why.to_owned(), json));
-    }
-    let new = sum(&numbers, &key, number)?;
-    let reply = reply_to(&committed, "", AddedJson { key: name, value: new });
-    Ok(CommandOutput { data: Some(new.to_string().into()), ..reply })
-}
-
-#[derive(Serialize)]
-struct NotAppliedJson {
-    held: bool,
-    lock_lost: bool,
-}
-
-#[derive(Serialize)]
-struct TxnJson {
-    held: bool,
-    revision: u64,
-    results: Vec<ResultJson>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-enum ResultJson {
-    Items(Vec<Json>),
-    Delete { deleted: u64 },
-    Put { written: bool },
-    Publish { published: bool },
-}
-
-pub(crate) async fn txn(
-    client: &Client,
-    args: args::Txn,
-    statements: Statements,
-) -> Result<CommandOutput, Failure> {
-    let args::Txn { holding, common, .. } = args;
-    let has_else = !statements.otherwise.is_empty();
-    let (committed, _) = statements.commit(client, common.request, &holding).await?;
-    let revision = committed.result.revision;
-    let origin = format!("{} answered: revision {revision}", committed.by);
-    let (succeeded, results_in) = match result(&committed) {
-        Ok(result) => result,
-        Err(why) => {
-            let json = NotAppliedJson { held: false, lock_lost: why == LOCK_LOST };
-            return Ok(CommandOutput::unmet(why.to_owned(), json).with_origin(origin));
-        }
-    };
-    let (mut lines, mut results) = (Vec::new(), Vec::new());
-    for done in results_in {
-        match done {
-            OperationResult::Get(got) => {
-                let json = |item| item_json(item, Some(&item.value));
-                results.push(ResultJson::Items(got.items.iter().map(json).collect()));
-                let items = got.items.iter();
-                lines.extend(items.map(|item| {
-                    format!("{}\t{}", escaped(item.key.as_bytes()), escaped(item.value.as_bytes()))
-                }));
-            }
-            OperationResult::Delete { count, .. } => {
-                results.push(ResultJson::Delete { deleted: *count });
-            }
-            OperationResult::Put { .. } => results.push(ResultJson::Put { written: true }),
-            OperationResult::Publish => results.push(ResultJson::Publish { published: true }),
-            OperationResult::Txn { .. } | OperationResult::Cursor(_) => {}
-        }
-    }
-    let json = TxnJson { held: succeeded, revision: revision.0, results };
-    if !succeeded && !has_else {
-        let why = "not done: a condition does not hold".to_owned();
-        return Ok(CommandOutput::unmet(why, json).with_origin(origin));
-    }
-    let note = if succeeded { "done" } else { "done: else" };
-    let data = (!lines.is_empty()).then(|| lines.join("\n").into_bytes());
-    Ok(CommandOutput { data, ..CommandOutput::done(note, json).with_origin(origin) })
-}
-
-fn parse(text: &str) -> Result<Statements, String> {
-    let (mut txn, mut is_else) = (Statements::default(), false);
-    for line in text.lines() {
-        let words = split_words(line)?;
-        let words: Vec<_> = words.iter().map(String::as_str).collect();
-        match words.as_slice() {
-            [] => {}
-            ["else"] if !is_else => is_else = true,
-            ["if", ..] if is_else || !txn.then.is_empty() => {
-                return Err(format!(
-                    "'{line}' comes too late; conditions come first: they are checked against the \
-                     values before the transaction"
-                ));
-            }
-            ["if", key, sign @ ("<" | "<=" | ">" | ">="), than] => {
-                let is = match *sign {
-                    "<" => i64::lt,
-                    "<=" => i64::le,
-                    ">" => i64::gt,
-                    _ => i64::ge,
-                };
-                let (key, than) = ((*key).into(), parse_number(than)?);
-                txn.number_conditions.push(NumberCondition { key, is, than });
-            }
-            ["if", condition @ ..] => txn.compares.push(parse_condition(condition, line)?),
-            command => {
-                let branch = if is_else { &mut txn.otherwise } else { &mut txn.then };
-                let (command, ttl) = split_ttl(command, line)?;
-                match command {
-                    ["add", key] => branch.add((*key).into(), 1, ttl),
-                    ["add", key, number] => branch.add((*key).into(), parse_number(number)?, ttl),
-                    _ => {
-                        branch.ttls.extend(ttl.map(|ttl| (branch.operations.len(), ttl)));
-                        branch.operations.push(parse_operation(command, line)?);
-                    }
-                }
-            }
-        }
-    }
-    check_adds(&txn.then)?;
-    check_adds(&txn.otherwise)?;
-    let is_empty = txn.compares.is_empty()
-        && txn.number_conditions.is_empty()
-        && txn.then.is_empty()
-        && txn.otherwise.is_empty();
-    if is_empty { Err("the transaction is empty".to_owned()) } else { Ok(txn) }
-}
-
-/// Takes `--ttl TIME` off the end of a `write` or an `add`.
-fn split_ttl<'a>(
-    words: &'a [&'a str],
-    line: &str,
-) -> Result<(&'a [&'a str], Option<Duration>), String> {
-    match words {
-        ["write" | "put" | "set" | "add", _, .., "--ttl", time] => {
-            let ttl = quorate_cli_common::args::parse_duration(time)
-                .map_err(|why| format!("invalid --ttl in '{line}': {why}"))?;
-            Ok((&words[..words.len() - 2], Some(ttl)))
-        }
-        _ => Ok((words, None)),
-    }
-}
-
-/// Parses the number in a key. A missing key counts as 0.
-fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
-    let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
-    value.to_string().trim().parse().map_err(|_| {
-        let shown: String = value.to_string().chars().take(40).collect();
-        Failure::refused(format!("{key} holds '{shown}', which is not an integer"))
-    })
-}
-
-/// The number in a key, plus `more`.
-fn sum(numbers: &Numbers, key: &Key, more: i64) -> Result<i64, Failure> {
-    let old = whole_number(numbers, key)?;
-    old.checked_add(more).ok_or_else(|| {
-        Failure::refused(format!("{key} holds {old}; with {more} more it would be too large"))
-    })
-}
-
-fn parse_number(text: &str) -> Result<i64, String> {
-    text.parse().map_err(|_| format!("'{text}' is not an integer"))
-}
-
-/// `add` uses the number from before the transaction, so no other line may change the same key.
-fn check_adds(branch: &Branch) -> Result<(), String> {
-    let changes = branch.operations.iter().filter(|it| !matches!(it, Operation::Publish(_)));
-    let others = Txn::of(changes.cloned().collect::<Vec<_>>());
-    let mut seen = BTreeSet::new();
-    for AddLine { key, .. } in &branch.adds {
-        let is_added_twice = !seen.insert(key);
-        let is_changed = others.footprints().any(|it| it.writes && it.range.contains(key));
-        if is_added_twice || is_changed {
-            return Err(format!(
-                "{key} has an add, and another line that changes it; combine them into one"
-            ));
-        }
-    }
-    Ok(())
-}
-
-fn parse_operation(words: &[&str], line: &str) -> Result<Operation, String> {
-    Ok(match words {
-        ["write" | "put" | "set", key, value] => {
-            let value = take_value(value, false).map_err(|failure| failure.to_string())?;
-            Operation::Put(Put::of((*key).into(), value.into()))
-        }
-        ["publish", key, value] => {
-            let value = take_value(value, false).map_err(|failure| failure.to_string())?;
-            Operation::Publish(Publish::of((*key).into(), value.into()))
-        }
-        ["delete" | "del", "--all"] => Operation::Delete(Delete::of(Range::all())),
-        ["delete" | "del", "--prefix"] => {
-            return Err(format!("'{line}' names no prefix; to delete all keys, use --all"));
-        }
-        ["delete" | "del", key] => Operation::Delete(Delete::of(Range::Key((*key).into()))),
-        ["delete" | "del", "--prefix", prefix] => {
-            let prefix = args::parse_delete_prefix(prefix)
-                .map_err(|why| format!("invalid prefix in '{line}': {why}"))?;
-            Operation::Delete(Delete::of(prefix_range(&prefix)))
-        }
-        ["read" | "get", key] => Operation::Get(Get::of(Range::Key((*key).into()))),
-        ["list", prefix] => Operation::Get(Get::of(prefix_range(prefix))),
-        _ => {
-            return Err(format!(
-                "'{line}' is none of: write KEY VALUE, add KEY N, delete KEY, delete --prefix P, \
-                 delete --all, publish KEY VALUE, read KEY, list PREFIX, if ..., else. A value \
-                 with spaces needs quotes"
-            ));
-        }
-    })
-}
-
-fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
-    let unknown = || {
-        format!(
-            "'{line}' is none of: if KEY = VALUE (or !=), if KEY >= N (or >, <, <=), if KEY exists, \
-             if KEY absent, if KEY revision = N (or !=, <, >). Put spaces around the sign: a key \
-             may contain it. A value with spaces needs quotes"
-        )
-    };
-    let relation = |sign: &str| match sign {
-        "=" => Ok(Relation::Equal),
-        "!=" => Ok(Relation::NotEqual),
-        "<" => Ok(Relation::Less),
-        ">" => Ok(Relation::Greater),
-        _ => Err(unknown()),
-    };
-    let compare = |key: &str, relation, target| {
-        Ok(Compare { range: Range::Key(key.into()), relation, target })
-    };
-    match *words {
-        // A missing key was created at revision zero.
-        [key, "exists"] => compare(key, Relation::NotEqual, Target::Created(Revision(0))),
-        [key, "absent"] => compare(key, Relation::Equal, Target::Created(Revision(0))),
-        [key, "revision", sign, number] => {
-            let number = number.parse().map_err(|_| format!("'{number}' is not a revision"))?;
-            compare(key, relation(sign)?, Target::Modified(Revision(number)))
-        }
-        [key, sign @ ("=" | "!="), value] => {
-            compare(key, relation(sign)?, Target::Value(value.into()))
-        }
-        _ => Err(unknown()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_invalid_line_names_the_correct_forms() {
-        let table = [
-            ("", "empty"),
-            ("wriet a b", "write KEY VALUE"),
-            ("write a b c", "needs quotes"),
-            ("if a", "if KEY exists"),
-            ("if a ~ b", "if KEY = VALUE"),
-            ("if a>=10", "spaces around the sign"),
-            ("if a = b c", "needs quotes"),
-            ("if a revision = x", "not a revision"),
-            ("write a 'b", "not closed"),
-            ("if a > b", "not an integer"),
-            ("delete --prefix ''", "--all"),
-            ("add a\ndelete --prefix a", "another line"),
-            ("write a b --ttl soon", "invalid --ttl"),
-            ("delete a --ttl 1s", "write KEY VALUE"),
-            ("add a\nadd a", "another line"),
-            ("if a = 1\nelse\nif b = 1", "conditions come first"),
-            ("add a -3\nif a >= 0", "conditions come first"),
-            ("if a = 1\nread a\nif b = 1", "'if b = 1' comes too late"),
-        ];
-        for (text, hint) in table {
-            let why = parse(text).unwrap_err();
-            assert!(why.contains(hint), "{text}: {why}");
-        }
     }
 }

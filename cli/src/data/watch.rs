@@ -5,21 +5,18 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 use futures::FutureExt;
+use quorate_cli_common::data::lines::{change_kind, change_lines, last_write};
 use quorate_client::command::{self, Get, Item, KeyChange, Range, Txn};
-use quorate_client::json::BytesField;
 use quorate_client::shards::Part;
 use quorate_client::shards::core::one_revision;
-use quorate_client::{Client, Error, Listing, Revision, device_time};
-use quorate_protocol::access::Name;
-use serde::Serialize;
+use quorate_client::{Client, Error, Listing, Revision};
 use tempfile::NamedTempFile;
 
 use super::keys::{prefix_range, read_options};
-use super::time;
 use crate::args::{self};
-use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::args::RequestArgs;
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{escaped, json_line, print_data, print_message};
+use quorate_cli_common::output::{escaped, print_data, print_message};
 
 pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;
@@ -174,19 +171,9 @@ async fn present_state(
     let mut page = Some(first_page);
     while let Some(items) = page {
         for item in items {
-            let (time, key) = (item.time, item.key.clone());
-            let part = cut.0.iter().find(|(range, ..)| range.contains(&key));
+            let part = cut.0.iter().find(|(range, ..)| range.contains(&item.key));
             let revision = part.map_or(newest, |(_, _, revision)| *revision);
-            // A record does not say who wrote it.
-            let change = KeyChange {
-                revision,
-                time,
-                user: None,
-                key,
-                item: Some(item),
-                previous: None,
-                is_event: false,
-            };
+            let change = KeyChange { revision, ..last_write(item) };
             match &mut run {
                 Some(run) => run.add(change, request)?,
                 None => print(&[change], request)?,
@@ -200,59 +187,8 @@ async fn present_state(
     }
 }
 
-fn what(change: &KeyChange) -> &'static str {
-    match change.item {
-        Some(_) if change.is_event => "publish",
-        Some(_) => "write",
-        None => "delete",
-    }
-}
-
 pub(super) fn print(changes: &[KeyChange], request: RequestArgs) -> Result<(), Failure> {
-    print_data(lines(changes, request))
-}
-
-#[derive(Serialize)]
-struct ChangeJson<'a> {
-    revision: u64,
-    change: &'static str,
-    time: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    device_time: Option<String>,
-    user: Option<&'a str>,
-    #[serde(flatten)]
-    key: BytesField<'a>,
-    #[serde(flatten)]
-    value: Option<BytesField<'a>>,
-}
-
-fn lines(changes: &[KeyChange], request: RequestArgs) -> String {
-    let mut text = String::new();
-    for change in changes {
-        let value = change.item.as_ref().map(|item| item.value.as_bytes());
-        let user = change.user.as_ref().map(Name::as_str);
-        text += &match request.format() {
-            Format::Text => {
-                let (revision, key) = (change.revision, escaped(change.key.as_bytes()));
-                let value = value.map(|value| format!("\t{}", escaped(value))).unwrap_or_default();
-                let (time, user) = (time::local(change.time), user.unwrap_or("-"));
-                format!("{revision}\t{time}\t{user}\t{}\t{key}{value}\n", what(change))
-            }
-            Format::Json => {
-                let headers = change.item.as_ref().map(|item| &item.headers);
-                json_line(ChangeJson {
-                    revision: change.revision.0,
-                    change: what(change),
-                    time: time::utc(change.time),
-                    device_time: headers.and_then(device_time::decode).map(time::utc_micros),
-                    user,
-                    key: BytesField::new("key", change.key.as_bytes()),
-                    value: value.map(|value| BytesField::new("value", value)),
-                })
-            }
-        };
-    }
-    text
+    print_data(change_lines(changes, request.format()))
 }
 
 /// One run of the command of `--exec`, for one revision. With `--events`, for one event or change.
@@ -275,7 +211,7 @@ impl<'a> Run<'a> {
     }
 
     pub(super) fn add(&mut self, change: KeyChange, request: RequestArgs) -> Result<(), Failure> {
-        let line = lines(std::slice::from_ref(&change), request);
+        let line = change_lines(std::slice::from_ref(&change), request.format());
         self.last = Some(change);
         self.changes.write_all(line.as_bytes()).map_err(Failure::cannot(SPOOL))
     }
@@ -304,7 +240,7 @@ impl<'a> Run<'a> {
             .env("QUORATE_INDEX", self.index.to_string())
             .env("QUORATE_CHANGES", self.changes.get_ref().path())
             .env("QUORATE_KEY", last.map(|it| escaped(it.key.as_bytes())).unwrap_or_default())
-            .env("QUORATE_CHANGE", last.map_or("", what))
+            .env("QUORATE_CHANGE", last.map_or("", change_kind))
             .stdin(input.map_err(Failure::cannot(SPOOL))?);
         Ok(())
     }

@@ -12,7 +12,7 @@ use tokio::runtime::Handle;
 
 use super::grammar::Grammar;
 use crate::data::tree::Children;
-use crate::data::words::split_words;
+use quorate_cli_common::data::words::split_words;
 
 /// The prompt is frozen meanwhile. After this time, nothing is offered.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);

@@ -8,8 +8,8 @@ use quorate_protocol::ids::NodeId;
 
 use crate::args::invocation::with_tip;
 use crate::args::{Cli, Data, SettingsCommand, with_shared_heading};
-use crate::data::words::split_words;
 use quorate_cli_common::args::{Consistency, RequestArgs, Victim, parse_node, parse_sleep};
+use quorate_cli_common::data::words::split_words;
 
 #[derive(Debug, Parser)]
 #[command(multicall = true, about = None, help_template = "{subcommands}")]

@@ -10,7 +10,7 @@ use quorate_spool::segment::LINE_BYTES_MAX;
 
 use super::shared::{Shared, disk_failure};
 use crate::args::WhenFull;
-use crate::data::time::span;
+use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 

@@ -19,8 +19,8 @@ use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::Shared;
-use crate::data::time::utc_micros;
 use quorate_cli_common::connect;
+use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 

@@ -8,8 +8,8 @@ use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::disk_failure;
-use crate::data::time::utc_micros;
 use quorate_cli_common::args::Format;
+use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{json_line, print_data, table};
 

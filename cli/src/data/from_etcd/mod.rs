@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_cli_common::data::source::{BATCH_BYTES, BATCH_KEYS};
 use quorate_client::command::{Command, CommandError};
 use quorate_client::json::BytesField;
 use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision};
@@ -22,7 +23,7 @@ use quorate_protocol::time::Millis;
 use serde::Serialize;
 
 use self::spool::{Spool, Spooled};
-use super::backup::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY, check_empty, skip_past, write_batch};
+use super::backup::{SETTINGS_DELAY, check_empty, skip_past, write_batch};
 use crate::args::{self};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;

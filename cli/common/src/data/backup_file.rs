@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::AsOf;
 
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{print_message, progress};
+use crate::exit::Failure;
+use crate::output::{print_message, progress};
 
 /// Dropping it removes what is not complete.
-pub(super) struct BackupFile<'a> {
+pub struct BackupFile<'a> {
     path: &'a Path,
     force: bool,
     /// The file under its temporary name. `None` for standard output.
@@ -20,7 +20,7 @@ pub(super) struct BackupFile<'a> {
 
 impl<'a> BackupFile<'a> {
     /// `-` is standard output.
-    pub(super) fn create(path: &'a Path, force: bool) -> Result<Self, Failure> {
+    pub fn create(path: &'a Path, force: bool) -> Result<Self, Failure> {
         let mut made = Self { path, force, partial: None };
         if path.as_os_str() != "-" {
             check_replaceable(path, force)?;
@@ -35,7 +35,7 @@ impl<'a> BackupFile<'a> {
     }
 
     /// `keys` is how many it has with these lines.
-    pub(super) fn write(&mut self, lines: &[u8], keys: u64) -> Result<(), Failure> {
+    pub fn write(&mut self, lines: &[u8], keys: u64) -> Result<(), Failure> {
         let written = match &mut self.partial {
             Some((_, file)) => file.write_all(lines),
             None => io::stdout().write_all(lines),
@@ -45,7 +45,7 @@ impl<'a> BackupFile<'a> {
     }
 
     /// Makes it durable under its name, and says what it has.
-    pub(super) fn finish(self, keys: u64, as_of: &AsOf, expiring: u64) -> Result<(), Failure> {
+    pub fn finish(self, keys: u64, as_of: &AsOf, expiring: u64) -> Result<(), Failure> {
         if let Some((name, file)) = &self.partial {
             file.sync_all().map_err(|error| self.cannot(&error))?;
             // The file may have appeared meanwhile.
@@ -76,7 +76,7 @@ impl Drop for BackupFile<'_> {
 }
 
 /// The end of a summary.
-pub(super) fn left_out(expiring: u64) -> String {
+pub fn left_out(expiring: u64) -> String {
     match expiring {
         0 => String::new(),
         _ => format!("; {expiring} that expire were left out"),

@@ -3,7 +3,7 @@
 //! '...' is literal, "..." allows \" and \\, a backslash elsewhere escapes the next character, and # starts a comment.
 
 /// Splits a line into words. Fails if a quote is not closed.
-pub(crate) fn split_words(line: &str) -> Result<Vec<String>, String> {
+pub fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
     let mut letters = line.chars();

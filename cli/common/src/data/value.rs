@@ -10,13 +10,13 @@
 use std::fs::File;
 use std::io::{self, Read};
 
-use quorate_cli_common::exit::Failure;
+use crate::exit::Failure;
 
 /// The most that is read from a file or standard input. The cluster has its own limit: the setting `value_bytes_max`.
 const INPUT_BYTES_MAX: u64 = 16 << 20;
 
 /// Parses a value. `stdin_is_free` is false if standard input has the commands, or another value.
-pub(crate) fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
+pub fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Failure> {
     if args == "-" {
         if !stdin_is_free {
             return Err(Failure::usage(
@@ -36,7 +36,7 @@ pub(crate) fn take_value(args: &str, stdin_is_free: bool) -> Result<Vec<u8>, Fai
 }
 
 /// Reads a file of at most [`INPUT_BYTES_MAX`].
-pub(crate) fn read_file(path: &str) -> Result<Vec<u8>, Failure> {
+pub fn read_file(path: &str) -> Result<Vec<u8>, Failure> {
     let file = File::open(path);
     let file = file.map_err(|error| Failure::usage(format!("cannot read '{path}': {error}")))?;
     read_bounded(file, path)
@@ -57,7 +57,7 @@ fn read_bounded(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_cli_common::exit::Code;
+    use crate::exit::Code;
 
     #[test]
     fn every_text_can_be_written() {
