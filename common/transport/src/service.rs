@@ -24,8 +24,8 @@ pub enum Service {
     Seat = 7,
     /// [`rpc::source`](quorate_protocol::rpc::source), from observers to nodes.
     Source = 8,
-    /// All calls to a machine of a ledger.
-    Ledger = 9,
+    /// The calls of another program that uses this transport. No process of a cluster serves it.
+    Extension = 9,
 }
 
 impl Service {
@@ -39,7 +39,7 @@ impl Service {
         Self::Kv,
         Self::Seat,
         Self::Source,
-        Self::Ledger,
+        Self::Extension,
     ];
 
     /// The services of the server.
@@ -62,7 +62,7 @@ impl Service {
             | Self::Kv
             | Self::Seat
             | Self::Source
-            | Self::Ledger => false,
+            | Self::Extension => false,
         }
     }
 
@@ -83,7 +83,7 @@ impl fmt::Display for Service {
             Self::Kv => "kv",
             Self::Seat => "seat",
             Self::Source => "observers",
-            Self::Ledger => "ledger",
+            Self::Extension => "extension",
         })
     }
 }

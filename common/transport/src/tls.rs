@@ -495,7 +495,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
                 "its certificate is not that of a machine"
             }
             CertificateError::ApplicationVerificationFailure => {
-                "its key is not the one that the ledger's file names for this address"
+                "its key is not the one that is pinned for this address"
             }
             _ => return Some(format!("its certificate is not valid: {error}")),
         },
@@ -507,7 +507,7 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
                 "our certificate is from another authority; both ends need the same ca.pem"
             }
             AlertDescription::HandshakeFailure => {
-                "the two ends have no way in common; only one of them may be of a ledger"
+                "the two ends have no way in common; perhaps one uses certificates, and the other a pinned key"
             }
             _ => return Some(format!("the other end refused: {error}")),
         },

@@ -1,4 +1,4 @@
-//! Metrics and health checks over plain HTTP, for a process without a dashboard: a sink, or a machine of a ledger.
+//! Metrics and health checks over plain HTTP, for a process without a dashboard, such as a sink.
 
 use std::convert::Infallible;
 use std::time::Duration;

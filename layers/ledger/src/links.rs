@@ -44,7 +44,7 @@ impl Links {
         if links.get(&member.key).is_none_or(|(address, _)| *address != member.address) {
             let nobody = Box::new(|_: &_| Principal::Stranger);
             let tls = Tls::with_bare_key(self.key.seed(), Some(member.key.0), nobody);
-            let link = Link::new(&member.address, Service::Ledger, known(&self.ledger, tls));
+            let link = Link::new(&member.address, Service::Extension, known(&self.ledger, tls));
             links.insert(member.key, (member.address.clone(), link));
         }
         let call = links[&member.key].1.call(LedgerRequest::Ask { ask }, timeout);

@@ -83,7 +83,7 @@ impl Server {
         let tls =
             Tls::with_bare_key(key.seed(), None, Box::new(move |key| principal(&owners, key)));
         let mut listener =
-            Listener::from_tcp(port, &[Service::Ledger], known(&ledger, tls), DiskId::default());
+            Listener::from_tcp(port, &[Service::Extension], known(&ledger, tls), DiskId::default());
         let runner = Runner {
             shared: Arc::clone(&shared),
             config,
