@@ -1,6 +1,5 @@
 //! The client itself.
 
-use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -24,7 +23,6 @@ use tokio::time::Instant;
 use tracing::debug_span;
 
 use crate::address::{BadAddress, parse_address};
-use crate::backend::Backend;
 use crate::backoff::Backoff;
 use crate::calls::Links;
 use crate::coordinator_call::CoordinatorCall;
@@ -143,28 +141,10 @@ impl Client {
         if given.is_empty() || given.len() > ADDRESSES_MAX {
             return Err(ConnectError::AddressCount(given.len()));
         }
-        let finder = Arc::new(Finder::new(given, links, None));
+        let finder = Arc::new(Finder::new(given, links));
         let mut finder_task = JoinSet::new();
         finder_task.spawn(finder.clone().run());
-        Ok(Self::with_finder(finder, finder_task, shard))
-    }
-
-    /// A client whose reads, changes and watches go to another store, such as a ledger. It has no cluster to operate.
-    #[must_use]
-    pub fn over(backend: Arc<dyn Backend>) -> Self {
-        let finder =
-            Finder::new(Vec::new(), Links::new(Credentials::default(), None), Some(backend));
-        Self::with_finder(Arc::new(finder), JoinSet::new(), ShardId(0))
-    }
-
-    /// The store of [`Client::over`], if it is a `B`.
-    #[must_use]
-    pub fn backend<B: Backend>(&self) -> Option<&B> {
-        (self.finder().backend.as_deref()? as &dyn Any).downcast_ref()
-    }
-
-    fn with_finder(finder: Arc<Finder>, finder_task: JoinSet<()>, shard: ShardId) -> Self {
-        Self {
+        Ok(Self {
             shared: Arc::new(Shared {
                 finder,
                 _finder_task: finder_task,
@@ -179,7 +159,7 @@ impl Client {
             user_slots: None,
             router: None,
             via: None,
-        }
+        })
     }
 
     /// For a gateway: a client that shares the connections of this one, and has only the rights of `user`. The cluster
@@ -374,10 +354,6 @@ impl Client {
     ) -> Result<(EntryId, Answer, NodeId), Error> {
         // In boxes: a cluster that is not sharded needs none of these futures.
         if let Some(token) = options.token {
-            if self.finder().backend.is_some() {
-                let why = "only a cluster can repeat a request by its token".to_owned();
-                return Err(Error::Refused(Refused::Invalid { why }));
-            }
             let shard = Box::pin(self.shard_of_token(token, options.timeout)).await?;
             return Box::pin(shard.change_here(&command, options)).await;
         }

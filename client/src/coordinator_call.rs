@@ -47,9 +47,6 @@ impl CoordinatorCall<'_> {
     /// `unanswered` becomes true once an attempt was sent and got no definite answer. An error is about the last
     /// attempt only: `Refused` if another one would be refused, too, otherwise `Unavailable`.
     pub(crate) async fn run(&self, unanswered: &mut bool) -> Result<(NodeId, KvResponse), Error> {
-        if let Some(backend) = &self.finder.backend {
-            return backend.call(self.request.clone(), self.deadline).await;
-        }
         let mut backoff = Backoff::new();
         let mut newest = Epoch::default();
         let mut is_first_hint = true;

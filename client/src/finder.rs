@@ -26,7 +26,6 @@ use quorate_transport::{CallError, Service};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::backend::Backend;
 use crate::calls::{Links, explain, is_final, is_other_role};
 use crate::error::ConnectError;
 use crate::preferences::{PROBE_TIMEOUT, Preferences};
@@ -82,8 +81,6 @@ pub(crate) struct Finder {
     /// The addresses from the user, of servers and nodes. The first call shows which is which.
     pub(crate) given: Vec<String>,
     pub(crate) links: Links,
-    /// If there is one, it takes all requests, and there is nothing to find.
-    pub(crate) backend: Option<Arc<dyn Backend>>,
     pub(crate) preferences: Preferences,
     known: watch::Sender<Known>,
     wake: Notify,
@@ -93,11 +90,10 @@ pub(crate) struct Finder {
 
 impl Finder {
     /// Starts from these addresses.
-    pub(crate) fn new(given: Vec<String>, links: Links, backend: Option<Arc<dyn Backend>>) -> Self {
+    pub(crate) fn new(given: Vec<String>, links: Links) -> Self {
         Self {
             given,
             links,
-            backend,
             preferences: Preferences::default(),
             known: watch::Sender::new(Known::default()),
             wake: Notify::new(),

@@ -46,7 +46,6 @@
 //! * [`json`]: the shared parts of JSON output.
 //! * `options`, `results`, `error`, `address`: parameters and results.
 //! * `tokens`: the ids of requests.
-//! * `backend`: another store behind the same calls.
 //! * `route`: whether the coordinator or any node answers a request.
 //! * [`shards`]: requests to several shards; `router`: the map, and a client for each shard.
 //! * `coordinator_call`: one request with all its attempts; `backoff`: the waits between them.
@@ -77,7 +76,6 @@ mod results;
 mod error;
 mod address;
 mod tokens;
-mod backend;
 mod route;
 mod router;
 mod coordinator_call;
@@ -89,7 +87,6 @@ mod calls;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
-pub use backend::Backend;
 pub use backup::{
     AsOf, Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
     put_from_json, take_bytes,

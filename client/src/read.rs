@@ -8,7 +8,6 @@ use quorate_protocol::command::{
     Answer, CommandError, CursorInfo, Get, GetResult, Item, Operation, OperationResult, Range, Txn,
 };
 use quorate_protocol::ids::{NodeId, Revision, ShardId};
-use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{
     AGE_UNKNOWN, KvClient, Level, Principals, Read, ReadReply, RightsReply,
 };
@@ -298,7 +297,7 @@ impl Listing {
         let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
         let get = Get { at: Some(at), limit, ..get };
         self.get = match next {
-            Some(next) => Some(Get { range: remaining(&get.range, next, get.reverse), ..get }),
+            Some(next) => Some(Get { range: get.range.remaining(next, get.reverse), ..get }),
             None => self.next_part(&get)?,
         };
         self.at.get_or_insert(at);
@@ -366,13 +365,4 @@ fn check_age(by: NodeId, age_ms: u64, max_age: Duration) -> Result<(), Error> {
         return Ok(());
     };
     Err(Error::Unavailable { why: format!("{found}; the read allows at most {max_age:?}") })
-}
-
-/// The part of a range from the key `next` on.
-fn remaining(range: &Range, next: Key, reverse: bool) -> Range {
-    match range {
-        Range::Key(_) => range.clone(),
-        Range::Span(from, _) if reverse => Range::Span(from.clone(), Some(next.successor())),
-        Range::Span(_, to) => Range::Span(next, to.clone()),
-    }
 }

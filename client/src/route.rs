@@ -37,11 +37,6 @@ impl Stub for Route<'_> {
     async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
         let deadline = context.deadline.into();
         let response = match *self {
-            Self::Via(finder, _) | Self::AnyNode { finder, .. }
-                if let Some(backend) = &finder.backend =>
-            {
-                backend.call(request, deadline).await.map(|(_, response)| response)
-            }
             Self::Coordinator(finder) => {
                 let call = CoordinatorCall { finder, deadline, request };
                 // In a box: the callers' futures contain this one, and are copied when they begin.

@@ -132,6 +132,16 @@ impl Range {
             Self::Span(from, to) => key >= from && to.as_ref().is_none_or(|to| key < to),
         }
     }
+
+    /// The part that a list still has to read, if its next key is `next`.
+    #[must_use]
+    pub fn remaining(&self, next: Key, reverse: bool) -> Self {
+        match self {
+            Self::Key(_) => self.clone(),
+            Self::Span(from, _) if reverse => Self::Span(from.clone(), Some(next.successor())),
+            Self::Span(_, to) => Self::Span(next, to.clone()),
+        }
+    }
 }
 
 impl fmt::Display for Range {

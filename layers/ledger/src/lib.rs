@@ -3,14 +3,18 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use quorate_ledger::{Ledger, LedgerFile, Receipt, SecretKey};
+//! use quorate_ledger::{Committed, Error, Ledger, LedgerFile, Options, Receipt, SecretKey};
 //!
 //! let file = LedgerFile::from_json(&std::fs::read_to_string("ledger.json")?)?;
 //! let identity = SecretKey::from_text(&std::fs::read_to_string("alice.key")?);
-//! let ledger = Ledger::new(file, identity).with_receipts();
-//! ledger.client().write("releases/1.0", "sha256:9f86d0").await?;
+//! let (ledger, options) = (Ledger::new(file, identity), Options::default());
+//! let written: Committed = match ledger.write("releases/1.0", "sha256:9f86d0", options).await {
+//!     // Sends the same signed request again. It is applied at most once.
+//!     Err(Error::Unknown { request, .. }) => ledger.resend(request, options).await?.try_into()?,
+//!     outcome => outcome?,
+//! };
 //!
-//! let receipt = ledger.last_receipt().expect("a write has one").to_text();
+//! let receipt = written.receipt.to_text();
 //! let signers = Receipt::verify(&receipt)?.signers(&ledger.file())?;
 //! assert!(signers.len() >= ledger.file().strong_quorum());
 //! # Ok(()) }
@@ -35,6 +39,8 @@
 //! * [`client`]: the client.
 //! * [`shell`]: a machine as a process.
 //!
+//! The program `quorate-ledger` is a package of its own, in the folder `cli`.
+//!
 //! What is deliberately absent: leases and times, because no machine's clock can be trusted; secrecy, because every
 //! machine reads everything; and any way to take over another machine's state.
 
@@ -48,6 +54,6 @@ mod links;
 pub mod client;
 pub mod shell;
 
-pub use caller::CallError;
-pub use client::Ledger;
+pub use caller::{CallError, Strength};
+pub use client::{Committed, Error, Ledger, Options};
 pub use format::{LedgerFile, PublicKey, Receipt, SecretKey};

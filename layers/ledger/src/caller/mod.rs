@@ -47,6 +47,9 @@ pub enum Strength {
 pub enum Task {
     /// Has the machines order these actions.
     Submit(Vec<Action>, Strength),
+    /// Sends a request again, exactly as it was signed. The call never signs another one, so the actions are applied at
+    /// most once, however often the request is sent.
+    Resend(Request, Strength),
     Read(Txn, Strength),
     Watch(WatchQuery),
     Writers,
@@ -74,6 +77,9 @@ pub enum CallError {
     TooLarge,
     #[error("the machines find the request invalid")]
     Invalid,
+    /// Only for [`Task::Resend`]. Other calls sign a new request.
+    #[error("the writer's permissions changed before the request was applied; sign a new one")]
+    Outdated,
     #[error("{0}")]
     Unavailable(String),
     #[error("{0}")]
@@ -120,8 +126,13 @@ impl Call {
     /// `nonce` is random. Weak reads have at least the revision `at_least`, and all that the session has seen.
     #[must_use]
     pub fn new(session: &Session, task: Task, nonce: u128, at_least: Revision) -> Self {
+        let stage = match &task {
+            Task::Submit(..) => Stage::Terms,
+            Task::Resend(request, _) => Stage::Submit(request.clone()),
+            Task::Read(..) | Task::Watch(_) | Task::Writers => Stage::Query,
+        };
         Self {
-            stage: if matches!(task, Task::Submit(..)) { Stage::Terms } else { Stage::Query },
+            stage,
             task,
             question: 0,
             file: session.file().number(),
@@ -138,6 +149,15 @@ impl Call {
     #[must_use]
     pub fn wake_at(&self) -> Moment {
         self.wake_at
+    }
+
+    /// The signed request that the machines may still apply, if there is one.
+    #[must_use]
+    pub fn request(&self) -> Option<&Request> {
+        match &self.stage {
+            Stage::Submit(request) => Some(request),
+            Stage::Query | Stage::Terms => None,
+        }
     }
 
     pub fn next_round(&mut self, session: &Session, now: Moment) -> Result<Round, CallError> {
@@ -188,7 +208,7 @@ impl Call {
         match &self.task {
             Task::Submit(actions, _) => encode(actions).into(),
             Task::Read(txn, _) => encode(&vec![Action::Txn(txn.clone())]).into(),
-            Task::Watch(_) | Task::Writers => unreachable!("these are never ordered"),
+            Task::Resend(..) | Task::Watch(_) | Task::Writers => unreachable!("these sign nothing"),
         }
     }
 
@@ -200,7 +220,7 @@ impl Call {
                 Query::WeakRead(txn.clone(), at.map(|at| at.max(self.floor)))
             }
             Task::Watch(watch) => Query::Changes(watch.clone(), at),
-            Task::Writers | Task::Submit(..) => Query::Writers,
+            Task::Writers | Task::Submit(..) | Task::Resend(..) => Query::Writers,
         }
     }
 
@@ -222,7 +242,8 @@ impl Call {
             // With fewer, a machine that lags and a liar could give an anchor that has expired.
             (Stage::Terms, _) => return session.file().strong_quorum(),
             (_, Task::Writers) => Strength::Strong,
-            (_, Task::Submit(_, strength) | Task::Read(_, strength)) => *strength,
+            (_, Task::Submit(_, strength) | Task::Resend(_, strength)) => *strength,
+            (_, Task::Read(_, strength)) => *strength,
             (_, Task::Watch(_)) => Strength::Weak,
         };
         match strength == Strength::Weak {
@@ -296,7 +317,7 @@ impl Call {
         let (file, request) = (session.file().clone(), request.clone());
         let receipt = Receipt { file, height, request, outcomes, index, proof, head, signatures };
         let outcomes = receipt.decode_outcomes();
-        if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) {
+        if outcomes.first() == Some(&Outcome::Failed(Failure::Busy)) && !self.is_resend() {
             // Then all others have failed so, too.
             self.enter(Stage::Terms);
             return None;
@@ -321,6 +342,7 @@ impl Call {
         }
         session.forget_terms();
         Some(Err(match why {
+            Refusal::Outdated if self.is_resend() => CallError::Outdated,
             Refusal::Outdated => {
                 self.enter(Stage::Terms);
                 return None;
@@ -338,6 +360,10 @@ impl Call {
 
     fn is_read(&self) -> bool {
         matches!(self.task, Task::Read(..))
+    }
+
+    fn is_resend(&self) -> bool {
+        matches!(self.task, Task::Resend(..))
     }
 
     fn read_unordered(&mut self) {

@@ -1,10 +1,12 @@
 //! The client of a ledger: sockets and timers around the rules in [`caller`](crate::caller).
 //!
-//! * `backend`: lets the ordinary [`Client`] speak to a ledger.
+//! * `error`: why a request has failed.
+//! * `reads`: lists and watches.
 //! * `survey`: what all machines say of themselves, and who is caught lying.
 //! * `auditor`: fetches the blocks for an [`Audit`](crate::audit::Audit).
 
-mod backend;
+mod error;
+mod reads;
 mod survey;
 mod auditor;
 
@@ -13,18 +15,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt};
-use quorate_client::Client;
+use quorate_protocol::command::{Get, Item, Range, Txn, TxnResult};
 use quorate_protocol::ids::Revision;
+use quorate_protocol::record::{Key, Value};
 use quorate_protocol::time::Moment;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 pub use auditor::{AuditReport, Finding};
+pub use error::Error;
+pub use reads::{Changes, Listing};
 pub use survey::{Sighting, Survey};
 
 use crate::caller::{Call, CallError, Done, Session, Strength, Task};
-use crate::format::{Action, Found, LedgerFile, PublicKey, Receipt, Seat, SecretKey, Writer};
+use crate::format::{
+    Action, Failure, Found, LedgerFile, Outcome, PublicKey, Receipt, Request, Seat, SecretKey,
+    Writer,
+};
 use crate::links::Links;
+use error::MISMATCH;
 
 /// How long after the next round has begun a reply still counts.
 const LATE_REPLY: Duration = Duration::from_secs(10);
@@ -33,9 +42,6 @@ const LATE_REPLY: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub struct Ledger {
     shared: Arc<Shared>,
-    writes: Strength,
-    /// Where [`client`](Self::client) leaves its last receipt, if it keeps them.
-    receipt: Option<Arc<Mutex<Option<Receipt>>>>,
 }
 
 #[derive(Debug)]
@@ -45,40 +51,59 @@ struct Shared {
     started: Instant,
 }
 
+/// The options of one request.
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    /// A weak request is done at `f + 1` equal answers. A weak change is committed permanently, but a read may not see
+    /// it yet. A weak read may be stale.
+    pub strength: Strength,
+    pub timeout: Duration,
+}
+
+impl Options {
+    #[must_use]
+    pub const fn strong(timeout: Duration) -> Self {
+        Self { strength: Strength::Strong, timeout }
+    }
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self::strong(Duration::from_secs(10))
+    }
+}
+
+/// The result of an ordered transaction, with the proof of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    pub result: TxnResult,
+    pub receipt: Receipt,
+}
+
+/// Decodes the receipt of a request with one transaction.
+impl TryFrom<Receipt> for Committed {
+    type Error = Error;
+
+    fn try_from(receipt: Receipt) -> Result<Self, Error> {
+        match receipt.decode_outcomes().pop() {
+            Some(Outcome::Txn(result)) => Ok(Self { result, receipt }),
+            Some(Outcome::Failed(failure)) => {
+                Err(Error::Failed { failure, receipt: receipt.into() })
+            }
+            Some(Outcome::Done) | None => {
+                Err(Error::Unknown { request: receipt.request, why: MISMATCH.to_owned() })
+            }
+        }
+    }
+}
+
 impl Ledger {
     /// Connects when it is first used. Without an identity it can only read.
     #[must_use]
     pub fn new(file: LedgerFile, identity: Option<SecretKey>) -> Self {
         let links = Links::new(*file.id(), identity.clone().unwrap_or_else(SecretKey::generate));
         let session = Mutex::new(Session::new(file, identity));
-        let shared = Arc::new(Shared { session, links, started: Instant::now() });
-        Self { shared, writes: Strength::Strong, receipt: None }
-    }
-
-    /// The ordinary client, with its reads, writes, transactions, lists and watches. [`Level::Weak`] reads are weak, all
-    /// others strong. Leases, locks and cursors are refused.
-    ///
-    /// [`Level::Weak`]: quorate_client::Level::Weak
-    #[must_use]
-    pub fn client(&self) -> Client {
-        Client::over(Arc::new(self.clone()))
-    }
-
-    /// The same client, whose changes are done at `f + 1` answers: committed for good, but a read may not see them yet.
-    #[must_use]
-    pub fn with_weak_writes(&self) -> Self {
-        Self { writes: Strength::Weak, ..self.clone() }
-    }
-
-    /// The same client, which has its reads ordered too, and keeps its [last receipt](Self::last_receipt).
-    #[must_use]
-    pub fn with_receipts(&self) -> Self {
-        Self { receipt: Some(Arc::default()), ..self.clone() }
-    }
-
-    #[must_use]
-    pub fn last_receipt(&self) -> Option<Receipt> {
-        self.receipt.as_ref()?.lock().clone()
+        Self { shared: Arc::new(Shared { session, links, started: Instant::now() }) }
     }
 
     /// The newest file that `f + 1` machines have vouched for.
@@ -94,24 +119,90 @@ impl Ledger {
         self.session().take_differed()
     }
 
-    /// Signs many actions at once, and has them ordered. The receipt has an outcome for each.
-    pub async fn submit(
+    /// Writes a value.
+    pub async fn write(
         &self,
-        actions: Vec<Action>,
-        timeout: Duration,
-    ) -> Result<Receipt, CallError> {
-        let task = Task::Submit(actions, self.writes);
-        match self.run(task, Revision(0), Instant::now() + timeout).await? {
-            Done::Ordered(receipt) => Ok(receipt),
-            Done::Found(..) => Err(misfit()),
+        key: impl Into<Key>,
+        value: impl Into<Value>,
+        options: Options,
+    ) -> Result<Committed, Error> {
+        self.txn(Txn::put(key, value), options).await
+    }
+
+    /// Has a transaction ordered. This is also the way to get a receipt for a read.
+    pub async fn txn(&self, txn: Txn, options: Options) -> Result<Committed, Error> {
+        check_limits(&txn)?;
+        self.submit(vec![Action::Txn(txn)], options).await?.try_into()
+    }
+
+    /// Signs many actions at once, and has them ordered. The receipt has an outcome for each. If the future is dropped,
+    /// the actions may still be applied.
+    pub async fn submit(&self, actions: Vec<Action>, options: Options) -> Result<Receipt, Error> {
+        self.order(Task::Submit(actions, options.strength), options.timeout).await
+    }
+
+    /// Sends the request of an [`Error::Unknown`] again. It is applied at most once, and the receipt is that of its
+    /// first execution. Any client of the same ledger can do this, even one without an identity.
+    ///
+    /// The outcome stays unknown if too few machines answer, or if they no longer remember the request.
+    pub async fn resend(&self, request: Request, options: Options) -> Result<Receipt, Error> {
+        // The machines of another ledger would refuse it, which says nothing about its outcome.
+        if !request.is_signed(self.file().id()) {
+            let why = "the request was signed for another ledger".to_owned();
+            return Err(Error::Unknown { request, why });
+        }
+        self.order(Task::Resend(request, options.strength), options.timeout).await
+    }
+
+    /// Reads a key, without a receipt.
+    pub async fn read(&self, key: impl Into<Key>, options: Options) -> Result<Option<Item>, Error> {
+        Ok(self.query(Txn::get(key), options).await?.item().cloned())
+    }
+
+    /// Runs a transaction that only reads, without a receipt.
+    pub async fn query(&self, txn: Txn, options: Options) -> Result<TxnResult, Error> {
+        check_limits(&txn)?;
+        if !txn.is_read() {
+            return Err(Error::Invalid("a read cannot change keys".to_owned()));
+        }
+        match self.run(Task::Read(txn, options.strength), options.timeout).await? {
+            Done::Found(Found::Read(_, result), _) => result.map_err(Error::Unreadable),
+            Done::Found(..) => Err(Error::mismatch()),
+            Done::Ordered(receipt) => match Committed::try_from(receipt) {
+                Ok(committed) => Ok(committed.result),
+                Err(Error::Failed { failure: Failure::Store(error), .. }) => {
+                    Err(Error::Unreadable(error))
+                }
+                Err(error) => Err(error),
+            },
         }
     }
 
+    /// Lists a range in pages.
+    #[must_use]
+    pub fn list(&self, get: Get, options: Options) -> Listing {
+        Listing::new(self.clone(), get, options)
+    }
+
+    /// Watches a range: returns each change after a revision exactly once, in order.
+    #[must_use]
+    pub fn changes(&self, range: Range, after: Revision) -> Changes {
+        Changes::new(self.clone(), range, after)
+    }
+
     /// The keys that may sign requests, the administrator's included.
-    pub async fn writers(&self, timeout: Duration) -> Result<Vec<(PublicKey, Writer)>, CallError> {
-        match self.run(Task::Writers, Revision(0), Instant::now() + timeout).await? {
+    pub async fn writers(&self, timeout: Duration) -> Result<Vec<(PublicKey, Writer)>, Error> {
+        match self.run(Task::Writers, timeout).await? {
             Done::Found(Found::Writers(writers), _) => Ok(writers),
-            _ => Err(misfit()),
+            _ => Err(Error::mismatch()),
+        }
+    }
+
+    async fn order(&self, task: Task, timeout: Duration) -> Result<Receipt, Error> {
+        match self.run(task, timeout).await? {
+            Done::Ordered(receipt) => Ok(receipt),
+            // A call accepts such an answer only while it has no request in flight.
+            Done::Found(..) => Err(Error::mismatch()),
         }
     }
 
@@ -123,15 +214,15 @@ impl Ledger {
         Moment(self.shared.started.elapsed().as_micros() as u64)
     }
 
-    async fn run(
-        &self,
-        task: Task,
-        at_least: Revision,
-        deadline: Instant,
-    ) -> Result<Done, CallError> {
+    async fn run(&self, task: Task, timeout: Duration) -> Result<Done, Error> {
         let mut nonce = [0; 16];
         getrandom::fill(&mut nonce).expect("the system gives out randomness");
-        let mut call = Call::new(&self.session(), task, u128::from_le_bytes(nonce), at_least);
+        let mut call = Call::new(&self.session(), task, u128::from_le_bytes(nonce), Revision(0));
+        let ended = self.drive(&mut call, Instant::now() + timeout).await;
+        ended.map_err(|error| Error::of_call(error, call.request()))
+    }
+
+    async fn drive(&self, call: &mut Call, deadline: Instant) -> Result<Done, CallError> {
         let wake_at = |call: &Call| self.shared.started + Duration::from_micros(call.wake_at().0);
         let mut replies = FuturesUnordered::new();
         loop {
@@ -141,7 +232,7 @@ impl Ledger {
             if call.wake_at() <= self.now() {
                 let session = self.session();
                 let round = call.next_round(&session, self.now())?;
-                let timeout = wake_at(&call).saturating_duration_since(Instant::now()) + LATE_REPLY;
+                let timeout = wake_at(call).saturating_duration_since(Instant::now()) + LATE_REPLY;
                 for (seat, member) in session.file().members() {
                     let reply = self.shared.links.call(member, round.ask.clone(), timeout);
                     let question = round.question;
@@ -154,14 +245,13 @@ impl Ledger {
                         return ended;
                     }
                 }
-                () = sleep_until(deadline.min(wake_at(&call))) => {}
+                () = sleep_until(deadline.min(wake_at(call))) => {}
             }
         }
     }
 }
 
-fn misfit() -> CallError {
-    CallError::Unavailable(
-        "the answer does not fit the request; do all machines run this release?".to_owned(),
-    )
+/// The machines cannot decode a transaction that exceeds the limits, so they could not say what is wrong with it.
+fn check_limits(txn: &Txn) -> Result<(), Error> {
+    txn.flaw().map_or(Ok(()), |why| Err(Error::Invalid(why)))
 }

@@ -1,0 +1,52 @@
+//! Why a request to a ledger has failed, sorted by what the caller must do.
+
+use quorate_protocol::command::CommandError;
+
+use crate::caller::CallError;
+use crate::format::{Failure, Receipt, Request};
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The request was not applied, and never will be. The reason is never [`CallError::Unknown`] or
+    /// [`CallError::Forgotten`].
+    #[error(transparent)]
+    NotApplied(CallError),
+    /// The transaction is invalid, and was not sent.
+    #[error("{0}")]
+    Invalid(String),
+    /// The machines ordered the transaction, and it changed nothing. The receipt proves that.
+    #[error("{failure}")]
+    Failed { failure: Failure, receipt: Box<Receipt> },
+    /// The store cannot answer a read or a watch, for example because the revision is no longer in the history.
+    #[error(transparent)]
+    Unreadable(CommandError),
+    /// The request may have been applied, or may be applied later. To find out, pass it to
+    /// [`Ledger::resend`](super::Ledger::resend). Calling the original method again would sign a second request.
+    #[error("outcome unknown, it may or may not have been applied: {why}")]
+    Unknown { request: Request, why: String },
+}
+
+pub(super) const MISMATCH: &str =
+    "the answer does not fit the request; do all machines run this release?";
+
+impl Error {
+    /// `request` is the signed request that was in flight when the call ended.
+    pub(super) fn of_call(error: CallError, request: Option<&Request>) -> Self {
+        let why = error.to_string();
+        match (error, request) {
+            (CallError::Unknown(_) | CallError::Forgotten(_), Some(request)) => {
+                Self::Unknown { request: request.clone(), why }
+            }
+            // Only lying machines refuse a request that was never sent.
+            (CallError::Unknown(_) | CallError::Forgotten(_), None) => {
+                Self::NotApplied(CallError::Unavailable(why))
+            }
+            (error, _) => Self::NotApplied(error),
+        }
+    }
+
+    /// For a question that changes nothing.
+    pub(super) fn mismatch() -> Self {
+        Self::NotApplied(CallError::Unavailable(MISMATCH.to_owned()))
+    }
+}
