@@ -8,6 +8,7 @@
 //! * `admin`: operators.
 //! * `daemon`: service managers: a server, a node, or both; a sink.
 //! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
+//! * `ledger`: users of the separate program `quorate-ledger`.
 //!
 //! `args` defines the command line. The crates `common` and `local` in this folder hold what the commands share, and the
 //! cluster of `up` and `demo`.
@@ -23,6 +24,7 @@ mod up;
 mod demo;
 mod bench;
 mod trace;
+mod ledger;
 mod args;
 
 use std::process::ExitCode;
@@ -30,7 +32,7 @@ use std::process::ExitCode;
 use clap::CommandFactory;
 
 use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{Certs, Cli, Command, LedgerCommand, SinkCommand, UpgradeCommand, invocation};
+use args::{Certs, Cli, Command, SinkCommand, UpgradeCommand, invocation};
 use data::{backup, lock};
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::exit::{Code, Failure};
@@ -48,9 +50,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Down { data } => {
             block_on(quorate_local::control::down(&data.unwrap_or_else(connect::data_dir)))
         }
-        Command::Ledger(LedgerCommand::Up(args)) => up::ledger::up(&args),
-        Command::Ledger(LedgerCommand::Serve(args)) => daemon::serve_ledger(args),
-        Command::Ledger(command) => block_on(admin::ledger::ledger(command)),
+        Command::Ledger { arguments } => Err(ledger::exec(&arguments)),
         Command::Serve(args) => daemon::serve(&args),
         Command::Server(args) => daemon::server(args),
         Command::Node(args) => daemon::node(args),

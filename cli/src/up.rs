@@ -1,7 +1,6 @@
 //! `quorate up`: a whole cluster on this machine, as real processes. [`crate::supervisor`] keeps track of them.
 
 mod shards;
-pub(crate) mod ledger;
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -18,9 +17,10 @@ use quorate_cli_common::address::ETCD_PORT;
 use quorate_cli_common::args::{Launch, Tracing};
 use quorate_cli_common::connect::{Target, data_dir};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::ledger_files::LOCAL_FILE;
 use quorate_cli_common::local::runtime::{Lock, ObserverEntry, RuntimeFile};
-use quorate_cli_common::local::{data_flag, existing_nodes, existing_observers, shard_dir};
+use quorate_cli_common::local::{
+    check_no_ledger, data_flag, existing_nodes, existing_observers, shard_dir,
+};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{ask, print_message};
 use quorate_cli_common::process::block_on;
@@ -40,26 +40,24 @@ pub(crate) fn up(args: Up) -> Result<Code, Failure> {
     match args.control {
         None => return run(&args.start),
         Some(Control::Restart { node: None, cluster }) if cluster.shard.is_none() => {
-            block_on(control::restart_all(&dir_of(cluster)))?;
+            block_on(control::restart_all(&dir_of(cluster)?))?;
         }
-        Some(Control::Restart { node, cluster }) => block_on(restart(&dir_of(cluster), node))?,
-        Some(Control::Kill { victim, cluster }) => block_on(kill(&dir_of(cluster), victim))?,
+        Some(Control::Restart { node, cluster }) => block_on(restart(&dir_of(cluster)?, node))?,
+        Some(Control::Kill { victim, cluster }) => block_on(kill(&dir_of(cluster)?, victim))?,
     }
     Ok(Code::Done)
 }
 
-fn dir_of(cluster: LocalCluster) -> PathBuf {
-    shard_dir(&cluster.data.unwrap_or_else(data_dir), cluster.shard.map_or(1, |shard| shard.0))
+fn dir_of(cluster: LocalCluster) -> Result<PathBuf, Failure> {
+    let dir = cluster.data.unwrap_or_else(data_dir);
+    check_no_ledger(&dir)?;
+    Ok(shard_dir(&dir, cluster.shard.map_or(1, |shard| shard.0)))
 }
 
 fn run(args: &Start) -> Result<Code, Failure> {
     logging::parse_filter(&args.launch.log)?;
-    if args.launch.data.join(LOCAL_FILE).exists() {
-        let (shown, flag) = (args.launch.data.display(), data_flag(&args.launch.data));
-        return Err(Failure::usage(format!(
-            "{shown} has a ledger; start it with `quorate ledger up{flag}`, or name another directory with --data"
-        )));
-    }
+    check_no_ledger(&args.launch.data)
+        .map_err(|failure| failure.hint("for a cluster, name another directory with --data"))?;
     let lock = Lock::take(&args.launch.data)?;
     if args.alphanumeric && !args.temporary {
         daemon::warn_existing_cluster(&args.launch.data.join("node-1/server"));

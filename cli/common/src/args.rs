@@ -46,8 +46,6 @@ pub struct ConnectArgs {
     #[arg(long, env = "QUORATE_CONTEXT", value_name = "NAME", global = true)]
     pub context: Option<String>,
     #[command(flatten)]
-    pub ledger: LedgerArgs,
-    #[command(flatten)]
     pub tracing: Tracing,
 }
 
@@ -133,7 +131,7 @@ impl OutputArgs {
     }
 }
 
-/// What `up` and `ledger up` share.
+/// How `up` runs its processes.
 #[derive(Debug, Args)]
 pub struct Launch {
     /// The directory for the data and the logs of all machines
@@ -236,20 +234,6 @@ impl std::str::FromStr for Victim {
             _ => parse_node(text).map(Self::from).map_err(|why| format!("{why}, or `coordinator`")),
         }
     }
-}
-
-/// The default port of a ledger's machine.
-pub const LEDGER_PORT: u16 = 4_800;
-
-/// Which ledger to connect to, and as whom.
-#[derive(Clone, Debug, Default, Args)]
-pub struct LedgerArgs {
-    /// Use the ledger of this file [default: that of `quorate ledger up`, if this is its directory]
-    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE", global = true)]
-    pub ledger: Option<PathBuf>,
-    /// Sign requests to a ledger with the secret key in this file. Reads need none
-    #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE", global = true)]
-    pub identity: Option<PathBuf>,
 }
 
 /// Parses a node id: `2` or `n2`.

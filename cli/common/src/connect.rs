@@ -1,26 +1,23 @@
 //! Finds the cluster to connect to: `--server` or `--context`, else the cluster of `quorate up` in this directory or a
-//! parent, else the current context, else the default port on this machine. A ledger comes before all of those but the
-//! first two.
+//! parent, else the current context, else the default port on this machine.
+//!
+//! A command that seems to be meant for a ledger is refused, so that it never reaches a cluster by mistake.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{Client, ConnectError, Credentials, DEFAULT_PORT, Login, Tls};
-use quorate_ledger::{Ledger, LedgerFile, SecretKey};
 use rustix::process::getuid;
 
-use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT, LedgerArgs};
+use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
 use crate::context::Contexts;
 use crate::exit::Failure;
-use crate::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
 use crate::local::{self, runtime::RuntimeFile};
 use crate::password::ask_password;
 
 /// How long a command waits for the status of processes that do not answer.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub const NOT_FOR_LEDGERS: &str = "this command is for a cluster, and this is a ledger; see `quorate status` and `quorate ledger --help`";
 
 /// The cluster to connect to.
 #[derive(Clone, Debug)]
@@ -29,89 +26,12 @@ pub struct Target {
     /// What to do if no process answers.
     pub hint: &'static str,
     pub credentials: Credentials,
-    /// If it is a ledger, the rest is empty.
-    pub ledger: Option<Ledger>,
-}
-
-/// The files of a ledger: those of `--ledger` and `--identity`, else those of `quorate ledger up`.
-#[derive(Debug)]
-pub struct FoundLedger {
-    pub path: PathBuf,
-    pub file: LedgerFile,
-    identity: Option<PathBuf>,
-    /// The directory of `quorate ledger up`, if it is that one.
-    local: Option<PathBuf>,
-}
-
-impl FoundLedger {
-    fn find(args: &LedgerArgs) -> Result<Option<Self>, Failure> {
-        let local =
-            args.ledger.is_none().then(data_dir).filter(|dir| dir.join(LOCAL_FILE).exists());
-        let Some(path) = args.ledger.clone().or_else(|| Some(local.as_ref()?.join(LOCAL_FILE)))
-        else {
-            return Ok(None);
-        };
-        let identity = args.identity.clone().or_else(|| Some(local.as_ref()?.join(LOCAL_IDENTITY)));
-        Ok(Some(Self { file: read_file(&path)?, path, identity, local }))
-    }
-
-    pub fn require(args: &LedgerArgs) -> Result<Self, Failure> {
-        Self::find(args)?.ok_or_else(|| {
-            Failure::usage(
-                "name the ledger's file with --ledger, or start one here with `quorate ledger up`",
-            )
-        })
-    }
-
-    /// `None` if the command is for a cluster. Naming both is an error: it might reach the wrong store.
-    fn unless_cluster(connect: &ConnectArgs) -> Result<Option<Self>, Failure> {
-        let ConnectArgs { cluster, user, context, ledger, .. } = connect;
-        let names_cluster = !cluster.server.is_empty() || context.is_some() || user.is_some();
-        match (names_cluster, ledger.ledger.is_some() || ledger.identity.is_some()) {
-            (true, true) => Err(Failure::usage(
-                "--ledger and --identity are for a ledger, and --server, --context and --user for a cluster; leave one \
-                 kind out, and check their QUORATE_ variables",
-            )),
-            (true, false) => Ok(None),
-            (false, true) => Self::require(ledger).map(Some),
-            (false, false) => Self::find(ledger),
-        }
-    }
-
-    pub fn identity(&self) -> Result<Option<SecretKey>, Failure> {
-        self.identity.as_deref().map(read_identity).transpose()
-    }
-
-    pub fn connect(&self) -> Result<Ledger, Failure> {
-        if let Some(dir) = &self.local
-            && !RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running())
-        {
-            let (shown, flag) = (dir.display(), local::data_flag(dir));
-            return Err(Failure::unavailable(format!(
-                "the ledger in {shown} is stopped; start it with `quorate ledger up{flag}`"
-            )));
-        }
-        Ok(Ledger::new(self.file.clone(), self.identity()?))
-    }
 }
 
 impl Target {
     /// A cluster without TLS or users.
     pub fn plain(addresses: Vec<String>, hint: &'static str) -> Self {
-        Self { addresses, hint, credentials: Credentials::default(), ledger: None }
-    }
-
-    pub fn of_ledger(ledger: Ledger) -> Self {
-        Self { ledger: Some(ledger), ..Self::plain(Vec::new(), "") }
-    }
-
-    /// For a command that works with a ledger too. `via` replaces a cluster's addresses: the rest of it may be stopped or
-    /// out of reach.
-    pub fn of_any_kind(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
-        match FoundLedger::unless_cluster(connect)? {
-            Some(found) => Ok(Self::of_ledger(found.connect()?)),
-            None => Self::with_login_via(connect, via),
-        }
+        Self { addresses, hint, credentials: Credentials::default() }
     }
 
     /// Uses the given addresses, else the cluster in `dir`, else the default.
@@ -157,13 +77,12 @@ impl Target {
 
     /// As [`Target::find`], with the context and the login of `--user`. May ask for the password.
     pub fn with_login(connect: &ConnectArgs) -> Result<Self, Failure> {
-        match FoundLedger::unless_cluster(connect)? {
-            Some(_) => Err(Failure::usage(NOT_FOR_LEDGERS)),
-            None => Self::with_login_via(connect, None),
-        }
+        Self::with_login_via(connect, None)
     }
 
-    fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
+    /// As [`Target::with_login`]. `via` replaces the cluster's addresses: the rest of it may be stopped or out of reach.
+    pub fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
+        check_meant_for_cluster(connect)?;
         let mut connect = connect.clone();
         let context = context_name(&connect)?;
         if let Some(name) = &context {
@@ -200,9 +119,6 @@ impl Target {
 
     /// Connects. If that fails, the error says what to do.
     pub async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
-        if let Some(ledger) = &self.ledger {
-            return Ok(ledger.client());
-        }
         let connecting = Client::connect_as(&self.addresses, self.credentials.clone());
         let connected = tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {
             let why = format!("no answer within {timeout:?} from {}", self.addresses.join(", "));
@@ -223,6 +139,22 @@ impl Target {
     pub fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
         Ok(Client::connect_lazily(addresses, self.credentials.clone())?)
     }
+}
+
+/// In 1.0, these commands went to a ledger if the environment or the directory named one.
+fn check_meant_for_cluster(connect: &ConnectArgs) -> Result<(), Failure> {
+    if std::env::var_os("QUORATE_LEDGER").is_some_and(|file| !file.is_empty()) {
+        return Err(Failure::usage(
+            "QUORATE_LEDGER is set, and this command is for a cluster; unset it, or see `quorate ledger --help`",
+        ));
+    }
+    if !connect.cluster.server.is_empty() || connect.context.is_some() {
+        return Ok(());
+    }
+    let checked = local::check_no_ledger(&data_dir());
+    checked.map_err(|failure| {
+        failure.hint("to reach a cluster from here, name it with --server or --context")
+    })
 }
 
 /// Skips empty ones.

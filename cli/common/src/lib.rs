@@ -19,7 +19,6 @@ pub mod invocation;
 pub mod data;
 pub mod password;
 pub mod address;
-pub mod ledger_files;
 pub mod logging;
 pub mod signals;
 pub mod process;

@@ -269,12 +269,19 @@ impl Cluster {
         self.adopt(node, MachineEntry { slot, id, address, server: server.to_owned(), process })
     }
 
+    /// Starts a machine that has one address, and whose id is its `slot`. `command` must take the flags of
+    /// [`Child`](quorate_cli_common::args::Child).
+    pub fn start_other_machine(&mut self, slot: u32, command: Command) -> Result<Process, Failure> {
+        let log = self.files().join(format!("machine-{slot}.log"));
+        let (started, address) = child::start("machine", slot, command, log, self.detached)?;
+        let process = Process::of(started.child.id());
+        let id = Some(NodeId(slot));
+        self.adopt(started, MachineEntry { slot, id, server: address.clone(), address, process })?;
+        Ok(process)
+    }
+
     /// Notes a machine that was started.
-    pub(crate) fn adopt(
-        &mut self,
-        started: ChildProcess,
-        entry: MachineEntry,
-    ) -> Result<(), Failure> {
+    fn adopt(&mut self, started: ChildProcess, entry: MachineEntry) -> Result<(), Failure> {
         // The earlier process of this directory has ended, because the directory is locked while it runs.
         self.started.retain(|earlier| earlier.slot != entry.slot);
         self.started.push(started);

@@ -8,15 +8,13 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_client::{Client, Credentials, Health};
-use quorate_ledger::format::Seat;
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
 use super::cluster::{ASK_TIMEOUT, Cluster, remove_scratch};
-use super::{ledger, ports};
+use super::ports;
 use quorate_cli_common::args::{DATA_DEFAULT, NODES_MAX, Victim};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::ledger_files::{LOCAL_FILE, read_file};
 use quorate_cli_common::local::process::{Process, lock_file, processes_using, wait_gone};
 use quorate_cli_common::local::runtime::{ObserverEntry, RuntimeFile};
 use quorate_cli_common::local::{further_shards, shard_dir};
@@ -45,11 +43,6 @@ pub async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> 
     let (cluster, _lock) = open(dir).await?;
     let (node, title) = match victim.into() {
         Victim::Node(node) => (node, ""),
-        Victim::Coordinator if dir.join(LOCAL_FILE).exists() => {
-            return Err(Failure::usage(
-                "a ledger has no coordinator; give the number of a machine",
-            ));
-        }
         Victim::Coordinator => (coordinator(&cluster).await?, "coordinator "),
     };
     let process = cluster.entry(node)?.process;
@@ -99,19 +92,6 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
     }
     // So that no other cluster takes their ports in between.
     let port_lock = ports::lock().await;
-    if dir.join(LOCAL_FILE).exists() {
-        for entry in &entries {
-            let seat = Seat(entry.slot as u8);
-            if let Some(why) = ledger::replaced(&read_file(&dir.join(LOCAL_FILE))?, seat) {
-                print_message(&why);
-                continue;
-            }
-            kill_process(entry.process).await?;
-            let pid = cluster.start_ledger_machine(seat)?.pid;
-            print_message(&format!("{seat} started again (process {pid}) and is catching up"));
-        }
-        return Ok(());
-    }
     // Start all before waiting for any: registering takes a majority.
     for entry in &entries {
         kill_process(entry.process).await?;
@@ -154,12 +134,12 @@ pub async fn restart_all(dir: &Path) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
+/// The processes that run in `dir`, and the [`lock`] on them.
+pub async fn open(dir: &Path) -> Result<(Cluster, File), Failure> {
     let (runtime, lock) = read_locked(dir).await?.ok_or_else(|| {
         Failure::usage(format!(
-            "no cluster runs in {}; start one with `quorate {}up`, or name its directory with --data",
-            dir.display(),
-            if dir.join(LOCAL_FILE).exists() { "ledger " } else { "" }
+            "no cluster runs in {}; start one with `quorate up`, or name its directory with --data",
+            dir.display()
         ))
     })?;
     Ok((Cluster::new(dir.to_owned(), runtime, true), lock))
@@ -175,7 +155,8 @@ async fn read_locked(dir: &Path) -> Result<Option<(RuntimeFile, File)>, Failure>
     Ok(RuntimeFile::read(dir)?.map(|runtime| (runtime, lock)))
 }
 
-async fn kill_process(process: Process) -> Result<(), Failure> {
+/// Kills a process, and waits until it has ended.
+pub async fn kill_process(process: Process) -> Result<(), Failure> {
     process.signal(Signal::KILL);
     match wait_gone(&[process], KILL_TIMEOUT).await {
         true => Ok(()),

@@ -2,14 +2,12 @@
 //!
 //! * `cluster`: supervises all processes; `child`: starts one.
 //! * `observers`: starts the observers, and waits for them.
-//! * `ledger`: the same for a ledger.
 //! * `ports`: chooses the ports; `control`: kills, restarts and stops.
 //!
 //! The layout of the cluster's directory is in [`quorate_cli_common::local`], because every command reads it.
 
 pub mod cluster;
 mod observers;
-pub mod ledger;
 mod child;
 pub mod ports;
 pub mod control;

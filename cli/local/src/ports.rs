@@ -8,7 +8,6 @@ use quorate_cli_common::local::process::lock_file;
 use quorate_protocol::view::node_beside;
 
 use quorate_cli_common::address::OBSERVER_PORT;
-use quorate_cli_common::args::LEDGER_PORT;
 use quorate_cli_common::exit::Failure;
 
 /// Tried if the default ports are taken. Below the ephemeral ports, which the system uses for outgoing connections.
@@ -68,10 +67,10 @@ pub fn for_observer(
     found.ok_or_else(|| Failure::unavailable("no port is free here"))
 }
 
-/// Chooses the addresses of a new ledger: the default ports if all are free, else random ones. They are in its file for good.
-pub fn for_ledger(machines: u32) -> Result<Vec<String>, Failure> {
+/// Chooses one address for each of some machines: the ports from `first` on if all are free, else random ones.
+pub fn one_each(first: u16, machines: u32) -> Result<Vec<String>, Failure> {
     let is_free = |at: &String| TcpListener::bind(at).is_ok();
-    let defaults: Vec<_> = (LEDGER_PORT + 1..).take(machines as usize).map(at).collect();
+    let defaults: Vec<_> = (first..).take(machines as usize).map(at).collect();
     if defaults.iter().all(is_free) {
         return Ok(defaults);
     }

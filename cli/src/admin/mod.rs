@@ -9,7 +9,6 @@ mod zones;
 pub(crate) mod settings;
 pub(crate) mod machine;
 pub(crate) mod shard;
-pub(crate) mod ledger;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;

@@ -17,7 +17,6 @@ use serde::Serialize;
 use serde_json::Value as Json;
 use tokio::task::JoinSet;
 
-use super::ledger;
 use super::machine_table::{self, Row};
 use super::{observers, shard_table, upgrade};
 use crate::args::Status;
@@ -34,18 +33,11 @@ const RESTART: &str =
     "start the machines that are down; if they are lost for good, run `quorate doctor`";
 
 pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
-    let target = Target::of_any_kind(&args.connect, None)?;
+    let target = Target::with_login(&args.connect)?;
     let format = args.output.format();
-    let client = match &target.ledger {
-        Some(ledger) => ledger.client(),
-        None => target.client_of(&target.addresses)?,
-    };
+    let client = target.client_of(&target.addresses)?;
     loop {
-        let verdict = match &target.ledger {
-            Some(ledger) => ledger::status::show(ledger, args.timeout, format).await,
-            None => show(&client, &target, &args).await,
-        };
-        match verdict {
+        match show(&client, &target, &args).await {
             Ok(()) if !args.watch => return Ok(Code::Done),
             Err(failure) if !args.watch || matches!(failure, Failure::StdoutClosed) => {
                 return Err(failure);

@@ -41,7 +41,7 @@ pub(crate) struct Bench {
     #[arg(long, env = "QUORATE_KEYS", value_name = "N", default_value = "20000")]
     #[arg(value_parser = value_parser!(u32).range(1..=KEYS_MAX))]
     pub(crate) keys: u32,
-    /// Write so many keys in each transaction, and count each. A ledger checks one signature for all
+    /// Write so many keys in each transaction, and count each
     #[arg(long, env = "QUORATE_BATCH", value_name = "N", default_value = "1")]
     #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     pub(crate) batch: u32,

@@ -11,7 +11,7 @@ use clap::{Args, Subcommand};
 use quorate_client::command::CursorName;
 use quorate_client::parse_address;
 
-use super::{At, LedgerChange};
+use super::At;
 use quorate_cli_common::args::{
     ConnectArgs, Consistency, RequestArgs, parse_delete_prefix, parse_duration, parse_number,
     parse_revision, parse_wait,
@@ -154,9 +154,6 @@ pub(crate) struct Read {
     #[arg(long, env = "QUORATE_RAW", value_parser = FalseyValueParser::new())]
     #[arg(conflicts_with = "output")]
     pub(crate) raw: bool,
-    /// With a ledger: save the machines' signed answer in this file, for `quorate ledger verify`
-    #[arg(long, value_name = "FILE")]
-    pub(crate) receipt: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
@@ -196,8 +193,6 @@ pub(crate) struct Write {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
-    pub(crate) ledger: LedgerChange,
-    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -222,8 +217,6 @@ pub(crate) struct Delete {
     pub(crate) if_value: Option<String>,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -355,8 +348,6 @@ pub(crate) struct Txn {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
-    pub(crate) ledger: LedgerChange,
-    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -372,8 +363,6 @@ pub(crate) struct Add {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -430,8 +419,6 @@ pub(crate) struct Publish {
     pub(crate) value: String,
     #[command(flatten)]
     pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) ledger: LedgerChange,
     #[command(flatten)]
     pub(crate) common: Common,
 }

@@ -26,8 +26,7 @@ const GROUPS: [(&str, &str); 9] = [
 const UNGROUPED: &str = "Other commands";
 
 /// The long names of the options that most commands have.
-const SHARED: &str =
-    "server tls user context ledger identity trace trace-name timeout output json verbose holding";
+const SHARED: &str = "server tls user context trace trace-name timeout output json verbose holding";
 
 /// The command line, laid out for help. That takes time, so commands are parsed without it.
 pub(super) fn command() -> Command {

@@ -10,13 +10,13 @@ mod at;
 mod cluster;
 mod access;
 mod shard;
-mod ledger;
 mod device;
 mod spool;
 mod sink;
 mod bench;
 mod trace;
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -45,9 +45,6 @@ pub(crate) use data::{
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
-pub(crate) use ledger::{
-    LedgerAudit, LedgerChange, LedgerCommand, LedgerOptions, LedgerServe, LedgerUp,
-};
 pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
 pub(crate) use sink::{PostgresSink, SinkCommand};
 pub(crate) use spool::{Spool, WhenFull};
@@ -141,9 +138,13 @@ pub(crate) enum Command {
         #[command(flatten)]
         operator: OperatorArgs,
     },
-    /// A store on machines that may lie: run it, manage its writers, check receipts, audit it
-    #[command(subcommand, after_help = ledger::EXAMPLES)]
-    Ledger(LedgerCommand),
+    /// A store on machines that may lie (experimental). Runs the separate program quorate-ledger
+    #[command(disable_help_flag = true)]
+    Ledger {
+        /// The command and the options for quorate-ledger
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<OsString>,
+    },
     /// Finish an upgrade, once every machine runs the new release
     Upgrade {
         #[command(subcommand)]
@@ -388,8 +389,7 @@ mod tests {
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via checkpoint observer shard into replaces receipt lie \
-                    name quota";
+                            status position-key via checkpoint observer shard into replaces name";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -15,8 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_client::command::{Delete, Operation, Range, Txn};
-use quorate_client::{ChangeOptions, Error, Level};
-use quorate_ledger::Ledger;
+use quorate_client::{ChangeOptions, Error};
 use rustix::process::Signal;
 use tokio::time::timeout;
 
@@ -39,10 +38,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Runs a benchmark and prints its report.
 pub(crate) async fn bench(plan: Bench) -> Result<Code, Failure> {
     check(&plan)?;
-    let mut target = Target::of_any_kind(&plan.connect, None)?;
-    if plan.consistency.level == Level::Weak {
-        target.ledger = target.ledger.as_ref().map(Ledger::with_weak_writes);
-    }
+    let target = Target::with_login(&plan.connect)?;
     if plan.clean {
         return clean(&target, plan.timeout).await;
     }
@@ -99,11 +95,7 @@ async fn clean(target: &Target, timeout: Duration) -> Result<Code, Failure> {
 }
 
 /// Connects, tries one write, and writes all keys if the workload reads.
-async fn prepare(mut plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
-    if target.ledger.is_some() {
-        // The clients of a ledger share their connections, and the signatures that they have checked.
-        plan.connections = Some(1);
-    }
+async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
     let (timeout, connections) = (plan.timeout, plan.connections());
     let mut load = Load::new(plan, target.connect(timeout).await?);
     load.write_first(0).await.map_err(explain)?;

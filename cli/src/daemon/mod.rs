@@ -1,17 +1,15 @@
-//! The commands that a service manager types: `serve`, `server`, `node`, `observe`, `sink` and `ledger serve`.
+//! The commands that a service manager types: `serve`, `server`, `node`, `observe` and `sink`.
 
 mod serve;
 mod standalone;
 mod observe;
 mod sink;
-mod ledger;
 mod roles;
 mod gateways;
 mod listen;
 mod lifecycle;
 mod notify;
 
-pub(crate) use ledger::serve_ledger;
 pub(crate) use observe::observe;
 pub(crate) use roles::warn_existing_cluster;
 pub(crate) use serve::serve;

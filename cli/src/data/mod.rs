@@ -7,7 +7,6 @@
 //! * `origin`: which node answered a read, and which agreed.
 //! * `setup`: what a restore writes besides keys.
 //! * [`shards`]: what differs if the cluster has shards.
-//! * `ledger`: what differs if the store is a ledger.
 //! * `at`: which revision `--at` means.
 
 mod keys;
@@ -22,7 +21,6 @@ mod checkpoint;
 mod from_etcd;
 pub(crate) mod hints;
 mod setup;
-mod ledger;
 pub(crate) mod shards;
 mod at;
 
@@ -32,7 +30,6 @@ use quorate_cli_common::data::statements::Statements;
 use quorate_client::Client;
 
 use self::hints::DirectoryHint;
-use self::ledger::LedgerCall;
 use crate::args::Data;
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::connect::{Target, data_dir};
@@ -70,7 +67,7 @@ impl Input {
             Data::Publish(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Register(args) => input.value = take_value(&args.value, stdin_is_free)?,
             Data::Txn(args) => {
-                input.txn = Statements::take(&args.lines, args.file.as_deref(), stdin_is_free)?
+                input.txn = Statements::take(&args.lines, args.file.as_deref(), stdin_is_free)?;
             }
             Data::Restore(args) | Data::Import(args)
                 if args.file.as_deref() == Some(Path::new("-")) && !stdin_is_free =>
@@ -94,7 +91,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
     if let Some(done) = checkpoint::backup_if_named(&command) {
         return done.map(|()| Code::Done);
     }
-    let target = Target::of_any_kind(connect, command.via())?;
+    let target = Target::with_login_via(connect, command.via())?;
     let client = via(&target.connect(request.timeout).await?, &command)?;
     let hint = DirectoryHint::of(&mut command);
     let mut reply = answer(&client, command, input).await?;
@@ -121,21 +118,15 @@ pub(crate) async fn answer(
         return done.map(|()| None);
     }
     let is_verbose = command.common().request.verbose;
-    let at_ledger = LedgerCall::begin(client, &mut command)?;
-    let chosen = at_ledger.as_ref().map_or_else(|| via(client, &command), |it| Ok(it.client()))?;
-    match run(&chosen, command, input).await {
+    match run(&via(client, &command)?, command, input).await {
         Ok(reply) => {
-            at_ledger.map(LedgerCall::finish).transpose()?;
             let origin = reply.as_ref().map_or("", |reply| reply.origin.as_str());
             if is_verbose && !origin.is_empty() {
                 print_message(origin);
             }
             Ok(reply)
         }
-        Err(failure) => Err(match at_ledger {
-            Some(call) => call.fail(failure),
-            None => explain_outage(client, failure).await,
-        }),
+        Err(failure) => Err(explain_outage(client, failure).await),
     }
 }
 

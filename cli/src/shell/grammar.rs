@@ -144,8 +144,7 @@ impl Grammar {
 
     fn inherit_options(&self, data: &mut Data, given: &ArgMatches) -> Result<(), ParseError> {
         let is_given = |flag| given.value_source(flag) == Some(ValueSource::CommandLine);
-        let connection =
-            ["server", "tls", "user", "context", "ledger", "identity", "trace", "trace_name"];
+        let connection = ["server", "tls", "user", "context", "trace", "trace_name"];
         if let Some(flag) = connection.into_iter().find(|it| is_given(it)) {
             let flag = flag.replace('_', "-");
             return Err(ParseError::Wrong(format!(

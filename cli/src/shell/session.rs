@@ -7,11 +7,11 @@ use std::time::Duration;
 use quorate_client::{Client, Health, ShardsHealth};
 
 use super::grammar::{Grammar, Step};
-use crate::admin::{doctor, ledger, settings, status};
+use crate::admin::{doctor, settings, status};
 use crate::data::hints::DirectoryHint;
 use crate::data::{Input, answer};
 use quorate_cli_common::args::{ConnectArgs, Consistency, Format, RequestArgs};
-use quorate_cli_common::connect::{NOT_FOR_LEDGERS, STATUS_TIMEOUT, Target};
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_data, print_message};
 use quorate_local::control;
@@ -33,7 +33,7 @@ impl Session {
         request: RequestArgs,
         consistency: Consistency,
     ) -> Result<Self, Failure> {
-        let target = Target::of_any_kind(connect, None)?;
+        let target = Target::with_login(connect)?;
         let client = target.connect(request.timeout).await?;
         Ok(Self { client, target, request, consistency, up: None })
     }
@@ -64,12 +64,6 @@ impl Session {
                 if let Some(reply) = reply.filter(|reply| reply.code == Code::Unmet) {
                     return Err(Failure::new(Code::Unmet, reply.note));
                 }
-            }
-            Step::Status if let Some(ledger) = &self.target.ledger => {
-                ledger::status::show(ledger, STATUS_TIMEOUT, self.request.format()).await?;
-            }
-            Step::Settings { .. } | Step::Doctor if self.target.ledger.is_some() => {
-                return Err(Failure::usage(NOT_FOR_LEDGERS));
             }
             Step::Settings { command } => {
                 let request = self.request;

@@ -17,6 +17,21 @@ pub mod process;
 use std::path::{Path, PathBuf};
 
 use crate::args::{DATA_DEFAULT, NODES_MAX};
+use crate::exit::Failure;
+
+/// A directory with this file belongs to `quorate-ledger up`, and has no cluster.
+pub const LEDGER_FILE: &str = "ledger.json";
+
+/// Refuses the directory of a local ledger, which only `quorate-ledger` can use.
+pub fn check_no_ledger(dir: &Path) -> Result<(), Failure> {
+    if !dir.join(LEDGER_FILE).exists() {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "{} has a ledger, and this command is for a cluster; see `quorate ledger --help`",
+        dir.display()
+    )))
+}
 
 /// The highest number of a node directory.
 pub fn existing_nodes(dir: &Path) -> u32 {

@@ -92,7 +92,7 @@ pub fn processes_using(files: &[PathBuf]) -> Vec<Process> {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
         matches!(
             line.split(|byte| *byte == 0).nth(1),
-            Some(b"serve" | b"server" | b"node" | b"observe" | b"ledger")
+            Some(b"serve" | b"server" | b"node" | b"observe")
         )
     };
     let holds = |pid: &u32| {

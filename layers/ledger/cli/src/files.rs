@@ -1,20 +1,20 @@
 //! The files of a ledger's users: the ledger's file, secret keys, and receipts.
 
-use std::fs;
-use std::io::{self, Write};
+use std::fs::{self, File};
+use std::io::{self, Read, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use quorate_ledger::{CallError, LedgerFile, SecretKey};
+use quorate_ledger::{LedgerFile, SecretKey};
 use tempfile::NamedTempFile;
 
-use super::exit::{Code, Failure};
+use quorate_cli_common::exit::Failure;
+use quorate_ledger::format::RECEIPT_MARK;
 
-/// The names in the directory of `quorate ledger up`.
-pub const LOCAL_FILE: &str = "ledger.json";
-pub const LOCAL_IDENTITY: &str = "administrator.key";
+/// The key that commands sign with in the directory of `quorate ledger up`.
+pub(crate) const LOCAL_IDENTITY: &str = "administrator.key";
 
-pub fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
+pub(crate) fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
     let shown = path.display();
     let text = fs::read_to_string(path).map_err(|error| {
         Failure::usage(format!(
@@ -25,7 +25,7 @@ pub fn read_file(path: &Path) -> Result<LedgerFile, Failure> {
         .map_err(|why| Failure::usage(format!("{shown} is not a ledger's file: {why}")))
 }
 
-pub fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
+pub(crate) fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
     let wrong =
         |why: String| Failure::usage(format!("cannot use the key in {}: {why}", path.display()));
     let unreadable =
@@ -41,17 +41,17 @@ pub fn read_identity(path: &Path) -> Result<SecretKey, Failure> {
 
 /// A file that appears whole or not at all. Make it before the request, so that no answer is lost for want of a place.
 #[derive(Debug)]
-pub struct NewFile {
+pub(crate) struct NewFile {
     temporary: NamedTempFile,
     path: PathBuf,
 }
 
 impl NewFile {
-    pub fn public(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn public(path: &Path) -> Result<Self, Failure> {
         Self::with_mode(path, 0o644)
     }
 
-    pub fn secret(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn secret(path: &Path) -> Result<Self, Failure> {
         Self::with_mode(path, 0o600)
     }
 
@@ -72,7 +72,7 @@ impl NewFile {
         })
     }
 
-    pub fn save(self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
+    pub(crate) fn save(self, bytes: impl AsRef<[u8]>) -> Result<(), Failure> {
         let Self { mut temporary, path } = self;
         let save = || {
             temporary.write_all(bytes.as_ref())?;
@@ -84,16 +84,19 @@ impl NewFile {
     }
 }
 
-impl From<CallError> for Failure {
-    fn from(error: CallError) -> Self {
-        match error {
-            CallError::NoIdentity => Self::usage(error),
-            CallError::Unavailable(_) => Self::unavailable(format!("unavailable: {error}")),
-            CallError::Unknown(_) | CallError::Forgotten(_) => Self::new(
-                Code::Unknown,
-                format!("outcome unknown, it may or may not have been applied: {error}"),
-            ),
-            _ => Self::refused(error),
-        }
+/// The file for a receipt. It replaces only another receipt, so that a typing mistake cannot destroy a secret key.
+pub(crate) fn new_receipt(path: &Path) -> Result<NewFile, Failure> {
+    let file = NewFile::public(path)?;
+    let mut start = Vec::new();
+    let _ = File::open(path)
+        .and_then(|old| old.take(RECEIPT_MARK.len() as u64).read_to_end(&mut start));
+    let is_other =
+        path.metadata().is_ok_and(|old| old.len() > 0) && start != RECEIPT_MARK.as_bytes();
+    if is_other {
+        return Err(Failure::usage(format!(
+            "{} exists, and is not a receipt; name another file",
+            path.display()
+        )));
     }
+    Ok(file)
 }

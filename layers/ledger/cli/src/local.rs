@@ -5,37 +5,55 @@
 //! DIR/machine-1, machine-1.log, ...       data and logs
 //! ```
 
-use std::path::Path;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use quorate_cli_common::connect::data_dir;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::local::LEDGER_FILE;
+use quorate_cli_common::local::process::Process;
+use quorate_cli_common::local::runtime::RuntimeFile;
+use quorate_cli_common::output::print_message;
 use quorate_ledger::format::{Member, Seat};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{LedgerFile, SecretKey};
+use quorate_local::cluster::Cluster;
+use quorate_local::{control, ports};
 use quorate_protocol::ids::NodeId;
 
-use super::cluster::Cluster;
-use super::{child, ports};
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, NewFile};
-use quorate_cli_common::local::process::Process;
-use quorate_cli_common::local::runtime::MachineEntry;
+use crate::args::{LEDGER_PORT, LocalDir};
+use crate::connect::stopped;
+use crate::files::{LOCAL_IDENTITY, NewFile, read_file};
+
+/// The directory of a local ledger. Any other is refused, because it may have a cluster.
+pub(crate) fn ledger_dir(args: LocalDir) -> Result<PathBuf, Failure> {
+    let dir = args.data.unwrap_or_else(data_dir);
+    if dir.join(LEDGER_FILE).exists() {
+        return Ok(dir);
+    }
+    Err(Failure::usage(format!(
+        "{} has no ledger; start one with `quorate ledger up`, or name its directory with --data",
+        dir.display()
+    )))
+}
 
 /// Makes the keys and the file of a new ledger.
-pub fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
+pub(crate) fn found(dir: &Path, machines: u32) -> Result<LedgerFile, Failure> {
     let mut founders = Vec::new();
-    for (slot, address) in (1..).zip(ports::for_ledger(machines)?) {
+    for (slot, address) in (1..).zip(ports::one_each(LEDGER_PORT + 1, machines)?) {
         let key = make_key(&dir.join(format!("machine-{slot}"))).map_err(Failure::usage)?;
         founders.push(Member { key, address });
     }
     let administrator = SecretKey::generate();
     let file = LedgerFile::found("local", &administrator, founders).map_err(Failure::usage)?;
     NewFile::secret(&dir.join(LOCAL_IDENTITY))?.save(administrator.to_text())?;
-    NewFile::public(&dir.join(LOCAL_FILE))?.save(file.to_json())?;
+    NewFile::public(&dir.join(LEDGER_FILE))?.save(file.to_json())?;
     Ok(file)
 }
 
 /// Why the machine of a seat is not one of this directory, if it is not.
-pub fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
+pub(crate) fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     let member = file.member(seat).filter(|it| file.as_of(1).seat_of(&it.key).is_none())?;
     Some(format!(
         "{seat}  {}  is a replacement; start it with `quorate ledger serve`",
@@ -43,35 +61,71 @@ pub fn replaced(file: &LedgerFile, seat: Seat) -> Option<String> {
     ))
 }
 
-impl Cluster {
-    /// Starts a machine of a ledger, with the lie that the runtime file has for it.
-    pub fn start_ledger_machine(&mut self, Seat(seat): Seat) -> Result<Process, Failure> {
-        let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
-        let (slot, name) = (u32::from(seat), format!("machine-{seat}"));
-        let mut command = Command::new(program);
-        command.args(["ledger", "serve", "--log", &self.runtime.log]);
-        command
-            .arg("--ledger")
-            .arg(self.dir.join(LOCAL_FILE))
-            .arg("--data")
-            .arg(self.dir.join(&name));
-        if let Some(lie) = self.runtime.lies.get(&slot) {
-            command.args(["--lie", lie]);
-        }
-        if let Some(dir) = &self.runtime.trace {
-            command.arg("--trace").arg(dir).args(["--trace-name", &name]);
-        }
-        let log = self.dir.join(format!("{name}.log"));
-        let (started, address) = child::start("machine", slot, command, log, self.detached)?;
-        let process = Process::of(started.child.id());
-        let entry = MachineEntry {
-            slot,
-            id: Some(NodeId(slot)),
-            server: address.clone(),
-            address,
-            process,
-        };
-        self.adopt(started, entry)?;
-        Ok(process)
+/// Starts a machine, with the lie that the runtime file has for it.
+pub(crate) fn start_machine(
+    cluster: &mut Cluster,
+    seat: Seat,
+    member: &Member,
+) -> Result<Process, Failure> {
+    // The machine's own error would suggest --listen, which cannot help here.
+    if let Err(error) = TcpListener::bind(&member.address) {
+        return Err(Failure::unavailable(format!(
+            "{seat} cannot listen at {}: {error}; the ledger's file fixes this address, so stop the program \
+             that uses it. If that is another local ledger, run `quorate ledger down` in its directory",
+            member.address
+        )));
     }
+    let program = std::env::current_exe().map_err(Failure::cannot("find this program"))?;
+    let (slot, name) = (u32::from(seat.0), format!("machine-{}", seat.0));
+    let mut command = Command::new(program);
+    command.args(["serve", "--log", &cluster.runtime.log]);
+    command.arg("--ledger").arg(cluster.dir.join(LEDGER_FILE));
+    command.arg("--data").arg(cluster.dir.join(&name));
+    if let Some(lie) = cluster.runtime.lies.get(&slot) {
+        command.args(["--lie", lie]);
+    }
+    if let Some(dir) = &cluster.runtime.trace {
+        command.arg("--trace").arg(dir).args(["--trace-name", &name]);
+    }
+    cluster.start_other_machine(slot, command)
+}
+
+pub(crate) async fn kill(dir: &Path, seat: Seat) -> Result<Code, Failure> {
+    RuntimeFile::read(dir)?.ok_or_else(|| stopped(dir))?;
+    control::kill(dir, NodeId(seat.0.into())).await.map(|()| Code::Done)
+}
+
+/// Starts a machine again, and kills it first if it runs. Without a seat, starts all machines that are down.
+pub(crate) async fn restart(dir: &Path, wanted: Option<Seat>) -> Result<Code, Failure> {
+    RuntimeFile::read(dir)?.ok_or_else(|| stopped(dir))?;
+    let (mut cluster, _lock) = control::open(dir).await?;
+    let file = read_file(&dir.join(LEDGER_FILE))?;
+    if let Some(seat) = wanted.filter(|seat| file.member(*seat).is_none()) {
+        let count = file.machines();
+        return Err(Failure::usage(format!("there is no {seat}; the machines are 1 to {count}")));
+    }
+    // So that no other cluster takes their ports in between.
+    let _port_lock = ports::lock().await;
+    let mut is_any_due = false;
+    for (seat, member) in file.members() {
+        let entry = cluster.runtime.nodes.iter().find(|it| it.slot == u32::from(seat.0));
+        let running = entry.map(|it| it.process).filter(Process::is_alive);
+        if !wanted.map_or(running.is_none(), |wanted| wanted == seat) {
+            continue;
+        }
+        is_any_due = true;
+        if let Some(why) = replaced(&file, seat) {
+            print_message(&why);
+            continue;
+        }
+        if let Some(process) = running {
+            control::kill_process(process).await?;
+        }
+        let pid = start_machine(&mut cluster, seat, member)?.pid;
+        print_message(&format!("{seat} started again (process {pid}) and is catching up"));
+    }
+    if !is_any_due {
+        print_message("all machines are running; to restart one, give its number");
+    }
+    Ok(Code::Done)
 }

@@ -2,49 +2,53 @@
 
 use std::time::Duration;
 
-use quorate_ledger::client::Sighting;
-use quorate_ledger::format::Status;
-use quorate_ledger::{Ledger, LedgerFile};
-use rustix::process::Signal;
-use tokio::time::Instant;
-
-use super::{print_next_step, serve};
-use crate::args::LedgerUp;
-use crate::shell::session::Session;
-use quorate_cli_common::args::{Launch, Tracing};
-use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::ledger_files::{LOCAL_FILE, LOCAL_IDENTITY, read_file, read_identity};
-use quorate_cli_common::local::existing_nodes;
 use quorate_cli_common::local::process::POLL_INTERVAL;
 use quorate_cli_common::local::runtime::{Lock, RuntimeFile};
+use quorate_cli_common::local::{LEDGER_FILE, data_flag, existing_nodes};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::signals::{self, Signals};
+use quorate_ledger::client::Sighting;
+use quorate_ledger::format::Status;
+use quorate_ledger::{Ledger, LedgerFile};
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
 use quorate_local::{control, ports};
+use rustix::process::Signal;
+use tokio::time::Instant;
+
+use crate::args::LedgerUp;
+use crate::connect::check_running;
+use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
+use crate::local;
+
+/// How often to check for machines that have ended.
+const SUPERVISE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long the machines may take to replay their blocks.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
-    logging::parse_filter(&args.launch.log)?;
-    if existing_nodes(&args.launch.data) > 0 {
-        let why = format!(
-            "{} has a cluster; name another directory with --data",
-            args.launch.data.display()
-        );
+    logging::parse_filter(&args.log)?;
+    if existing_nodes(&args.data) > 0 {
+        let why =
+            format!("{} has a cluster; name another directory with --data", args.data.display());
         return Err(Failure::usage(why));
     }
-    let lock = Lock::take(&args.launch.data)?;
-    let dir =
-        std::path::absolute(&args.launch.data).map_err(Failure::cannot("find the directory"))?;
-    let mut runtime = RuntimeFile::new(&args.launch.log, args.launch.trace.as_deref())?;
+    let flag = data_flag(&args.data);
+    if args.data.join(LEDGER_FILE).exists() && check_running(&args.data).is_ok() {
+        return Err(Failure::usage(format!(
+            "a ledger is already running in {}; start a machine that is down with `quorate ledger restart{flag}`, \
+             or stop it with `quorate ledger down{flag}`",
+            args.data.display()
+        )));
+    }
+    let lock = Lock::take(&args.data)?;
+    let dir = std::path::absolute(&args.data).map_err(Failure::cannot("find the directory"))?;
+    let mut runtime = RuntimeFile::new(&args.log, args.trace.as_deref())?;
     runtime.lies = args.lie.iter().map(|(seat, lie)| (seat.0.into(), lie.to_string())).collect();
-    let _trace =
-        logging::trace_only("up", &Tracing { trace: runtime.trace.clone(), trace_name: None });
-    let mut cluster = Cluster::new(dir.clone(), runtime, args.launch.detach);
+    let mut cluster = Cluster::new(dir.clone(), runtime, args.detach);
     block_on(async {
         let mut signals = Signals::listen(&[Signal::TERM, Signal::INT, Signal::HUP])?;
         let started = tokio::select! {
@@ -54,17 +58,17 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
             }
         };
         let outcome = match started {
-            Ok(ledger) => {
+            Ok(()) if args.detach => {
+                print_message(&format!(
+                    "it runs in the background; stop it with: quorate ledger down{flag}"
+                ));
+                return Ok(Code::Done);
+            }
+            Ok(()) => {
                 lock.close_on_exec();
-                print_next_step(args.launch.detach, &args.launch.data);
-                if args.launch.detach {
-                    return Ok(Code::Done);
-                }
-                let (client, target) = (ledger.client(), Target::of_ledger(ledger));
-                let Launch { request, consistency, .. } = args.launch;
-                let session =
-                    Session { client, target, request, consistency, up: Some(dir.clone()) };
-                Ok(serve(|| cluster.reap(), &session, &mut signals).await)
+                print_message("it runs until Ctrl-C; use it from another terminal");
+                supervise(&mut cluster, &mut signals).await;
+                Ok(Code::Done)
             }
             Err(failure) => Err(failure),
         };
@@ -75,19 +79,32 @@ pub(crate) fn up(args: &LedgerUp) -> Result<Code, Failure> {
     })
 }
 
+/// Reports the machines that end, until a signal arrives.
+async fn supervise(cluster: &mut Cluster, signals: &mut Signals) {
+    let mut ticks = tokio::time::interval(SUPERVISE_INTERVAL);
+    loop {
+        tokio::select! {
+            signal = signals.next() => {
+                return print_message(&format!("{}: stopping", signals::name(signal)));
+            }
+            _ = ticks.tick() => cluster.reap(),
+        }
+    }
+}
+
 /// Starts all machines, and waits until they answer.
-async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<Ledger, Failure> {
+async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<(), Failure> {
     let _lock = control::lock(&cluster.dir).await?;
     let port_lock = ports::lock().await;
     let file = open_file(cluster, args)?;
     for (seat, member) in file.members() {
-        if let Some(why) = quorate_local::ledger::replaced(&file, seat) {
+        if let Some(why) = local::replaced(&file, seat) {
             print_message(&why);
             continue;
         }
         let lie = args.lie.iter().rfind(|(liar, _)| *liar == seat);
         let lie = lie.map(|(_, lie)| format!("  lies: {lie}")).unwrap_or_default();
-        match cluster.start_ledger_machine(seat) {
+        match local::start_machine(cluster, seat, member) {
             Ok(process) => {
                 print_message(&format!("{seat}  {}  process {}{lie}", member.address, process.pid));
             }
@@ -119,20 +136,20 @@ async fn start(cluster: &mut Cluster, args: &LedgerUp) -> Result<Ledger, Failure
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if args.launch.detach {
+    if args.detach {
         cluster.runtime.supervisor = None;
         cluster.runtime.write(&cluster.dir)?;
     }
-    let (file, identity) = (cluster.dir.join(LOCAL_FILE), identity.display());
+    let (file, identity) = (cluster.dir.join(LEDGER_FILE), identity.display());
     print_message(&format!(
         "in other directories: export QUORATE_LEDGER={} QUORATE_IDENTITY={identity}",
         file.display()
     ));
-    Ok(ledger)
+    Ok(())
 }
 
 fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> {
-    let path = cluster.dir.join(LOCAL_FILE);
+    let path = cluster.dir.join(LEDGER_FILE);
     let existing = path.exists().then(|| read_file(&path)).transpose()?;
     let wanted = args.machines.as_deref().and_then(|count| count.parse().ok());
     let count = existing.as_ref().map_or(wanted.unwrap_or(4), LedgerFile::machines);
@@ -146,5 +163,5 @@ fn open_file(cluster: &Cluster, args: &LedgerUp) -> Result<LedgerFile, Failure> 
             "--lie names {seat}, and the machines are 1 to {count}"
         )));
     }
-    existing.map_or_else(|| quorate_local::ledger::found(&cluster.dir, count as u32), Ok)
+    existing.map_or_else(|| local::found(&cluster.dir, count as u32), Ok)
 }

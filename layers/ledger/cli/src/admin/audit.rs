@@ -12,9 +12,9 @@ use serde::Serialize;
 
 use super::verify;
 use crate::args::LedgerAudit;
-use quorate_cli_common::connect::FoundLedger;
+use crate::connect::{FoundLedger, failure};
+use crate::files::NewFile;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::ledger_files::NewFile;
 use quorate_cli_common::output::{CommandOutput, progress, progress_bar};
 
 #[derive(Serialize)]
@@ -44,7 +44,7 @@ pub(super) async fn audit(args: &LedgerAudit) -> Result<CommandOutput, Failure> 
     };
     let report = ledger.audit(earlier, &receipts, args.options.timeout, show).await;
     progress("");
-    let report = report?;
+    let report = report.map_err(|error| failure(quorate_ledger::Error::NotApplied(error)))?;
     let is_broken = report.is_broken();
     let AuditReport { mut audit, from, findings } = report;
     if !is_broken {

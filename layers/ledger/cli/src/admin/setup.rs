@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use quorate_cli_common::local::LEDGER_FILE;
 use quorate_ledger::format::{Action, Member, Seat};
 use quorate_ledger::shell::make_key;
 use quorate_ledger::{Ledger, LedgerFile, PublicKey, SecretKey};
@@ -9,9 +10,9 @@ use serde::Serialize;
 
 use super::{SURVEY_TIMEOUT, administer};
 use crate::args::LedgerOptions;
-use quorate_cli_common::connect::FoundLedger;
+use crate::connect::FoundLedger;
+use crate::files::{NewFile, read_identity};
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::ledger_files::{LOCAL_FILE, NewFile, read_identity};
 use quorate_cli_common::output::CommandOutput;
 
 /// A new machine counts as caught up if it lacks at most so many blocks.
@@ -42,7 +43,7 @@ pub(super) fn init(
     machines: &[Member],
     options: &LedgerOptions,
 ) -> Result<CommandOutput, Failure> {
-    let path = options.which.ledger.as_deref().unwrap_or(Path::new(LOCAL_FILE));
+    let path = options.which.ledger.as_deref().unwrap_or(Path::new(LEDGER_FILE));
     let identity = options.which.identity.as_deref().ok_or_else(|| {
         Failure::usage(
             "name the administrator's key with --identity; `quorate ledger keygen FILE` makes one",

@@ -1,4 +1,4 @@
-//! `quorate status` for a ledger.
+//! `status`: the state of all machines.
 
 use std::time::Duration;
 
@@ -11,15 +11,19 @@ use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{json_line, print_data, size, table};
 
+use crate::args::LedgerStatus;
+use crate::connect::FoundLedger;
+
 /// A machine that lacks more blocks than this is catching up.
 const LAG_BLOCKS_MAX: u64 = 200;
 
+pub(crate) async fn status(args: &LedgerStatus) -> Result<Code, Failure> {
+    let ledger = FoundLedger::require(&args.which)?.connect()?;
+    show(&ledger, args.timeout, args.output.format()).await.map(|()| Code::Done)
+}
+
 /// Prints the status. Returns an error unless all is well.
-pub(crate) async fn show(
-    ledger: &Ledger,
-    timeout: Duration,
-    format: Format,
-) -> Result<(), Failure> {
+async fn show(ledger: &Ledger, timeout: Duration, format: Format) -> Result<(), Failure> {
     let given = ledger.file().number();
     let survey = ledger.survey(timeout).await;
     let (file, height) = (&survey.file, survey.vouched().map(|(height, _)| height));

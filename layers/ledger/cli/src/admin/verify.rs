@@ -13,7 +13,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use crate::args::LedgerOptions;
-use quorate_cli_common::connect::FoundLedger;
+use crate::connect::FoundLedger;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 

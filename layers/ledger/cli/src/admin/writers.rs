@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::administer;
 use crate::args::LedgerOptions;
-use quorate_cli_common::connect::FoundLedger;
+use crate::connect::{FoundLedger, failure};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{CommandOutput, escaped, size, table};
 
@@ -20,7 +20,7 @@ pub(super) async fn allow(
     options: &LedgerOptions,
 ) -> Result<CommandOutput, Failure> {
     let ledger = FoundLedger::require(&options.which)?.connect()?;
-    let writers = ledger.writers(options.timeout).await?;
+    let writers = ledger.writers(options.timeout).await.map_err(failure)?;
     if key == *ledger.file().administrator() {
         return Err(Failure::refused("that is the administrator's key, which has all rights"));
     }
@@ -64,7 +64,7 @@ pub(super) async fn revoke(
     let is_named = |(key, it): &(PublicKey, Writer)| {
         writer.parse() == Ok(*key) || it.rights.name.as_str() == writer
     };
-    let found = ledger.writers(options.timeout).await?.into_iter().find(is_named);
+    let found = ledger.writers(options.timeout).await.map_err(failure)?.into_iter().find(is_named);
     let (key, Writer { mut rights, .. }) =
         found.ok_or_else(|| Failure::refused(quorate_ledger::format::Failure::NoWriter))?;
     if key == *ledger.file().administrator() {
@@ -99,8 +99,11 @@ struct WritersJson<'a> {
 }
 
 pub(super) async fn list(options: &LedgerOptions) -> Result<CommandOutput, Failure> {
-    let mut writers =
-        FoundLedger::require(&options.which)?.connect()?.writers(options.timeout).await?;
+    let mut writers = FoundLedger::require(&options.which)?
+        .connect()?
+        .writers(options.timeout)
+        .await
+        .map_err(failure)?;
     writers.sort_by(|(_, one), (_, other)| one.rights.name.cmp(&other.rights.name));
     let mut rows = vec![["NAME", "KEY", "USED", "QUOTA", "MAY WRITE"].map(str::to_owned)];
     let mut all = Vec::new();

@@ -1,47 +1,75 @@
-//! Arguments of `quorate ledger`, and those that other commands have for a ledger.
+//! The command line.
+
+mod data;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
-use quorate_client::Level;
+use clap::builder::FalseyValueParser;
+use clap::{Args, Parser, Subcommand};
+use quorate_cli_common::args::{Child, DATA_DEFAULT, Format, OutputArgs, Tracing, parse_timeout};
 use quorate_ledger::format::{Member, PublicKey, Seat};
 use quorate_ledger::lies::Lie;
 use quorate_protocol::access::Name;
 use quorate_protocol::units::{self, SIZES};
 
-use super::{Add, Data, Delete, Publish, Txn, Write};
-use quorate_cli_common::args::{
-    Child, Format, LEDGER_PORT, Launch, LedgerArgs, OutputArgs, Tracing, level_parser,
-    parse_timeout,
-};
+pub(crate) use data::{Bench, Conditions, DataCommand, Keys, List, Watch, Workload};
 
-pub(super) const EXAMPLES: &str = "Examples:
+const EXAMPLES: &str = "Examples:
   quorate ledger up --detach --lie 2=false-answers
-  quorate write releases/1.0 sha256:9f86d0 --receipt 1.0.receipt
+  quorate ledger write releases/1.0 sha256:9f86d0 --receipt 1.0.receipt
   quorate ledger verify 1.0.receipt
   quorate ledger audit
 
-The ordinary read, write, delete, list, txn, add, history, watch, status and bench speak to a ledger in the directory of \
-`ledger up`, and elsewhere with --ledger FILE --identity FILE.";
+Outside the directory of `ledger up`, name the ledger with --ledger FILE, and your key with --identity FILE.
+The exit codes are those of `quorate`.";
 
-/// What a change can have at a ledger.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct LedgerChange {
-    /// With a ledger: save the machines' signed answer in this file, for `quorate ledger verify`
-    #[arg(long, value_name = "FILE")]
-    pub(crate) receipt: Option<PathBuf>,
-    /// With a ledger: `weak` returns once the change is committed for good; a read may not see it yet
-    #[arg(long, env = "QUORATE_LEVEL", value_parser = level_parser())]
-    pub(crate) level: Option<Level>,
+/// A store on machines that may lie (experimental). `quorate ledger` runs this program.
+#[derive(Debug, Parser)]
+#[command(name = "quorate-ledger", version, after_help = EXAMPLES)]
+pub(crate) struct Cli {
+    #[command(subcommand)]
+    pub(crate) command: Command,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum LedgerCommand {
-    /// Start a whole ledger on this machine, with a shell. `quorate down` stops it
+pub(crate) enum Command {
+    /// Start a whole ledger on this machine. It runs until Ctrl-C or `down`
     #[command(after_help = lies())]
     Up(LedgerUp),
+    /// Stop the ledger of `up`
+    Down(LocalDir),
+    /// Kill a machine of `up`, as with kill -9
+    Kill {
+        /// Its number, such as 2 or n2
+        #[arg(value_name = "MACHINE")]
+        seat: Seat,
+        #[command(flatten)]
+        dir: LocalDir,
+    },
+    /// Start the machines of `up` that are down, or restart one
+    Restart {
+        /// Its number, such as 2 or n2. It is killed first if it runs [default: all that are down]
+        #[arg(value_name = "MACHINE")]
+        seat: Option<Seat>,
+        #[command(flatten)]
+        dir: LocalDir,
+    },
+    #[command(flatten)]
+    Data(DataCommand),
+    /// Show all machines. Exits with 5 if no block can be decided, and with 7 if a machine lies or no other may fail
+    Status(LedgerStatus),
+    /// Run one machine of a ledger
+    Serve(LedgerServe),
+    #[command(flatten)]
+    Admin(AdminCommand),
+    /// Measure throughput and latency. The keys below bench/ are overwritten, and the blocks keep every write
+    Bench(Bench),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AdminCommand {
     /// Make a secret key, and print its public key
     #[command(
         after_help = "Examples:\n  quorate ledger keygen alice.key\n  quorate ledger keygen --data /var/lib/quorate-ledger"
@@ -69,8 +97,6 @@ pub(crate) enum LedgerCommand {
         #[command(flatten)]
         options: LedgerOptions,
     },
-    /// Run one machine of a ledger
-    Serve(LedgerServe),
     /// Let a key write below some prefixes, besides those that it has. With none, it can only have reads ordered
     Allow {
         /// The public key, as `ledger keygen` has printed it
@@ -131,6 +157,39 @@ pub(crate) enum LedgerCommand {
     Audit(LedgerAudit),
 }
 
+/// The default port of a ledger's machine.
+pub(crate) const LEDGER_PORT: u16 = 4_800;
+
+/// Which ledger to connect to, and as whom.
+#[derive(Clone, Debug, Default, Args)]
+pub(crate) struct LedgerArgs {
+    /// Use the ledger of this file [default: that of `quorate ledger up`, if this is its directory]
+    #[arg(long, env = "QUORATE_LEDGER", value_name = "FILE")]
+    pub(crate) ledger: Option<PathBuf>,
+    /// Sign requests with the secret key in this file. Reads need none
+    #[arg(long, env = "QUORATE_IDENTITY", value_name = "FILE")]
+    pub(crate) identity: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LocalDir {
+    /// The directory of `up` [default: .quorate, here or in a parent directory]
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR")]
+    pub(crate) data: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LedgerStatus {
+    #[command(flatten)]
+    pub(crate) which: LedgerArgs,
+    /// How long to wait for machines that do not answer, such as 500ms or 2s
+    #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "1s")]
+    #[arg(value_parser = parse_timeout)]
+    pub(crate) timeout: Duration,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct LedgerOptions {
     #[command(flatten)]
@@ -151,8 +210,18 @@ pub(crate) struct LedgerUp {
     /// Make a machine lie, such as 2=equivocate. May be repeated
     #[arg(long, value_name = "N=HOW", value_parser = parse_lie)]
     pub(crate) lie: Vec<(Seat, Lie)>,
-    #[command(flatten)]
-    pub(crate) launch: Launch,
+    /// The directory for the data and the logs of all machines
+    #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = DATA_DEFAULT)]
+    pub(crate) data: PathBuf,
+    /// Return once the machines answer; `quorate ledger down` stops them
+    #[arg(long, env = "QUORATE_DETACH", value_parser = FalseyValueParser::new())]
+    pub(crate) detach: bool,
+    /// What the machines log, to files in the data directory
+    #[arg(long, env = "QUORATE_LOG", value_name = "LEVEL", default_value = "info")]
+    pub(crate) log: String,
+    /// Record traces of all machines in this directory, for `quorate trace`
+    #[arg(long, env = "QUORATE_TRACE", value_name = "DIR")]
+    pub(crate) trace: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]
@@ -228,17 +297,14 @@ fn parse_size(text: &str) -> Result<u64, &'static str> {
     units::parse(text, SIZES).ok_or("write a size such as 64MiB or 2GiB")
 }
 
-impl Data {
-    /// The file of `--receipt`, and the `--level` of a change.
-    pub(crate) fn for_ledger(&self) -> (Option<&Path>, Option<Level>) {
-        match self {
-            Self::Read(read) => (read.receipt.as_deref(), None),
-            Self::Write(Write { ledger, .. })
-            | Self::Delete(Delete { ledger, .. })
-            | Self::Txn(Txn { ledger, .. })
-            | Self::Add(Add { ledger, .. })
-            | Self::Publish(Publish { ledger, .. }) => (ledger.receipt.as_deref(), ledger.level),
-            _ => (None, None),
-        }
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        Cli::command().debug_assert();
     }
 }

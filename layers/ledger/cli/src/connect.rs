@@ -1,0 +1,78 @@
+//! Finds the ledger to connect to, and turns the errors of its client into exit codes.
+
+use std::path::{Path, PathBuf};
+
+use quorate_cli_common::connect::data_dir;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::local::runtime::RuntimeFile;
+use quorate_cli_common::local::{LEDGER_FILE, data_flag};
+use quorate_ledger::{CallError, Error, Ledger, LedgerFile, SecretKey};
+
+use crate::args::LedgerArgs;
+use crate::files::{LOCAL_IDENTITY, read_file, read_identity};
+
+/// The files of a ledger: those of `--ledger` and `--identity`, else those of `quorate ledger up`.
+#[derive(Debug)]
+pub(crate) struct FoundLedger {
+    pub(crate) path: PathBuf,
+    pub(crate) file: LedgerFile,
+    identity: Option<PathBuf>,
+    /// The directory of `quorate ledger up`, if it is that one.
+    local: Option<PathBuf>,
+}
+
+impl FoundLedger {
+    pub(crate) fn require(args: &LedgerArgs) -> Result<Self, Failure> {
+        let (path, local) = match &args.ledger {
+            Some(path) => (path.clone(), None),
+            None => (data_dir().join(LEDGER_FILE), Some(data_dir())),
+        };
+        if local.is_some() && !path.exists() {
+            return Err(Failure::usage(
+                "name the ledger's file with --ledger, or start one here with `quorate ledger up`",
+            ));
+        }
+        let identity = args.identity.clone().or_else(|| Some(local.as_ref()?.join(LOCAL_IDENTITY)));
+        Ok(Self { file: read_file(&path)?, path, identity, local })
+    }
+
+    pub(crate) fn identity(&self) -> Result<Option<SecretKey>, Failure> {
+        self.identity.as_deref().map(read_identity).transpose()
+    }
+
+    pub(crate) fn connect(&self) -> Result<Ledger, Failure> {
+        if let Some(dir) = &self.local {
+            check_running(dir)?;
+        }
+        Ok(Ledger::new(self.file.clone(), self.identity()?))
+    }
+}
+
+/// Fails if the ledger of `up` in `dir` is stopped.
+pub(crate) fn check_running(dir: &Path) -> Result<(), Failure> {
+    if RuntimeFile::read(dir)?.is_some_and(|runtime| runtime.is_running()) {
+        return Ok(());
+    }
+    Err(stopped(dir))
+}
+
+pub(crate) fn stopped(dir: &Path) -> Failure {
+    let (shown, flag) = (dir.display(), data_flag(dir));
+    Failure::unavailable(format!(
+        "the ledger in {shown} is stopped; start it with `quorate ledger up{flag}`"
+    ))
+}
+
+/// The exit code and the message for a failed request.
+pub(crate) fn failure(error: Error) -> Failure {
+    match error {
+        Error::NotApplied(why @ CallError::NoIdentity) => Failure::usage(why),
+        Error::NotApplied(CallError::Unavailable(why)) => {
+            Failure::unavailable(format!("unavailable: {why}"))
+        }
+        Error::Unknown { .. } => Failure::new(Code::Unknown, error),
+        Error::NotApplied(_) | Error::Invalid(_) | Error::Failed { .. } | Error::Unreadable(_) => {
+            Failure::refused(error)
+        }
+    }
+}

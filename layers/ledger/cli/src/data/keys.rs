@@ -1,0 +1,201 @@
+//! The commands that end with one transaction, and so can have a receipt.
+
+use std::time::Instant;
+
+use quorate_cli_common::data::statements::{
+    CONTENDED, Leases, Numbers, Statements, add_output, not_added_output, not_applied_output,
+    txn_output,
+};
+use quorate_cli_common::data::value::take_value;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::CommandOutput;
+use quorate_client::command::{
+    Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResult,
+};
+use quorate_client::{Revision, item_json};
+use serde::Serialize;
+
+use super::session::Session;
+use crate::args::Conditions;
+
+/// A key that does not exist. `()` is `null`.
+#[derive(Serialize)]
+struct NoValueJson<'a> {
+    key: &'a str,
+    value: (),
+    revision: (),
+}
+
+pub(super) async fn read(
+    session: &mut Session,
+    key: &str,
+    at: Option<u64>,
+) -> Result<CommandOutput, Failure> {
+    let get = Get { at: at.map(Revision), ..Get::of(Range::Key(key.into())) };
+    let txn = Txn::of([Operation::Get(get)]);
+    // Only an ordered request has a receipt.
+    let result = match session.receipt_file {
+        Some(_) => session.commit(txn).await?,
+        None => session.query(txn).await?,
+    };
+    Ok(match result.item() {
+        Some(item) => {
+            CommandOutput::text(item.value.as_bytes(), item_json(item, Some(&item.value)))
+        }
+        None => CommandOutput::missing(key, NoValueJson { key, value: (), revision: () }),
+    })
+}
+
+#[derive(Serialize)]
+struct ChangedJson<'a> {
+    key: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deleted: Option<bool>,
+    revision: u64,
+}
+
+pub(super) async fn write(
+    session: &mut Session,
+    key: &str,
+    value: &str,
+    if_absent: bool,
+    conditions: &Conditions,
+) -> Result<CommandOutput, Failure> {
+    let put = Put::of(key.into(), take_value(value, true)?.into());
+    let mut targets = targets(conditions, value != "-")?;
+    targets.extend(if_absent.then_some(Target::Created(Revision(0))));
+    let result = session.commit(conditional(key, targets, Operation::Put(put))).await?;
+    if !result.succeeded {
+        return Ok(unmet(key, &result));
+    }
+    Ok(CommandOutput::done(
+        "written",
+        ChangedJson { key, deleted: None, revision: result.revision.0 },
+    ))
+}
+
+pub(super) async fn delete(
+    session: &mut Session,
+    key: &str,
+    conditions: &Conditions,
+) -> Result<CommandOutput, Failure> {
+    let delete = Operation::Delete(Delete::of(Range::Key(key.into())));
+    let result = session.commit(conditional(key, targets(conditions, true)?, delete)).await?;
+    if !result.succeeded {
+        return Ok(unmet(key, &result));
+    }
+    let was_found = result.deleted() > 0;
+    let json = ChangedJson { key, deleted: Some(was_found), revision: result.revision.0 };
+    Ok(if was_found {
+        CommandOutput::done("deleted", json)
+    } else {
+        CommandOutput::missing(key, json)
+    })
+}
+
+#[derive(Serialize)]
+struct DeletedPrefixJson<'a> {
+    prefix: &'a str,
+    deleted: u64,
+    revision: u64,
+}
+
+pub(super) async fn delete_prefix(
+    session: &mut Session,
+    prefix: &str,
+) -> Result<CommandOutput, Failure> {
+    let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));
+    let result = session.commit(Txn::of([delete])).await?;
+    let json = DeletedPrefixJson { prefix, deleted: result.deleted(), revision: result.revision.0 };
+    Ok(CommandOutput::text(json.deleted.to_string(), json))
+}
+
+/// The values that the key's revision and value must equal.
+fn targets(conditions: &Conditions, stdin_is_free: bool) -> Result<Vec<Target>, Failure> {
+    let mut targets = Vec::from_iter(conditions.if_revision.map(Revision).map(Target::Modified));
+    if let Some(value) = &conditions.if_value {
+        targets.push(Target::Value(take_value(value, stdin_is_free)?.into()));
+    }
+    Ok(targets)
+}
+
+/// Applies an operation if the key equals all targets, and otherwise reads the key's revision.
+fn conditional(key: &str, targets: Vec<Target>, then: Operation) -> Txn {
+    let range = Range::Key(key.into());
+    let compare = |target| Compare { range: range.clone(), relation: Relation::Equal, target };
+    let compares: Vec<_> = targets.into_iter().map(compare).collect();
+    let look = Operation::Get(Get { keys_only: true, ..Get::of(range) });
+    let otherwise = if compares.is_empty() { Vec::new() } else { vec![look] };
+    Txn { compares, then: vec![then], otherwise }
+}
+
+#[derive(Serialize)]
+struct UnmetJson<'a> {
+    key: &'a str,
+    done: bool,
+    revision: Option<u64>,
+}
+
+fn unmet(key: &str, result: &TxnResult) -> CommandOutput {
+    let revision = result.item().map(|item| item.modified.0);
+    let why = match revision {
+        Some(revision) => format!("not done: {key} is at revision {revision}"),
+        None => format!("not done: there is no {key}"),
+    };
+    CommandOutput::unmet(why, UnmetJson { key, done: false, revision })
+}
+
+pub(super) async fn txn(
+    session: &mut Session,
+    statements: &Statements,
+) -> Result<CommandOutput, Failure> {
+    if statements.has_ttl() {
+        return Err(Failure::refused(
+            "a ledger has no keys that expire: it trusts no machine's clock",
+        ));
+    }
+    let (result, _) = commit(session, statements).await?;
+    Ok(match inner(&result) {
+        Some(outcome) => txn_output(statements, outcome, result.revision),
+        None => not_applied_output(CONTENDED, false),
+    })
+}
+
+pub(super) async fn add(
+    session: &mut Session,
+    key: &str,
+    more: i64,
+) -> Result<CommandOutput, Failure> {
+    let (result, numbers) = commit(session, &Statements::add(key.into(), more, None)).await?;
+    match inner(&result) {
+        Some(_) => add_output(key, more, &numbers, result.revision),
+        None => Ok(not_added_output(key, CONTENDED, false)),
+    }
+}
+
+/// Commits the statements, and retries if a number has changed meanwhile. Also returns the numbers that it read.
+async fn commit(
+    session: &mut Session,
+    statements: &Statements,
+) -> Result<(TxnResult, Numbers), Failure> {
+    let deadline = Instant::now() + session.options.timeout;
+    loop {
+        let numbers = statements.read_numbers(|gets| session.query(gets)).await?;
+        let committed = session.attempt(statements.txn(&numbers, &Leases::new())?).await?;
+        match inner(&committed.result) {
+            None if Instant::now() < deadline => continue,
+            None => {}
+            Some((held, _)) => statements.check_taken(held, &numbers)?,
+        }
+        session.save(&committed.receipt)?;
+        return Ok((committed.result, numbers));
+    }
+}
+
+/// Whether the conditions of the statements held, and their results. `None` if a number had changed.
+fn inner(result: &TxnResult) -> Option<(bool, &[OperationResult])> {
+    match &result.results[..] {
+        [OperationResult::Txn { succeeded, results }] => Some((*succeeded, results)),
+        _ => None,
+    }
+}

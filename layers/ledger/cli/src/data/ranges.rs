@@ -1,0 +1,184 @@
+//! The commands that take several requests, and print or write as they go.
+
+use std::path::Path;
+
+use quorate_cli_common::args::Format;
+use quorate_cli_common::data::backup_file::{BackupFile, left_out};
+use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
+use quorate_cli_common::data::source::{Source, open};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{print_data, print_message, progress, progress_bar};
+use quorate_client::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
+use quorate_client::{AsOf, Revision};
+use quorate_ledger::Error;
+use quorate_ledger::client::Changes;
+
+use super::session::Session;
+use crate::args::{Keys, List, Watch};
+use crate::connect::failure;
+
+/// The revision of the empty state. There are no changes before it.
+const EMPTY: Revision = Revision(1);
+
+pub(super) async fn list(session: &Session, args: &List) -> Result<(), Failure> {
+    let get = Get {
+        at: args.at.map(Revision),
+        limit: args.limit,
+        reverse: args.reverse,
+        keys_only: args.keys,
+        ..Get::of(Range::prefix(&args.prefix.as_str().into()))
+    };
+    let mut listing = session.ledger.list(get, session.options);
+    while let Some(items) = listing.next().await.map_err(failure)? {
+        print_data(item_lines(&items, args.keys, session.format))?;
+    }
+    Ok(())
+}
+
+fn range_of(keys: &Keys) -> Range {
+    match &keys.key {
+        Some(key) => Range::Key(key.as_str().into()),
+        None => Range::prefix(&keys.prefix.as_deref().unwrap_or_default().into()),
+    }
+}
+
+/// Reads the first key of a range, and with it the newest revision.
+async fn first(session: &Session, range: Range) -> Result<TxnResult, Failure> {
+    session.query(Txn::of([Operation::Get(Get { limit: Some(1), ..Get::of(range) })])).await
+}
+
+pub(super) async fn history(session: &Session, keys: &Keys) -> Result<(), Failure> {
+    let now = first(session, range_of(keys)).await?;
+    let mut changes = session.ledger.changes(range_of(keys), EMPTY);
+    let mut last = Revision(0);
+    loop {
+        match changes.next_until(now.revision, session.options.timeout).await {
+            Ok(None) => break,
+            Ok(Some(happened)) => {
+                last = happened.last().map_or(last, |change| change.revision);
+                print_data(change_lines(&happened, session.format))?;
+            }
+            Err(Error::Unreadable(dropped @ CommandError::Compacted { oldest })) => {
+                print_message(&dropped.to_string());
+                changes = session.ledger.changes(range_of(keys), oldest);
+            }
+            Err(error) => return Err(failure(error)),
+        }
+    }
+    // A key has its last write even if the history no longer does.
+    match now.item().filter(|item| keys.key.is_some() && item.modified > last) {
+        Some(item) => print_data(change_lines(&[last_write(item.clone())], session.format)),
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn watch(session: &Session, args: &Watch) -> Result<(), Failure> {
+    let newest = first(session, range_of(&args.keys)).await?.revision;
+    let after = args.after.map_or(newest, Revision).max(EMPTY);
+    // The machines would wait for this revision, and skip all changes before it.
+    if after > newest {
+        return Err(Failure::refused(CommandError::Future { newest }));
+    }
+    let mut changes = session.ledger.changes(range_of(&args.keys), after);
+    if args.events {
+        changes = changes.with_events();
+    }
+    tokio::select! {
+        ended = follow(session, changes, args.limit.unwrap_or(u64::MAX)) => ended,
+        _ = tokio::signal::ctrl_c() => Ok(()),
+    }
+}
+
+/// Prints `left` changes, and then the rest of the last revision. Otherwise `--after` would skip that rest.
+async fn follow(session: &Session, mut changes: Changes, mut left: u64) -> Result<(), Failure> {
+    let mut last = Revision(0);
+    loop {
+        let happened = match left {
+            0 => changes.next_until(last, session.options.timeout).await,
+            _ => changes.next().await.map(Some),
+        };
+        let Some(happened) = happened.map_err(failure)? else { return Ok(()) };
+        let mut due = Vec::new();
+        for change in happened {
+            if left == 0 && change.revision != last {
+                break;
+            }
+            left = left.saturating_sub(1);
+            last = change.revision;
+            due.push(change);
+        }
+        print_data(change_lines(&due, session.format))?;
+    }
+}
+
+pub(super) async fn export(
+    session: &Session,
+    path: &Path,
+    force: bool,
+    prefix: &str,
+) -> Result<(), Failure> {
+    let mut file = BackupFile::create(path, force)?;
+    let mut listing = session.ledger.list(Get::of(Range::prefix(&prefix.into())), session.options);
+    let mut count = 0;
+    while let Some(items) = listing.next().await.map_err(failure)? {
+        count += items.len() as u64;
+        file.write(item_lines(&items, false, Format::Json).as_bytes(), count)?;
+    }
+    file.finish(count, &AsOf::Revision(listing.revision().expect("a page was read")), 0)
+}
+
+pub(super) async fn import(
+    session: &Session,
+    path: &Path,
+    merge: bool,
+    skip: u64,
+) -> Result<(), Failure> {
+    let (opened, name) = open(path)?;
+    // Check the whole file before writing any of it.
+    let (mut checked, mut all) = (Source::new(&opened, name)?, 0);
+    while checked.next_key(name)?.is_some() {
+        all += 1;
+    }
+    if !merge && first(session, Range::all()).await?.item().is_some() {
+        return Err(Failure::refused(
+            "this ledger has keys already, so nothing was written\nadd --merge to overwrite those of \
+             the same name and keep the others",
+        ));
+    }
+    let written =
+        write_keys(session, (Source::new(&opened, name)?, name), skip.min(all), all).await;
+    progress("");
+    written?;
+    let expiring = if let Source::Plain(_, expiring) = checked { expiring } else { 0 };
+    print_message(&format!("{all} keys are imported{}", left_out(expiring)));
+    Ok(())
+}
+
+/// Writes the keys of a file that has `all` of them, except the first `done`.
+async fn write_keys(
+    session: &Session,
+    (mut source, name): (Source, &Path),
+    mut done: u64,
+    all: u64,
+) -> Result<(), Failure> {
+    for _ in 0..done {
+        source.next_key(name)?;
+    }
+    while done < all {
+        let (puts, count) = source.next_batch(name)?;
+        if count == 0 {
+            let why = format!("{} became shorter; {done} keys are written", name.display());
+            return Err(Failure::refused(why));
+        }
+        let txn = Txn::of(puts.into_iter().map(Operation::Put).collect::<Vec<_>>());
+        let resume = format!("{done} keys are written; continue with --merge --skip {done}");
+        session
+            .ledger
+            .txn(txn, session.options)
+            .await
+            .map_err(|error| failure(error).hint(resume))?;
+        done += count;
+        progress_bar(done, all, "keys");
+    }
+    Ok(())
+}

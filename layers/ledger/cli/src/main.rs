@@ -1,0 +1,59 @@
+//! The program `quorate-ledger`: runs, uses and audits a ledger. `quorate ledger ...` executes it.
+//!
+//! It is separate from `quorate` because a ledger has a different trust model: no command takes one machine's word.
+//!
+//! * `args`: the command line.
+//! * `data`: the commands on keys; `bench`: measures them.
+//! * `admin`: keys, writers, replacements, receipts, the audit and the status.
+//! * `serve`: one machine.
+//! * `up`, `local`: a whole ledger on this machine.
+//! * `connect`: finds the ledger; `files`: its file, secret keys and receipts.
+//!
+//! It has no shell, and no command that needs a clock. The protocol is in the library `quorate-ledger`, not here.
+
+mod args;
+mod data;
+mod bench;
+mod admin;
+mod serve;
+mod up;
+mod local;
+mod connect;
+mod files;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+
+use clap::{CommandFactory, FromArgMatches};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::invocation::{self, Parsed, format_of, options_after_command};
+use quorate_cli_common::process::block_on;
+use quorate_local::control;
+
+use args::{Cli, Command};
+
+fn main() -> ExitCode {
+    invocation::main(parse, run)
+}
+
+fn parse(words: &[OsString]) -> Parsed<Command> {
+    let root = Cli::command();
+    let words = options_after_command(&root, words);
+    let matches = root.try_get_matches_from(words)?;
+    let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
+    Ok((cli.command, format_of(&matches)))
+}
+
+fn run(command: Command) -> Result<Code, Failure> {
+    match command {
+        Command::Up(args) => up::up(&args),
+        Command::Down(dir) => block_on(control::down(&local::ledger_dir(dir)?)),
+        Command::Kill { seat, dir } => block_on(local::kill(&local::ledger_dir(dir)?, seat)),
+        Command::Restart { seat, dir } => block_on(local::restart(&local::ledger_dir(dir)?, seat)),
+        Command::Serve(args) => serve::serve(args),
+        Command::Data(command) => block_on(data::run(command)),
+        Command::Status(args) => block_on(admin::status::status(&args)),
+        Command::Admin(command) => block_on(admin::run(command)),
+        Command::Bench(args) => block_on(bench::bench(&args)),
+    }
+}
