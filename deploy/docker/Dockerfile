@@ -2,11 +2,11 @@
 FROM rust:1-slim-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --profile dist --locked --bin quorate
+RUN cargo build --profile dist --locked -p quorate -p quorate-ledger-cli
 
 FROM debian:bookworm-slim
 RUN useradd --uid 4747 --create-home --home-dir /data quorate
-COPY --from=build /source/target/dist/quorate /usr/local/bin/quorate
+COPY --from=build /source/target/dist/quorate /source/target/dist/quorate-ledger /usr/local/bin/
 USER quorate
 WORKDIR /data
 VOLUME /data
