@@ -1,24 +1,33 @@
 //! The commands, as `docs/ledger.md` shows them.
 
 use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Output;
 
-use quorate_client::command::Txn;
-use quorate_client::{Error, Refused};
 use quorate_harness::{
-    TIMEOUT, assert_frozen_metrics, is_alive, pids, quorate, run_ok, run_script, stderr, stdout,
-    wait_until,
+    Process, assert_frozen_metrics, executable, is_alive, pids, quorate, read_log, run_ok, runtime,
+    stderr, stdout, wait_until,
 };
-use quorate_ledger::format::{Action, Outcome};
 
-use crate::load::block_on;
 use crate::parties::Parties;
+
+#[track_caller]
+fn assert_refused(output: &Output, code: i32, words: &str) {
+    let why = stderr(output);
+    assert!(output.status.code() == Some(code) && why.contains(words), "{}: {why}", output.status);
+}
+
+fn run_in(dir: &Path, line: &str) -> Output {
+    quorate(dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap()
+}
 
 /// Stops the ledger of `ledger up --detach`.
 struct Local(tempfile::TempDir);
 
 impl Drop for Local {
     fn drop(&mut self) {
-        let _ = quorate(self.0.path(), &["down", "--data", ".quorate"]).output();
+        let _ = quorate(self.0.path(), &["ledger", "down", "--data", ".quorate"]).output();
     }
 }
 
@@ -26,9 +35,9 @@ impl Drop for Local {
 fn a_local_ledger_holds_against_a_liar_and_keeps_its_data() {
     let local = Local(tempfile::tempdir().unwrap());
     let dir = local.0.path();
-    let run = |line: &str| quorate(dir, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
-    let ok = |line: &str| run_ok(dir, &line.split(' ').collect::<Vec<_>>());
-    ok("ledger up --detach --lie 2=false-answers");
+    let run = |line: &str| run_in(dir, &format!("ledger {line}"));
+    let ok = |line: &str| run_ok(dir, &format!("ledger {line}").split(' ').collect::<Vec<_>>());
+    ok("up --detach --lie 2=false-answers");
     ok("write releases/1.0 sha256:9f86d0 --receipt 1.0.receipt");
     assert_eq!(ok("read releases/1.0"), "sha256:9f86d0\n");
     let status = run("status");
@@ -38,29 +47,63 @@ fn a_local_ledger_holds_against_a_liar_and_keeps_its_data() {
         "{}",
         stdout(&status)
     );
-    ok("up restart 3");
+    assert_refused(&run("up"), 2, "`quorate ledger down`");
+    ok("restart 3");
+    for line in ["write visits 9", "status", "up kill 1", "up restart"] {
+        assert_refused(&run_in(dir, line), 2, "has a ledger");
+    }
     assert_eq!(ok("add visits 2"), "2\n");
     let running = pids(dir);
+    let address = runtime(dir).unwrap()["nodes"][0]["address"].as_str().unwrap().to_owned();
     ok("down");
     assert!(!running.into_iter().any(is_alive));
 
-    assert!(
-        ok("ledger verify 1.0.receipt").contains(r#""releases/1.0" was set to "sha256:9f86d0""#)
-    );
+    assert!(ok("verify 1.0.receipt").contains(r#""releases/1.0" was set to "sha256:9f86d0""#));
     assert!(stderr(&run("read visits")).contains("start it with `quorate ledger up`"));
-    assert!(stderr(&run("up")).contains("has a ledger"));
-    let script =
-        run_script(dir, &["ledger", "up"], "read visits\nkill 1\nadd visits 1\nlock l -- true\n");
-    assert_eq!(
-        (stdout(&script).as_str(), script.status.code()),
-        ("2\n3\n", Some(3)),
-        "{}",
-        stderr(&script)
-    );
+    assert_refused(&run_in(dir, "up"), 2, "has a ledger");
+
+    let taken = TcpListener::bind(address).unwrap();
+    let log = dir.join("up.log");
+    let mut up = Process::spawn_logged(&mut quorate(dir, &["ledger", "up"]), &log);
+    wait_until("it runs", || read_log(&log).contains("until Ctrl-C"));
+    let said = read_log(&log);
+    assert!(said.contains("stop the program that uses it") && !said.contains("--listen"), "{said}");
+    assert_eq!(ok("read visits"), "2\n");
+    drop(taken);
+    ok("restart");
+    ok("kill 3");
+    assert_eq!(ok("add visits 1"), "3\n");
+    ok("down");
+    assert!(up.wait_ended().success());
 }
 
 #[test]
-fn the_ordinary_commands_speak_to_a_ledger() {
+fn an_ordinary_command_refuses_if_the_environment_names_a_ledger() {
+    let dir = tempfile::tempdir().unwrap();
+    for line in ["write a 1", "read a --server 127.0.0.1:1", "user list", "shell"] {
+        let mut command = quorate(dir.path(), &line.split(' ').collect::<Vec<_>>());
+        let output = command.env("QUORATE_LEDGER", "ledger.json").output().unwrap();
+        assert_refused(&output, 2, "QUORATE_LEDGER is set");
+    }
+    assert_refused(&run_in(dir.path(), "read a --ledger ledger.json"), 2, "--ledger");
+}
+
+#[test]
+fn the_program_is_found_on_the_path_or_the_error_says_how_to_install_it() {
+    let program = executable("quorate");
+    let built = program.parent().unwrap();
+    let alone = tempfile::tempdir_in(built).unwrap();
+    fs::hard_link(&program, alone.path().join("quorate")).unwrap();
+    let help = |path: &Path| {
+        let mut command = std::process::Command::new(alone.path().join("quorate"));
+        command.args(["ledger", "--help"]).env_clear().env("PATH", path).output().unwrap()
+    };
+    assert!(stdout(&help(built)).contains("keygen"));
+    assert_refused(&help(alone.path()), 2, "cargo install");
+}
+
+#[test]
+fn the_commands_on_keys_work_as_at_a_cluster() {
     let parties = Parties::start();
     parties.ok("write a/1 one");
     parties.ok("write a/2 two --level weak");
@@ -78,19 +121,12 @@ fn the_ordinary_commands_speak_to_a_ledger() {
     let watch = parties.command("watch --prefix a/ --after 4 --limit 1").spawn().unwrap();
     parties.ok("delete a/1");
     assert_eq!(stdout(&watch.wait_with_output().unwrap()), "5\t-\troot\tdelete\ta/1\n");
-    for line in [
-        "write k v --ttl 5s",
-        "lock l -- true",
-        "ttl a/3",
-        "read a/3 --max-age 1s",
-        "read a/3 --at 00:00",
-    ] {
-        parties.exits(3, line, "trusts no machine's clock");
-    }
-    parties.exits(2, "user list", "is for a cluster");
-    parties.exits(2, "read a/3 --server 127.0.0.1:1", "leave one kind out");
+    let expiring = parties.command("txn").arg("write k v --ttl 5s").output().unwrap();
+    assert_refused(&expiring, 3, "trusts no machine's clock");
+    parties.exits(2, "read a/3 --server 127.0.0.1:1", "--server");
     parties.exits(0, "bench --duration 200ms --warmup 0 --clients 2 --batch 5", "write");
     parties.ok("export keys.jsonl");
+    parties.exits(3, "import keys.jsonl", "--merge");
     parties.ok("delete --all");
     parties.ok("import keys.jsonl");
     assert_eq!(parties.ok("read a/3"), "three\n");
@@ -103,27 +139,23 @@ fn the_ordinary_commands_speak_to_a_ledger() {
 #[test]
 fn a_writer_has_only_its_prefixes_and_its_quota() {
     let parties = Parties::start();
-    let key = parties.ok("ledger keygen alice.key");
+    let key = parties.ok("keygen alice.key");
     let key = key.trim();
     parties.exits(3, "write a/1 x --identity alice.key", "is not a writer");
-    parties.ok(&format!("ledger allow {key} a/ --name alice --quota 64KiB"));
-    parties.ok(&format!("ledger allow {key} b/"));
-    parties.exits(0, "ledger writers", "below 'a/', 'b/'");
+    parties.ok(&format!("allow {key} a/ --name alice --quota 64KiB"));
+    parties.ok(&format!("allow {key} b/"));
+    parties.exits(0, "writers", "below 'a/', 'b/'");
     parties.ok("write a/1 x --identity alice.key");
     parties.exits(0, "history a/1", "alice");
     parties.exits(3, "write c/1 x --identity alice.key", "may not change");
     parties.exits(3, "delete --all --identity alice.key", "may not change");
-    parties.exits(
-        3,
-        &format!("ledger allow {key} c/ --identity alice.key"),
-        "only the administrator",
-    );
+    parties.exits(3, &format!("allow {key} c/ --identity alice.key"), "only the administrator");
     fs::write(parties.dir().join("large"), [b'x'; 40 << 10]).unwrap();
     parties.ok("write b/1 @large --identity alice.key");
     parties.exits(3, "write b/2 @large --identity alice.key", "quota");
-    parties.ok("ledger revoke alice a/");
+    parties.ok("revoke alice a/");
     parties.exits(3, "write a/1 y --identity alice.key", "may not change");
-    parties.ok("ledger revoke alice");
+    parties.ok("revoke alice");
     parties.exits(3, "write b/1 y --identity alice.key", "is not a writer");
 
     let anonymous = |line| parties.command(line).env_remove("QUORATE_IDENTITY").output().unwrap();
@@ -131,33 +163,6 @@ fn a_writer_has_only_its_prefixes_and_its_quota() {
     assert!(stderr(&anonymous("write a/1 y")).contains("--identity"));
     fs::write(parties.dir().join("large"), vec![b'x'; 2 << 20]).unwrap();
     parties.exits(3, "write b/2 @large", "at most 2 MiB");
-}
-
-#[test]
-fn the_library_has_transactions_and_batches() {
-    let parties = Parties::start();
-    let ledger = parties.ledger();
-    block_on(async {
-        let client = ledger.client();
-        let count = || {
-            client.transaction(|t| async move {
-                let before: u64 = t.get("n").await?.map_or(0, |it| it.to_string().parse().unwrap());
-                t.put("n", (before + 1).to_string());
-                Ok::<_, Error>(())
-            })
-        };
-        tokio::try_join!(count(), count(), count()).unwrap();
-        assert_eq!(client.read("n").await.unwrap().value, Some("3".into()));
-        let batch = [Txn::put("a", "1"), Txn::put("", "empty key"), Txn::get("a")].map(Action::Txn);
-        let outcomes = ledger.submit(batch.into(), TIMEOUT).await.unwrap().decode_outcomes();
-        assert!(
-            matches!(&outcomes[..], [Outcome::Txn(_), Outcome::Failed(_), Outcome::Txn(read)] if read.item().is_some())
-        );
-        assert!(matches!(
-            client.lease(TIMEOUT).await,
-            Err(Error::Refused(Refused::Invalid { .. }))
-        ));
-    });
 }
 
 #[test]
@@ -189,9 +194,12 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
 
 #[test]
 fn a_trace_shows_the_votes_of_a_write() {
-    let dir = tempfile::tempdir().unwrap();
-    let up = run_script(dir.path(), &["ledger", "up", "--trace", "trace"], "write a 1\n");
-    assert!(up.status.success(), "{}", stderr(&up));
+    let local = Local(tempfile::tempdir().unwrap());
+    let dir = &local.0;
+    for line in ["up --detach --trace trace", "write a 1 --trace trace", "down"] {
+        let output = run_in(dir.path(), &format!("ledger {line}"));
+        assert!(output.status.success(), "{line}: {}", stderr(&output));
+    }
     run_ok(dir.path(), &["trace", "merge", "trace", "--out", "merged.json"]);
     let merged = fs::read_to_string(dir.path().join("merged.json")).unwrap();
     for name in

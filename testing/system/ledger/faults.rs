@@ -53,7 +53,7 @@ fn any_one_machine_may_be_killed_stopped_rolled_back_or_edited() {
     parties.wait_until_well();
     wait_until("the edited block is found", || {
         let _ = fs::remove_file(parties.dir().join("ledger.json.audit"));
-        parties.exits(0, "ledger audit", "every signature, answer and root is right");
+        parties.exits(0, "audit", "every signature, answer and root is right");
         parties.log(1).contains("its own files are false")
     });
     parties.wait_until_well();
@@ -79,10 +79,10 @@ fn clients_get_only_true_answers_whatever_one_machine_says() {
     load.finish();
     assert!(parties.log(1).lines().count() < 10, "a liar must not fill the log");
     parties.exits(7, "status", "there is proof that it has signed two");
-    parties.exits(7, "ledger audit", "proof against n2");
-    let replace = format!("ledger replace 2 {} --force", parties.keygen(5));
+    parties.exits(7, "audit", "proof against n2");
+    let replace = format!("replace 2 {} --force", parties.keygen(5));
     parties.ok(&replace);
-    parties.exits(0, "ledger audit", "is right");
+    parties.exits(0, "audit", "is right");
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_machine_is_replaced_under_load() {
     fs::copy(parties.dir().join("ledger.json"), parties.dir().join("old.json")).unwrap();
     let load = Load::start(&parties);
     parties.kill(3);
-    let replace = format!("ledger replace 3 {}", parties.keygen(5));
+    let replace = format!("replace 3 {}", parties.keygen(5));
     parties.exits(3, &replace, "the new machine does not answer");
     parties.serve(5, &[]);
     wait_until("it follows", || parties.http(5, "/readyz").contains("no seat"));
@@ -104,10 +104,10 @@ fn a_machine_is_replaced_under_load() {
     load.finish();
 
     parties.ok("write late 1 --receipt late --ledger old.json");
-    parties.exits(0, "ledger verify late --ledger old.json", "names a newer file");
-    parties.exits(0, "ledger verify early", "valid");
-    parties.exits(0, "ledger update --ledger old.json", "is now file 2");
-    parties.exits(0, "ledger audit --receipt early --receipt late", "is right");
+    parties.exits(0, "verify late --ledger old.json", "names a newer file");
+    parties.exits(0, "verify early", "valid");
+    parties.exits(0, "update --ledger old.json", "is now file 2");
+    parties.exits(0, "audit --receipt early --receipt late", "is right");
 }
 
 #[test]

@@ -6,13 +6,15 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use quorate_client::command::Range;
-use quorate_client::{ChangeOptions, Client, Level, ReadOptions, Revision, Value};
+use quorate_client::{Revision, Value};
 use quorate_harness::{TIMEOUT, wait_until};
-use quorate_ledger::Ledger;
+use quorate_ledger::{Ledger, Options, Strength};
 
 use crate::parties::Parties;
 
 const KEY: &str = "counter";
+
+pub(crate) const STRONG: Options = Options::strong(TIMEOUT);
 
 #[derive(Default)]
 struct Counter {
@@ -32,7 +34,7 @@ impl Load {
         let counter = Arc::<Counter>::default();
         let (ledgers, shared) = ([(); 3].map(|()| parties.ledger()), counter.clone());
         let thread = std::thread::spawn(move || {
-            let [writer, reader, watcher] = ledgers.each_ref().map(Ledger::client);
+            let [writer, reader, watcher] = ledgers;
             block_on(async {
                 tokio::join!(write(writer, &shared), read(reader, &shared), watch(watcher, &shared))
             });
@@ -68,32 +70,29 @@ fn number(value: Option<&Value>) -> u64 {
 }
 
 /// Its last write is `end`, and lets the watcher stop.
-async fn write(client: Client, counter: &Counter) {
+async fn write(client: Ledger, counter: &Counter) {
     while !counter.stops.load(SeqCst) {
         let next = counter.sent.fetch_add(1, SeqCst) + 1;
-        client
-            .write_with(KEY, next.to_string(), ChangeOptions::default().timeout(TIMEOUT))
-            .await
-            .unwrap();
+        client.write(KEY, next.to_string(), STRONG).await.unwrap();
         counter.acknowledged.store(next, SeqCst);
     }
-    client.write("counter-end", "").await.unwrap();
+    client.write("counter-end", "", STRONG).await.unwrap();
 }
 
-async fn read(client: Client, counter: &Counter) {
+async fn read(client: Ledger, counter: &Counter) {
     let mut seen = 0;
-    for level in [Level::Majority, Level::Weak]
+    for level in [Strength::Strong, Strength::Weak]
         .into_iter()
         .cycle()
         .take_while(|_| !counter.stops.load(SeqCst))
     {
-        let floor =
-            if level == Level::Weak { seen } else { seen.max(counter.acknowledged.load(SeqCst)) };
-        let reading = client
-            .read_with(KEY, ReadOptions::default().level(level).timeout(TIMEOUT))
-            .await
-            .unwrap();
-        seen = number(reading.value.as_ref());
+        let floor = if level == Strength::Weak {
+            seen
+        } else {
+            seen.max(counter.acknowledged.load(SeqCst))
+        };
+        let reading = client.read(KEY, Options { strength: level, ..STRONG }).await.unwrap();
+        seen = number(reading.as_ref().map(|item| &item.value));
         assert!(
             (floor..=counter.sent.load(SeqCst)).contains(&seen),
             "{level:?} read {seen} after {floor}"
@@ -102,7 +101,7 @@ async fn read(client: Client, counter: &Counter) {
     }
 }
 
-async fn watch(client: Client, counter: &Counter) {
+async fn watch(client: Ledger, counter: &Counter) {
     let mut changes = client.changes(Range::prefix(&KEY.into()), Revision(1));
     let mut last = 0;
     loop {

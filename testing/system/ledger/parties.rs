@@ -28,7 +28,7 @@ impl Parties {
         };
         run_ok(parties.dir(), &["ledger", "keygen", "administrator.key"]);
         let members: Vec<_> = (1..=4).map(|number| parties.keygen(number)).collect();
-        parties.ok(&format!("ledger init test {}", members.join(" ")));
+        parties.ok(&format!("init test {}", members.join(" ")));
         (1..=4).for_each(|number| parties.serve(number, &[]));
         parties.wait_until_well();
         parties
@@ -102,9 +102,10 @@ impl Parties {
         page
     }
 
-    /// A command as the administrator, unless it names another key.
+    /// A command of `quorate ledger` as the administrator, unless it names another key.
     pub(crate) fn command(&self, line: &str) -> Command {
-        let mut command = quorate(self.dir(), &line.split(' ').collect::<Vec<_>>());
+        let mut command = quorate(self.dir(), &["ledger"]);
+        command.args(line.split(' '));
         command.env("QUORATE_LEDGER", "ledger.json").env("QUORATE_IDENTITY", "administrator.key");
         command
     }

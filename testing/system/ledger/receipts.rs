@@ -18,35 +18,34 @@ fn a_receipt_says_what_it_proves() {
     parties.ok("read a --receipt read");
     parties.exits(1, "read b --receipt absent", "");
     parties.ok("delete a --level weak --receipt weak");
-    parties.exits(0, "ledger verify written", r#"at revision 2, "a" was set to "1""#);
-    parties.exits(0, "ledger verify read", r#"at revision 2, "a" existed with the value "1""#);
-    parties.exits(0, "ledger verify absent", r#""b" did not exist"#);
-    parties.exits(0, "ledger verify weak", "This is a weak receipt");
+    parties.exits(0, "verify written", r#"at revision 2, "a" was set to "1""#);
+    parties.exits(0, "verify read", r#"at revision 2, "a" existed with the value "1""#);
+    parties.exits(0, "verify absent", r#""b" did not exist"#);
+    parties.exits(0, "verify weak", "This is a weak receipt");
     parties.exits(2, "write a 2 --receipt no/such/directory", "cannot write");
     parties.exits(2, "write a 2 --receipt administrator.key", "is not a receipt");
     parties.exits(1, "read a", "");
 
     let path = parties.dir().join("written");
     fs::write(&path, fs::read_to_string(&path).unwrap().replace("block 1", "block 2")).unwrap();
-    parties.exits(3, "ledger verify written", "proves nothing");
-    parties.exits(0, "ledger audit --receipt read", "checked all 4 blocks");
+    parties.exits(3, "verify written", "proves nothing");
+    parties.exits(0, "audit --receipt read", "checked all 4 blocks");
     parties.ok("write a 3");
-    parties.exits(0, "ledger audit", "checked 1 blocks since the last audit");
+    parties.exits(0, "audit", "checked 1 blocks since the last audit");
 
     let txn = ["read a", "write a 3", "read a", "--receipt", "both"];
     assert!(parties.command("txn").args(txn).output().unwrap().status.success());
-    let facts =
-        parties.exits(0, "ledger verify both", r#"at revision 4, "a" existed with the value "3""#);
+    let facts = parties.exits(0, "verify both", r#"at revision 4, "a" existed with the value "3""#);
     assert!(
         facts.contains(r#"at revision 5, "a" was set"#)
             && facts.contains("between its own changes"),
         "{facts}"
     );
     parties.exits(6, "write a 4 --if-value 2 --receipt unmet", "");
-    parties.exits(0, "ledger verify unmet", r#"did not hold: "a" = "2""#);
-    parties.ok(&format!("ledger allow {}", parties.ok("ledger keygen reader.key").trim()));
+    parties.exits(0, "verify unmet", r#"did not hold: "a" = "2""#);
+    parties.ok(&format!("allow {}", parties.ok("keygen reader.key").trim()));
     parties.exits(3, "write a 4 --identity reader.key --receipt refused", "may not change");
-    parties.exits(0, "ledger verify refused", "it was refused, and changed nothing");
+    parties.exits(0, "verify refused", "it was refused, and changed nothing");
 }
 
 #[test]
@@ -56,7 +55,7 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
     }
     let parties = Parties::start();
     let (source, verifier) = (
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../testing/system/ledger/verifier/main.go"),
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testing/system/ledger/verifier/main.go"),
         parties.dir().join("verifier"),
     );
     let mut go = Command::new("go");
@@ -111,21 +110,21 @@ fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides()
     parties.ok("write owner nobody");
     restart(&mut parties, &|data, old| copy_dir(data, old));
     parties.ok("write owner alice --receipt first");
-    parties.ok("ledger audit");
+    parties.ok("audit");
 
     restart(&mut parties, &|data, old| copy_dir(old, data));
-    parties.exits(3, "ledger audit", "they were rolled back");
+    parties.exits(3, "audit", "they were rolled back");
     (3..=4).for_each(|number| parties.kill(number));
-    parties.exits(5, "ledger audit", "2 of 4 machines answer");
+    parties.exits(5, "audit", "2 of 4 machines answer");
     (3..=4).for_each(|number| parties.serve(number, &[]));
     parties.ok("write owner bob --receipt second");
     parties.ok("write other key");
-    parties.exits(3, "ledger audit", "the ledger has forked");
+    parties.exits(3, "audit", "the ledger has forked");
     // Somebody who has never audited needs only the two receipts.
     (1..=4).for_each(|number| parties.kill(number));
     let report = parties.exits(
         3,
-        "ledger audit --audit-state new --receipt first --receipt second --json",
+        "audit --audit-state new --receipt first --receipt second --json",
         "broken",
     );
     let report: serde_json::Value = serde_json::from_str(&report).unwrap();
@@ -141,9 +140,9 @@ fn the_audit_finds_a_fork_that_undoes_a_replacement() {
     (1..=4).for_each(|number| {
         copy_dir(&parties.data(number), &parties.data(number).with_extension("old"));
     });
-    let replace = format!("ledger replace 1 {} --force", parties.keygen(5));
+    let replace = format!("replace 1 {} --force", parties.keygen(5));
     parties.ok(&replace);
-    parties.ok("ledger audit");
+    parties.ok("audit");
     fs::copy(&old_file, &file).unwrap();
     for number in 1..=4 {
         parties.kill(number);
@@ -151,7 +150,7 @@ fn the_audit_finds_a_fork_that_undoes_a_replacement() {
     }
     (1..=4).for_each(|number| parties.serve(number, &[]));
     (0..6).for_each(|_| drop(parties.ok("write a 2")));
-    parties.exits(3, "ledger audit", "the ledger has forked");
+    parties.exits(3, "audit", "the ledger has forked");
 }
 
 #[test]
@@ -170,5 +169,5 @@ fn the_one_machine_that_was_not_rolled_back_is_not_taken_for_a_liar() {
     (0..3).for_each(|_| drop(parties.ok("write a two")));
     parties.serve(4, &[]);
     wait_until("n4 says so", || parties.status()["machines"][3]["state"] == "forked");
-    parties.exits(3, "ledger audit", "the ledger has forked");
+    parties.exits(3, "audit", "the ledger has forked");
 }

@@ -1,5 +1,7 @@
 //! Each archive `RELEASE.tar.gz` has the files that a release left after [`write`]: two shards, an observer, a spool, a
-//! backup, a trace and a ledger. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
+//! backup and a trace. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
+//!
+//! The archive of 1.0.0 also has a ledger. It is not checked, because the ledger's formats are no longer frozen.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -42,9 +44,7 @@ impl<'a> Scene<'a> {
 
     fn command(&self, line: &str) -> Command {
         let mut command = quorate(self.dir, &line.split(' ').collect::<Vec<_>>());
-        if !line.contains("--ledger") {
-            command.env("QUORATE_SERVER", FIRST);
-        }
+        command.env("QUORATE_SERVER", FIRST);
         command.env("QUORATE_TIMEOUT", "60s").env("QUORATE_NEW_PASSWORD", "frozen password");
         command
     }
@@ -69,12 +69,6 @@ impl<'a> Scene<'a> {
     fn start_observer(&mut self) {
         self.start(&format!("observe {FIRST} --listen {OBSERVER} --data observer"));
         self.wait_for(&format!("read colour --via {OBSERVER} --level weak --timeout 1s"));
-    }
-
-    fn start_ledger(&mut self) {
-        for machine in 1..=4 {
-            self.start(&format!("ledger serve --ledger ledger.json --data ledger-{machine}"));
-        }
     }
 
     #[track_caller]
@@ -148,17 +142,6 @@ fn write(dir: &Path) {
     lamp.read_to_end(&mut Vec::new()).unwrap();
     scene.run("publish mqtt/lamp/set waited");
 
-    let administrator = "--ledger ledger.json --identity administrator.key";
-    scene.run("ledger keygen administrator.key");
-    let member = |machine| {
-        let key = scene.run(&format!("ledger keygen --data ledger-{machine}"));
-        format!("{}@127.1.0.{machine}:11800", key.trim())
-    };
-    let members: Vec<_> = (1..=4).map(member).collect();
-    scene.run(&format!("ledger init frozen {} {administrator}", members.join(" ")));
-    scene.start_ledger();
-    scene.run(&format!("write releases/1 one --receipt receipt {administrator}"));
-    scene.run("ledger audit --ledger ledger.json");
     scene.start_observer();
     scene.stop();
 
@@ -166,11 +149,9 @@ fn write(dir: &Path) {
     assert_eq!(run_script(dir, &spool, "21.5\n").status.code(), Some(5), "the line waits");
 
     scene.start_shards();
-    scene.start_ledger();
     scene.run("write orders/2 lamp");
     scene.run("write size large --trace trace");
     scene.run("backup backup");
-    scene.run(&format!("write releases/2 two {administrator}"));
 }
 
 fn check_shards(dir: &Path, age: Duration) {
@@ -216,16 +197,6 @@ fn check_backup(dir: &Path) {
     assert!(run_ok(cluster.dir(), &["user", "list"]).contains("alice"));
 }
 
-fn check_ledger(dir: &Path) {
-    let mut scene = Scene::new(dir);
-    assert!(scene.run("ledger verify receipt --ledger ledger.json").contains("releases/1"));
-    scene.start_ledger();
-    scene.run("write releases/3 three --ledger ledger.json --identity administrator.key");
-    let keys = scene.run("list --ledger ledger.json --identity administrator.key");
-    assert_eq!(keys, "releases/1\tone\nreleases/2\ttwo\nreleases/3\tthree\n");
-    scene.run("ledger audit --ledger ledger.json");
-}
-
 fn tar(dir: &Path, options: &[&str], archive: &Path) {
     let mut tar = Command::new("tar");
     tar.current_dir(dir).stdin(Stdio::null()).arg("--file").arg(archive).args(options);
@@ -247,9 +218,8 @@ fn the_files_of_every_release_are_still_used() {
         eprintln!("{}", archive.display());
         let dir = tempfile::tempdir().unwrap();
         tar(dir.path(), &["--extract", "--gzip", "--no-same-owner"], &archive);
-        let written = dir.path().join("ledger.json").metadata().unwrap().modified().unwrap();
+        let written = dir.path().join("backup").metadata().unwrap().modified().unwrap();
         check_shards(dir.path(), written.elapsed().unwrap_or_default());
         check_backup(dir.path());
-        check_ledger(dir.path());
     }
 }
