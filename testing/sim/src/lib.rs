@@ -15,8 +15,9 @@
 //!  every answer, log write, applied entry and new coordinator ──▶ check: one property a file
 //! ```
 //!
+//! * `scheduler`, `network`: the clock with its event queue, and the fate of a message. All four simulations use them.
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
-//! * `world`: the event queue; calls between processes; machines and clients; faults and their repair.
+//! * `world`: the event loop; calls between processes; machines and clients; faults and their repair.
 //! * `host`, `server`, `observer`, `client`: the processes, with shells as thin as the real ones.
 //! * `users`: who the clients are, and the administrator who changes their rights.
 //! * `fault`: the kinds of faults.
@@ -32,6 +33,8 @@
 mod address;
 mod batch;
 mod rng;
+mod scheduler;
+mod network;
 mod check;
 mod client;
 mod fault;

@@ -9,6 +9,7 @@ use quorate_protocol::time::Millis;
 use quorate_store::SessionLimits;
 
 use crate::fault::Fault;
+use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
 
 #[derive(Clone, Debug)]
@@ -34,7 +35,10 @@ pub(crate) struct Plan {
     /// How many client sessions and answers the store keeps.
     pub(crate) session_limits: SessionLimits,
     pub(crate) settings: Settings,
+    /// How the network behaves while faults are injected.
     pub(crate) network: Network,
+    /// Each link delivers messages in the order sent.
+    pub(crate) delivers_in_order: bool,
     pub(crate) disk: Disk,
     /// Clocks run at different rates.
     pub(crate) clocks_drift: bool,
@@ -48,18 +52,6 @@ pub(crate) struct Plan {
     pub(crate) faults: Vec<Fault>,
     /// The longest pause between two requests of a client.
     pub(crate) think_ms: u64,
-}
-
-/// How the network behaves while faults are injected.
-#[derive(Clone, Debug)]
-pub(crate) struct Network {
-    pub(crate) loss_permille: u64,
-    pub(crate) duplicate_permille: u64,
-    /// Each link delivers messages in the order sent.
-    pub(crate) in_order: bool,
-    pub(crate) latency_us: (u64, u64),
-    /// How many messages take much longer than `latency_us`.
-    pub(crate) late_permille: u64,
 }
 
 /// How disks behave while faults are injected.
@@ -76,13 +68,7 @@ impl Plan {
         let loses_data = rng.percent(20);
         let nodes = rng.one_of(&[1, 2, 3, 3, 3, 3, 3, 4, 5, 5, 5, 5]);
         let nodes = if loses_data { nodes.max(3) } else { nodes };
-        let network = Network {
-            loss_permille: rng.one_of(&[0, 0, 5, 20, 60]),
-            duplicate_permille: rng.one_of(&[0, 0, 10, 50]),
-            in_order: rng.percent(65),
-            latency_us: rng.one_of(&[(50, 300), (200, 2_000), (500, 12_000)]),
-            late_permille: rng.one_of(&[0, 5, 40]),
-        };
+        let (network, delivers_in_order) = draw_network(rng);
         let disk = Disk {
             sync_us: rng.one_of(&[(100, 400), (200, 4_000), (2_000, 25_000)]),
             segment_bytes: rng.one_of(&[8 << 10, 12 << 10, 32 << 10]),
@@ -107,6 +93,7 @@ impl Plan {
             },
             settings: settings(rng, disk.segment_bytes),
             network,
+            delivers_in_order,
             disk,
             clocks_drift: rng.percent(30),
             faults_ms: rng.one_of(&[3_000, 5_000, 8_000]),
@@ -175,4 +162,16 @@ fn faults(rng: &mut SeededRng) -> Vec<Fault> {
         faults.push(Fault::Kill);
     }
     faults
+}
+
+/// The network while faults are injected, and whether it keeps the order of messages.
+fn draw_network(rng: &mut SeededRng) -> (Network, bool) {
+    let chance = |permille| Chance::permille_if(permille > 0, permille);
+    let loss = chance(rng.one_of(&[0, 0, 5, 20, 60]));
+    let duplication = chance(rng.one_of(&[0, 0, 10, 50]));
+    let in_order = rng.percent(65);
+    let (low_us, high_us) = rng.one_of(&[(50, 300), (200, 2_000), (500, 12_000)]);
+    let late = Some((chance(rng.one_of(&[0, 5, 40])), Delay::Millis(5, 250)));
+    let latency = Delay::Micros(low_us, high_us);
+    (Network { latency, slow: None, late, loss, duplication }, in_order)
 }

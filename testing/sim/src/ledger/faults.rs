@@ -50,7 +50,7 @@ impl World {
             }
             _ => return self.heal(),
         };
-        self.trace.log(|| format!("{} fault: {name}; {:?}", self.now, self.weather));
+        self.trace.log(|| format!("{} fault: {name}; {:?}", self.scheduler.now(), self.weather));
         self.figures.fault(name);
     }
 
@@ -75,7 +75,7 @@ impl World {
     }
 
     pub(super) fn heal(&mut self) {
-        self.trace.log(|| format!("{} the network is good", self.now));
+        self.trace.log(|| format!("{} the network is good", self.scheduler.now()));
         self.weather = Weather::default();
         self.hosts.iter_mut().for_each(|host| host.side = 0);
         self.callers.iter_mut().for_each(|caller| caller.side = 0);

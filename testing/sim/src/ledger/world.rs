@@ -1,6 +1,4 @@
-//! The clock and the network, and the shells around machines and clients.
-
-use std::collections::BTreeMap;
+//! The events of a run, and the shells around machines and clients.
 
 use quorate_ledger::caller::{Call, CallError, Done, Task};
 use quorate_ledger::core::{CallId, Effect, Event, Machine};
@@ -14,7 +12,9 @@ use super::check::Checks;
 use super::host::{Asker, Host};
 use super::plan::{Conduct, Plan};
 use crate::figures::Figures;
+use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
+use crate::scheduler::Scheduler;
 use crate::trace::Trace;
 
 /// After this, a fetch without a reply has failed.
@@ -47,10 +47,7 @@ pub(super) struct Weather {
 pub(super) struct World {
     pub(super) plan: Plan,
     pub(super) rng: SeededRng,
-    pub(super) now: Moment,
-    queue: BTreeMap<(Moment, u64), Happening>,
-    /// For all that needs a number.
-    counter: u64,
+    pub(super) scheduler: Scheduler<Happening>,
     pub(super) hosts: Vec<Host>,
     pub(super) callers: Vec<Caller>,
     pub(super) weather: Weather,
@@ -80,9 +77,7 @@ impl World {
         let mut world = Self {
             plan,
             rng,
-            now: Moment(0),
-            queue: BTreeMap::new(),
-            counter: 0,
+            scheduler: Scheduler::default(),
             hosts,
             callers,
             weather: Weather::default(),
@@ -90,48 +85,40 @@ impl World {
             figures: Figures { seeds: 1, ..Figures::default() },
             trace: Trace::new(is_traced),
         };
-        (0..world.hosts.len()).for_each(|host| world.schedule(world.now, Happening::Start(host)));
+        (0..world.hosts.len())
+            .for_each(|host| world.scheduler.schedule(Moment(0), Happening::Start(host)));
         (0..world.callers.len()).for_each(|caller| world.wake_caller(caller, Moment(1_000)));
         world
     }
 
-    fn number(&mut self) -> u64 {
-        self.counter += 1;
-        self.counter
-    }
-
-    pub(super) fn schedule(&mut self, at: Moment, happening: Happening) {
-        let number = self.number();
-        self.queue.insert((at.max(self.now), number), happening);
-    }
-
     /// Runs for so long, or until a violation.
     pub(super) fn run_for(&mut self, time: Millis) {
-        let end = self.now + time;
-        while let Some(next) = self.queue.first_entry().filter(|it| it.key().0 <= end) {
+        let end = self.scheduler.now() + time;
+        while self.scheduler.has_event_by(end) {
             if self.checks.violation.is_some() {
                 return;
             }
-            let ((at, _), happening) = next.remove_entry();
-            self.now = at;
+            let happening = self.scheduler.pop().expect("an event is due");
+            let at = self.scheduler.now();
             self.figures.steps += 1;
             self.trace.log(|| format!("{at} {:.400}", format!("{happening:?}")));
             self.happen(happening);
         }
-        self.now = end;
+        self.scheduler.skip_to(end);
     }
 
     fn happen(&mut self, happening: Happening) {
+        let now = self.scheduler.now();
         match happening {
             Happening::Start(host) if self.hosts[host].machine.is_none() => {
-                self.hosts[host].start(self.now, &self.plan);
+                self.hosts[host].start(now, &self.plan);
                 self.step(host, None);
             }
-            Happening::WakeHost(host) if self.hosts[host].wake_at == Some(self.now) => {
+            Happening::WakeHost(host) if self.hosts[host].wake_at == Some(now) => {
                 self.hosts[host].wake_at = None;
                 self.step(host, None);
             }
-            Happening::WakeCaller(caller) if self.callers[caller].wake_at == Some(self.now) => {
+            Happening::WakeCaller(caller) if self.callers[caller].wake_at == Some(now) => {
                 self.callers[caller].wake_at = None;
                 self.drive(caller);
             }
@@ -143,7 +130,8 @@ impl World {
                 self.reply(to, asker, Err("nobody listens".to_owned()));
             }
             Happening::Ask { to, asker, ask } => {
-                let (call, most) = (CallId(self.number()), self.rng.between(1, 20) as usize);
+                let (call, most) =
+                    (CallId(self.scheduler.next_serial()), self.rng.between(1, 20) as usize);
                 let host = &mut self.hosts[to];
                 host.calls.insert(call, asker);
                 let event = match ask {
@@ -166,7 +154,7 @@ impl World {
                 let Caller { session, pending, .. } = &mut self.callers[caller];
                 let Some(pending) = pending.as_mut().filter(|it| it.id == call) else { return };
                 let seat = session.file().seat_ever_of(&from).unwrap_or(Seat(0));
-                match pending.call.receive(session, self.now, (question, seat), reply) {
+                match pending.call.receive(session, now, (question, seat), reply) {
                     Some(ended) => self.finish(caller, ended),
                     None => self.drive(caller),
                 }
@@ -183,10 +171,14 @@ impl World {
         {
             loss_percent += percent;
         }
-        if sides.0 == sides.1 && !self.rng.percent(loss_percent) {
-            let most_us = if self.rng.percent(self.weather.slow_percent) { 800_000 } else { 6_000 };
-            let at = Moment(self.now.0 + self.rng.between(100, most_us));
-            self.schedule(at, happening);
+        let network = Network {
+            loss: Chance::Percent(loss_percent),
+            slow: Some((Chance::Percent(self.weather.slow_percent), Delay::Micros(100, 800_000))),
+            ..Network::reliable(Delay::Micros(100, 6_000))
+        };
+        if sides.0 == sides.1 && !network.draw_loss(&mut self.rng) {
+            let at = network.arrival(self.scheduler.now(), &mut self.rng);
+            self.scheduler.schedule(at, happening);
         }
     }
 
@@ -218,18 +210,21 @@ impl World {
         let host = &mut self.hosts[at];
         let Some(machine) = &mut host.machine else { return };
         if let Some(event) = event {
-            machine.handle(self.now, event);
+            machine.handle(self.scheduler.now(), event);
             // So that some batches have several events.
             if self.rng.percent(10) {
-                return self.wake_host(at, Moment(self.now.0 + 2_000));
+                return self.wake_host(at, Moment(self.scheduler.now().0 + 2_000));
             }
         }
-        let mut effects = machine.advance(self.now);
+        let mut effects = machine.advance(self.scheduler.now());
         if let Some(liar) = &mut host.liar {
             effects = liar.twist(machine.state(), effects);
         }
         let wake_at = machine.wake_at();
-        assert!(wake_at > self.now, "a machine that has advanced has nothing to do at once");
+        assert!(
+            wake_at > self.scheduler.now(),
+            "a machine that has advanced has nothing to do at once"
+        );
         let is_torn = self.rng.permille(self.weather.torn_permille);
         if !host.write(&effects, if is_torn { self.rng.below(4) as usize } else { usize::MAX }) {
             let (key, kept) = (host.key.public(), host.blocks.len() as u64);
@@ -262,12 +257,12 @@ impl World {
                 }
             }
             Effect::Fetch { from, height } => {
-                let fetch = self.number();
+                let fetch = self.scheduler.next_serial();
                 let asker = Asker::Host { host: at, fetch };
                 self.hosts[at].fetches.insert(fetch, from);
                 self.ask(side, &from, asker, Ask::Blocks(height));
-                self.schedule(
-                    self.now + FETCH_TIMEOUT,
+                self.scheduler.schedule(
+                    self.scheduler.now() + FETCH_TIMEOUT,
                     Happening::Reply { asker, from, reply: Err(String::new()) },
                 );
             }
@@ -276,8 +271,13 @@ impl World {
                 self.reply(at, asker, Ok(reply));
             }
             Effect::Keep(decided) => {
-                self.trace
-                    .log(|| format!("{} host {at} keeps block {}", self.now, decided.block.height));
+                self.trace.log(|| {
+                    format!(
+                        "{} host {at} keeps block {}",
+                        self.scheduler.now(),
+                        decided.block.height
+                    )
+                });
                 if self.rng.percent(3) {
                     self.hosts[at].checkpoint = self.hosts[at].machine.as_mut().map(Machine::save);
                 }
@@ -289,49 +289,49 @@ impl World {
 
     /// Stops a host, and starts it again within so many milliseconds.
     pub(super) fn crash(&mut self, host: usize, unsynced_percent_kept: u64, down_ms_max: u64) {
-        self.trace.log(|| format!("{} host {host} crashes", self.now));
+        self.trace.log(|| format!("{} host {host} crashes", self.scheduler.now()));
         self.hosts[host].stop(unsynced_percent_kept);
-        let at = self.now + Millis(self.rng.between(1, down_ms_max));
-        self.schedule(at, Happening::Start(host));
+        let at = self.scheduler.now() + Millis(self.rng.between(1, down_ms_max));
+        self.scheduler.schedule(at, Happening::Start(host));
     }
 
     fn wake_host(&mut self, host: usize, at: Moment) {
         if self.hosts[host].wake_at.is_none_or(|queued| at < queued) {
             self.hosts[host].wake_at = Some(at);
-            self.schedule(at, Happening::WakeHost(host));
+            self.scheduler.schedule(at, Happening::WakeHost(host));
         }
     }
 
     fn wake_caller(&mut self, caller: usize, at: Moment) {
         if self.callers[caller].wake_at.replace(at) != Some(at) {
-            self.schedule(at, Happening::WakeCaller(caller));
+            self.scheduler.schedule(at, Happening::WakeCaller(caller));
         }
     }
 
     /// The client's shell.
     fn drive(&mut self, at: usize) {
+        let now = self.scheduler.now();
         let caller = &mut self.callers[at];
         if caller.pending.is_none() && caller.calls_left != Some(0) {
             caller.calls_left = caller.calls_left.map(|left| left - 1);
             let task = caller.next_task(&mut self.rng, &self.plan);
             let id = u128::from(self.rng.next_u64()) << 32;
             let call = Call::new(&caller.session, task.clone(), id, Revision(0));
-            let deadline = self.now + Millis(self.rng.between(500, 6_000));
+            let deadline = now + Millis(self.rng.between(500, 6_000));
             let floors = (self.checks.strong_revision, caller.seen);
-            self.trace.log(|| format!("{} caller {at} begins {id:x}: {task:?}", self.now));
+            self.trace.log(|| format!("{} caller {at} begins {id:x}: {task:?}", now));
             caller.pending = Some(Pending { id, call, task, floors, deadline });
         }
         let Some(Pending { id, call, deadline, .. }) = &mut caller.pending else { return };
-        if *deadline <= self.now && caller.calls_left.is_none() {
+        if *deadline <= now && caller.calls_left.is_none() {
             let error = call.give_up(&caller.session);
             return self.finish(at, Err(error));
         }
-        if call.wake_at() > self.now {
+        if call.wake_at() > now {
             let wake_at = call.wake_at();
             return self.wake_caller(at, wake_at);
         }
-        let round =
-            call.next_round(&caller.session, self.now).expect("only those with a key submit");
+        let round = call.next_round(&caller.session, now).expect("only those with a key submit");
         let (asker, wake_at) =
             (Asker::Caller { caller: at, call: *id, question: round.question }, call.wake_at());
         if let Ask::Submit { request, .. } = &round.ask {
@@ -346,8 +346,13 @@ impl World {
     fn finish(&mut self, at: usize, ended: Result<Done, CallError>) {
         let caller = &mut self.callers[at];
         let Pending { id, task, floors, .. } = caller.pending.take().expect("it has a call");
-        self.trace
-            .log(|| format!("{} caller {at} ends {id:x}: {:.400}", self.now, format!("{ended:?}")));
+        self.trace.log(|| {
+            format!(
+                "{} caller {at} ends {id:x}: {:.400}",
+                self.scheduler.now(),
+                format!("{ended:?}")
+            )
+        });
         self.figures.operations += 1;
         for seat in caller.session.take_differed() {
             let has_seat =
@@ -394,7 +399,8 @@ impl World {
                 }
             }
         }
-        let pause = Moment(self.now.0 + self.rng.between(1, self.plan.think_ms * 1_000));
+        let pause =
+            Moment(self.scheduler.now().0 + self.rng.between(1, self.plan.think_ms * 1_000));
         self.wake_caller(at, pause);
     }
 }

@@ -1,6 +1,6 @@
 //! Runs tasks on one thread, in simulated time. The order of their steps depends on nothing but the tasks.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,13 +10,13 @@ use futures::FutureExt as _;
 use futures::future::{Either, LocalBoxFuture, select};
 use quorate_protocol::time::{Millis, Moment};
 
+use crate::scheduler::{Scheduler, Slot};
+
 #[derive(Default)]
 pub(super) struct Executor {
-    now: Cell<Moment>,
-    /// The last number of a task or a timer.
-    last: Cell<u64>,
+    /// Each event is a timer, which wakes a task.
+    scheduler: RefCell<Scheduler<Waker>>,
     tasks: RefCell<BTreeMap<u64, (LocalBoxFuture<'static, ()>, Waker)>>,
-    timers: RefCell<BTreeMap<(Moment, u64), Waker>>,
     ready: Arc<Ready>,
 }
 
@@ -40,16 +40,11 @@ impl Wake for TaskWaker {
 
 impl Executor {
     pub(super) fn now(&self) -> Moment {
-        self.now.get()
-    }
-
-    fn number(&self) -> u64 {
-        self.last.update(|last| last + 1);
-        self.last.get()
+        self.scheduler.borrow().now()
     }
 
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + 'static) {
-        let id = self.number();
+        let id = self.scheduler.borrow_mut().next_serial();
         let waker = Waker::from(Arc::new(TaskWaker(id, Arc::clone(&self.ready))));
         waker.wake_by_ref();
         self.tasks.borrow_mut().insert(id, (task.boxed_local(), waker));
@@ -62,8 +57,7 @@ impl Executor {
     pub(super) fn step(&self) {
         let next = self.ready.queue().pop_front();
         let Some(id) = next else {
-            let ((at, _), waker) = self.timers.borrow_mut().pop_first().expect("a timer is set");
-            self.now.set(at);
+            let waker = self.scheduler.borrow_mut().pop().expect("a timer is set");
             return waker.wake();
         };
         let task = self.tasks.borrow_mut().remove(&id);
@@ -80,7 +74,7 @@ impl Executor {
     }
 
     pub(super) fn sleep_until(&self, until: Moment) -> Sleep<'_> {
-        Sleep { executor: self, timer: (until, self.number()) }
+        Sleep { executor: self, timer: self.scheduler.borrow_mut().reserve(until) }
     }
 
     pub(super) fn sleep(&self, time: Millis) -> Sleep<'_> {
@@ -102,23 +96,23 @@ impl Executor {
 
 pub(super) struct Sleep<'a> {
     executor: &'a Executor,
-    timer: (Moment, u64),
+    timer: Slot,
 }
 
 impl Future for Sleep<'_> {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        if self.executor.now() >= self.timer.0 {
+        if self.executor.now() >= self.timer.at {
             return Poll::Ready(());
         }
-        self.executor.timers.borrow_mut().insert(self.timer, context.waker().clone());
+        self.executor.scheduler.borrow_mut().fill(self.timer, context.waker().clone());
         Poll::Pending
     }
 }
 
 impl Drop for Sleep<'_> {
     fn drop(&mut self) {
-        self.executor.timers.borrow_mut().remove(&self.timer);
+        self.executor.scheduler.borrow_mut().cancel(self.timer);
     }
 }

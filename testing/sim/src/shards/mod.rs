@@ -3,7 +3,7 @@
 //! Each shard's replication is a model, as the rest of this crate simulates that. Its log is linearizable, but the way to
 //! it is bad: requests and answers are lost or late, so retries arrive twice and out of order.
 //!
-//! * `executor`: tasks and timers.
+//! * `executor`: tasks and timers, on the shared scheduler.
 //! * `plan`: the parameters of a run.
 //! * `cluster`: one shard's log and stores.
 //! * `check`: what must hold.

@@ -21,6 +21,7 @@ use super::executor::{Executor, Sleep};
 use super::plan::{DELAY_MAX, Plan};
 use crate::check::Violation;
 use crate::figures::Figures;
+use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt as _;
 use crate::trace::Trace;
 
@@ -155,7 +156,10 @@ impl World {
     }
 
     pub(super) fn sleep_up_to(&self, time: Millis) -> Sleep<'_> {
-        let time_us = self.draw(|rng| rng.between(1, time.0 * 1_000));
+        self.sleep_us(self.draw(|rng| rng.between(1, time.0 * 1_000)))
+    }
+
+    fn sleep_us(&self, time_us: u64) -> Sleep<'_> {
         self.executor.sleep_until(Moment(self.now().0 + time_us))
     }
 
@@ -177,28 +181,34 @@ impl World {
         });
     }
 
-    fn strikes(&self, permille: u64, fault: &'static str) -> bool {
-        let strikes = self.is_stormy() && self.draw(|rng| rng.permille(permille));
-        if strikes {
-            self.state().figures.fault(fault);
+    /// The network as it is now. A storm may begin or end while a message travels.
+    fn network(&self) -> Network {
+        let chance = |permille| Chance::permille_if(self.is_stormy(), permille);
+        let lateness = Delay::UpToOneOf(&[Millis(100), Millis(400), DELAY_MAX]);
+        Network {
+            late: Some((chance(self.plan.delayed_permille), lateness)),
+            loss: chance(self.plan.lost_permille),
+            ..Network::reliable(Delay::Micros(100, self.plan.latency_us_max))
         }
-        strikes
     }
 
     /// Now and then, waits for a long time.
     pub(super) async fn stall(&self) {
-        if self.strikes(self.plan.delayed_permille, "delayed") {
-            let longest = self.draw(|rng| rng.one_of(&[Millis(100), Millis(400), DELAY_MAX]));
-            self.sleep_up_to(longest).await;
+        if let Some(time_us) = self.draw(|rng| self.network().draw_lateness_us(rng)) {
+            self.state().figures.fault("delayed");
+            self.sleep_us(time_us).await;
         }
     }
 
     /// The way of one message. `None` if it is lost.
     async fn travel(&self) -> Option<()> {
-        let latency_us = self.draw(|rng| rng.between(100, self.plan.latency_us_max));
-        self.executor.sleep_until(Moment(self.now().0 + latency_us)).await;
+        self.sleep_us(self.draw(|rng| self.network().draw_latency_us(rng))).await;
         self.stall().await;
-        (!self.strikes(self.plan.lost_permille, "lost")).then_some(())
+        if self.draw(|rng| self.network().draw_loss(rng)) {
+            self.state().figures.fault("lost");
+            return None;
+        }
+        Some(())
     }
 
     /// Runs `serve` at a shard. The request travels on if its caller gives up or dies.

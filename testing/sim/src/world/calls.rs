@@ -94,14 +94,14 @@ impl World {
         if is_awaited {
             self.open.insert(call, (context.clone(), to));
             let failure = CommandError::TimedOut;
-            let at = self.now + Millis(timeout_ms);
-            self.schedule(at, Due::Fails { context: context.clone(), to, failure });
+            let at = self.scheduler.now() + Millis(timeout_ms);
+            self.scheduler.schedule(at, Due::Fails { context: context.clone(), to, failure });
         }
         // A connection between peers names the disk that it is for (INV-9).
         let disk_id = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
-        let mut arrivals = self.net.arrivals(self.now, caller.end, to, &mut self.rng);
+        let mut arrivals = self.net.arrivals(self.scheduler.now(), caller.end, to, &mut self.rng);
         // No real connection repeats a call. An observer counts on that when it passes on a refusal.
         if is_forwarded(&request) {
             arrivals.truncate(1);
@@ -112,7 +112,7 @@ impl World {
         for at in arrivals {
             let (context, request) = (context.clone(), request.clone());
             let due = Due::Request { context, to, life, disk_id, generation, request };
-            self.schedule(at, due);
+            self.scheduler.schedule(at, due);
         }
     }
 
@@ -170,7 +170,7 @@ impl World {
         }
         if let Some(until) = self.paused_until(to) {
             let due = Due::Request { context, to, life, disk_id, generation, request };
-            return self.schedule(until, due);
+            return self.scheduler.schedule(until, due);
         }
         if let Endpoint::Host(host) = to
             && disk_id.is_some_and(|disk_id| disk_id != self.hosts[&host].disk_id())
@@ -183,7 +183,7 @@ impl World {
         self.inbound.insert(call, context);
         match (to, request) {
             (Endpoint::Seat(seat), request) => {
-                let now = self.now;
+                let now = self.scheduler.now();
                 self.checks.trace.log(|| format!("{now} seat{seat} <- {request:?} from {from:?}"));
                 let server = self.servers.get_mut(&seat).expect("it is up");
                 let out = match request {
@@ -211,9 +211,9 @@ impl World {
         if self.net.is_cut(to, caller) {
             return;
         }
-        let arrivals = self.net.arrivals(self.now, to, caller, &mut self.rng);
+        let arrivals = self.net.arrivals(self.scheduler.now(), to, caller, &mut self.rng);
         if let Some(at) = arrivals.first() {
-            self.schedule(*at, Due::Fails { context, to, failure });
+            self.scheduler.schedule(*at, Due::Fails { context, to, failure });
         }
     }
 
@@ -222,9 +222,9 @@ impl World {
         let Some(context) = self.inbound.remove(&call) else { return };
         let to = context.caller.end;
         let generation = self.net.generation(from, to);
-        for at in self.net.arrivals(self.now, from, to, &mut self.rng) {
+        for at in self.net.arrivals(self.scheduler.now(), from, to, &mut self.rng) {
             let (context, response) = (context.clone(), response.clone());
-            self.schedule(at, Due::Response { context, from, generation, response });
+            self.scheduler.schedule(at, Due::Response { context, from, generation, response });
         }
     }
 
@@ -243,7 +243,9 @@ impl World {
             return;
         }
         if let Some(until) = self.paused_until(to) {
-            return self.schedule(until, Due::Response { context, from, generation, response });
+            return self
+                .scheduler
+                .schedule(until, Due::Response { context, from, generation, response });
         }
         if context.is_awaited && self.open.remove(&context.call).is_none() {
             return;
@@ -262,7 +264,7 @@ impl World {
             if context.is_awaited {
                 self.open.insert(context.call, (context.clone(), to));
             }
-            return self.schedule(until, Due::Fails { context, to, failure });
+            return self.scheduler.schedule(until, Due::Fails { context, to, failure });
         }
         self.finish_call(context, to, Err(failure));
     }
@@ -294,8 +296,8 @@ impl World {
             .collect();
         for (context, to) in waiting {
             let failure = CommandError::Lost;
-            let at = self.now + Millis(1);
-            self.schedule(at, Due::Fails { context, to, failure });
+            let at = self.scheduler.now() + Millis(1);
+            self.scheduler.schedule(at, Due::Fails { context, to, failure });
         }
     }
 
@@ -397,7 +399,7 @@ impl World {
             Endpoint::Observer(observer) => Some(self.observers[&observer].paused_until),
             Endpoint::Client(_) => None,
         };
-        until.filter(|until| *until > self.now)
+        until.filter(|until| *until > self.scheduler.now())
     }
 }
 

@@ -26,7 +26,7 @@ impl World {
     ) -> T {
         self.stamp += 1;
         let mut env = Env {
-            now: self.now,
+            now: self.scheduler.now(),
             stamp: self.stamp,
             keys: self.plan.keys,
             hosts: self.hosts.len() as u32,

@@ -25,7 +25,7 @@ impl World {
         let host = self.random_host();
         let is_allowed = !fault.is_damage() || self.may_damage(host);
         if is_allowed && self.inject(fault, host) {
-            let now = self.now;
+            let now = self.scheduler.now();
             self.checks.trace.log(|| format!("{now} fault {} at h{host}", fault.name()));
             self.figures.fault(fault.name());
             if fault.is_damage() {
@@ -131,7 +131,7 @@ impl World {
             Fault::Split => self.split(),
             Fault::Clog => {
                 let other = Endpoint::Host(self.random_host());
-                let until = self.now + Millis(self.rng.between(20, 1_500));
+                let until = self.scheduler.now() + Millis(self.rng.between(20, 1_500));
                 self.net.clog(end, other, until);
                 true
             }
@@ -195,7 +195,7 @@ impl World {
             }
             Fault::ServerPause => {
                 let (seat, ms) = (self.random_seat(), self.rng.between(200, 3_000));
-                let until = self.now + Millis(ms);
+                let until = self.scheduler.now() + Millis(ms);
                 self.server(seat).paused_until = Some(until);
                 true
             }
@@ -225,7 +225,7 @@ impl World {
                 self.host(host).slowness = self.rng.one_of(&[1, 8, 40]);
             }
             Fault::StallDisk => {
-                let until = self.now + Millis(self.rng.between(100, 4_000));
+                let until = self.scheduler.now() + Millis(self.rng.between(100, 4_000));
                 self.host(host).stalled_until = until;
             }
             Fault::FailSync => {
@@ -306,7 +306,7 @@ impl World {
     }
 
     fn pause(&mut self, host: u32) -> bool {
-        let until = self.now + Millis(self.rng.between(200, 5_000));
+        let until = self.scheduler.now() + Millis(self.rng.between(200, 5_000));
         let it = self.host(host);
         let runs = it.process.is_some() && it.paused_until.is_none();
         if runs {
@@ -371,7 +371,7 @@ impl World {
         self.healed = true;
         self.net.heal();
         self.net.stop_losses();
-        let now = self.now;
+        let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} healed"));
         for host in self.hosts.values_mut() {
             host.slowness = 1;

@@ -22,13 +22,14 @@ impl World {
         if self.kept_down.contains(&Endpoint::Host(host)) {
             return;
         }
-        let Self { hosts, plan, now, .. } = self;
+        let now = self.scheduler.now();
+        let Self { hosts, plan, .. } = self;
         let it = hosts.get_mut(&host).expect("hosts are never removed");
         if it.process.is_some() {
             return;
         }
         it.is_off = false;
-        match it.start(*now, plan) {
+        match it.start(now, plan) {
             Ok(started) => {
                 let (life, address) = (it.life, it.address());
                 if started.rot {
@@ -41,7 +42,7 @@ impl World {
                 if let Some((left, found)) = &started.metas {
                     self.checks.promises.found(&address, left, found);
                 }
-                let now = self.now;
+                let now = self.scheduler.now();
                 self.checks.trace.log(|| format!("{now} {address} starts"));
                 self.figures.count("start");
                 self.next_beat.remove(&host);
@@ -102,7 +103,7 @@ impl World {
 
     /// A process exited by itself.
     pub(super) fn exited(&mut self, host: u32, why: &str) {
-        let now = self.now;
+        let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} h{host} ends: {why}"));
         let it = self.host(host);
         it.exited();
@@ -131,10 +132,11 @@ impl World {
         if self.kept_down.contains(&Endpoint::Seat(seat)) {
             return;
         }
-        let Self { servers, rng, now, .. } = self;
+        let now = self.scheduler.now();
+        let Self { servers, rng, .. } = self;
         let server = servers.get_mut(&seat).expect("seats are never removed");
         if !server.is_up() {
-            server.start(*now, rng);
+            server.start(now, rng);
             let life = server.life;
             self.after_ms(1, Due::ServerTick { seat, life });
         }
@@ -164,14 +166,14 @@ impl World {
         if !server.is_up() || server.life != life {
             return;
         }
-        match server.paused_until.filter(|until| *until > self.now) {
-            Some(until) => self.schedule(until, due),
+        match server.paused_until.filter(|until| *until > self.scheduler.now()) {
+            Some(until) => self.scheduler.schedule(until, due),
             None => then(self),
         }
     }
 
     pub(crate) fn server_step(&mut self, seat: u32, event: quorate_server::seat::Event) {
-        let now = self.now;
+        let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} seat{seat} <- {event:?}"));
         let out = self.server(seat).step(now, event);
         self.carry_out_server(seat, out);
@@ -179,7 +181,7 @@ impl World {
 
     pub(super) fn host_tick(&mut self, host: u32, life: u64) {
         self.after_ms(TICK_MS, Due::HostTick { host, life });
-        let now = self.now;
+        let now = self.scheduler.now();
         let beats = self.next_beat.get(&host).is_none_or(|at| now >= *at);
         if beats {
             self.next_beat.insert(host, now + self.plan.settings.heartbeat_ms);
@@ -204,7 +206,7 @@ impl World {
         act: impl FnOnce(&mut Process, &mut Checks, Moment, &mut SeededRng),
     ) {
         let Some(it) = self.hosts.get_mut(&host) else { return };
-        let (now, life) = (it.clock.now(self.now), it.life);
+        let (now, life) = (it.clock.now(self.scheduler.now()), it.life);
         let Some(process) = &mut it.process else { return };
         act(process, &mut self.checks, now, &mut self.rng);
         let out = process.settle(&mut self.checks, &mut self.rng);
@@ -228,15 +230,17 @@ impl World {
                 let (low, high) = self.plan.disk.sync_us;
                 let span = if self.healed { low } else { self.rng.between(low, high) };
                 let it = &self.hosts[&host];
-                let at = Moment(self.now.0 + span * it.slowness).max(it.stalled_until);
-                self.schedule(at, Due::LogDone { host, life: caller.life });
+                let at = Moment(self.scheduler.now().0 + span * it.slowness).max(it.stalled_until);
+                self.scheduler.schedule(at, Due::LogDone { host, life: caller.life });
             }
             Out::SaveBusy => {
                 let most = if self.healed { 1 } else { self.plan.disk.save_ms };
                 let span = self.rng.between(1, most);
                 self.after_ms(span, Due::SaveDone { host, life: caller.life });
             }
-            Out::ApplyMore => self.schedule(self.now, Due::ApplyMore { host, life: caller.life }),
+            Out::ApplyMore => self
+                .scheduler
+                .schedule(self.scheduler.now(), Due::ApplyMore { host, life: caller.life }),
             Out::Identify(cluster, node) => {
                 self.checks.copies.hosts.insert(node, host);
                 self.host(host).set_identity(cluster, node);
@@ -277,8 +281,8 @@ impl World {
                 ServerOut::DiskBusy => {
                     let (low, high) = self.plan.disk.sync_us;
                     let span = if self.healed { low } else { self.rng.between(low, high) };
-                    let at = Moment(self.now.0 + span);
-                    self.schedule(at, Due::ServerDisk { seat, life: caller.life });
+                    let at = Moment(self.scheduler.now().0 + span);
+                    self.scheduler.schedule(at, Due::ServerDisk { seat, life: caller.life });
                 }
                 ServerOut::Stopped(why) => {
                     self.report_failure(format!("the server stopped: {why}"));

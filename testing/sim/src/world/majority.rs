@@ -25,7 +25,7 @@ impl World {
         for end in &minority {
             self.take_away(*end);
         }
-        let (begun, before) = (self.now, self.checks.durable.newest_written());
+        let (begun, before) = (self.scheduler.now(), self.checks.durable.newest_written());
         self.checks.trace.log(|| format!("{begun} without {minority:?}"));
         let serves = |world: &Self| world.checks.durable.newest_acknowledged() > before;
         if let Some(wrong) = self.run_until(begun + Millis(RECOVERY_MS), serves) {
@@ -39,7 +39,7 @@ impl World {
         if !minority.is_empty() {
             self.figures.count("served with a bare majority");
         }
-        if self.now > begun + Millis(10_000) {
+        if self.scheduler.now() > begun + Millis(10_000) {
             self.figures.count("a majority took over 10 s");
         }
         self.kept_down.clear();

@@ -1,4 +1,4 @@
-//! The event loop of a run: simulated time, the event queue, machines and the network.
+//! The event loop of a run: its events, machines and phases.
 //!
 //! A run has three phases. First, faults are injected while clients work. Then a bare majority must serve. At last all
 //! faults end, and within a time limit the cluster must be whole again: every node is a member, one serves, and all
@@ -14,8 +14,7 @@ mod net;
 mod observers;
 mod operator;
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_coordinator::Core as Coordinator;
@@ -37,6 +36,7 @@ use crate::host::Host;
 use crate::message::{CallId, Caller, CommandError, Endpoint, Purpose, Request, Response};
 use crate::observer::Observer;
 use crate::plan::Plan;
+use crate::scheduler::Scheduler;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
 use crate::world::observers::ObserverDue;
@@ -150,35 +150,9 @@ pub(crate) struct Context {
     pub(crate) is_awaited: bool,
 }
 
-/// An entry of the event queue, ordered by time and then by insertion.
-struct Item {
-    at: (Moment, u64),
-    due: Due,
-}
-
-impl PartialEq for Item {
-    fn eq(&self, other: &Self) -> bool {
-        self.at == other.at
-    }
-}
-
-impl Eq for Item {}
-
-impl PartialOrd for Item {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Item {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.at.cmp(&other.at)
-    }
-}
-
 /// The state of one run.
 pub(crate) struct World {
-    pub(crate) now: Moment,
+    scheduler: Scheduler<Due>,
     pub(crate) rng: SeededRng,
     pub(crate) plan: Plan,
     pub(crate) net: Net,
@@ -213,8 +187,6 @@ pub(crate) struct World {
     clients: Vec<Client>,
     /// The number of each client's latest wake-up; earlier ones are ignored.
     wakes: Vec<u64>,
-    queue: BinaryHeap<Reverse<Item>>,
-    next_item: u64,
     next_call: u64,
     /// Orders what clients did.
     stamp: u64,
@@ -255,8 +227,8 @@ impl World {
         let hosts: BTreeMap<u32, Host> =
             (1..=plan.nodes).map(|host| (host, Host::new(host, &plan, &mut rng))).collect();
         let mut world = Self {
-            now: Moment(0),
-            net: Net::new(plan.network.clone()),
+            scheduler: Scheduler::default(),
+            net: Net::new(plan.network, plan.delivers_in_order),
             servers: (1..=plan.seats).map(|seat| (seat, Server::new(seat, &plan))).collect(),
             observers: (1..=plan.observers)
                 .map(|it| (it, Observer::new(it, &plan, &mut rng)))
@@ -277,8 +249,6 @@ impl World {
             next_beat: BTreeMap::new(),
             clients: (0..plan.clients).map(|number| Client::new(number, &plan, &mut rng)).collect(),
             wakes: vec![0; plan.clients],
-            queue: BinaryHeap::new(),
-            next_item: 0,
             next_call: 1,
             stamp: 0,
             open: BTreeMap::new(),
@@ -323,11 +293,11 @@ impl World {
             return Some(wrong);
         }
         self.heal();
-        let clients_stop = self.now + Millis(400);
+        let clients_stop = self.scheduler.now() + Millis(400);
         if let Some(wrong) = self.run_until(clients_stop, |_| false) {
             return Some(wrong);
         }
-        let deadline = self.now + Millis(HEALING_MS);
+        let deadline = self.scheduler.now() + Millis(HEALING_MS);
         self.clients.iter_mut().for_each(Client::finish);
         let is_over = |world: &Self| world.clients.iter().all(Client::is_idle) && world.is_whole();
         if let Some(wrong) = self.run_until(deadline, is_over) {
@@ -343,7 +313,7 @@ impl World {
     }
 
     fn run_until(&mut self, end: Moment, is_over: impl Fn(&Self) -> bool) -> Option<Violation> {
-        while self.now < end {
+        while self.scheduler.now() < end {
             if self.figures.steps.is_multiple_of(64) && is_over(self) {
                 return None;
             }
@@ -366,20 +336,15 @@ impl World {
 
     // Time.
 
-    pub(crate) fn schedule(&mut self, at: Moment, due: Due) {
-        self.next_item += 1;
-        self.queue.push(Reverse(Item { at: (at.max(self.now), self.next_item), due }));
-    }
-
     pub(crate) fn after_ms(&mut self, ms: u64, due: Due) {
         let jitter = self.rng.below(1_000);
-        let at = self.now + Millis(ms);
-        self.schedule(Moment(at.0 + jitter), due);
+        let at = self.scheduler.now() + Millis(ms);
+        self.scheduler.schedule(Moment(at.0 + jitter), due);
     }
 
     fn step(&mut self) {
-        let Some(Reverse(Item { at, due })) = self.queue.pop() else { return };
-        (self.now, self.checks.now) = (at.0, at.0);
+        let Some(due) = self.scheduler.pop() else { return };
+        self.checks.now = self.scheduler.now();
         self.figures.steps += 1;
         match due {
             Due::Request { context, to, life, disk_id, generation, request } => {
@@ -425,9 +390,9 @@ impl World {
             }
             Due::ServerDisk { seat, life } => {
                 self.when_server_awake(seat, life, Due::ServerDisk { seat, life }, |world| {
-                    let Self { servers, written, checks, now, .. } = world;
+                    let Self { servers, written, checks, scheduler, .. } = world;
                     let server = servers.get_mut(&seat).expect("seats are never removed");
-                    let out = server.disk_done(*now, written, checks);
+                    let out = server.disk_done(scheduler.now(), written, checks);
                     world.carry_out_server(seat, out);
                 });
             }
@@ -455,13 +420,13 @@ impl World {
 
     /// Handles an event of a process, unless that process has ended. A paused one handles it once it resumes.
     fn when_awake(&mut self, host: u32, life: u64, due: Due, then: impl FnOnce(&mut Self)) {
-        let now = self.now;
+        let now = self.scheduler.now();
         let Some(it) = self.hosts.get_mut(&host) else { return };
         if it.life != life || it.process.is_none() {
             return;
         }
         match it.paused_until {
-            Some(until) if until > now => self.schedule(until, due),
+            Some(until) if until > now => self.scheduler.schedule(until, due),
             _ => {
                 it.paused_until = None;
                 then(self);

@@ -1,4 +1,4 @@
-//! The network: decides whether and when each message arrives.
+//! The links between machines: partitions, clogs and resets on top of the shared [`Network`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,15 +6,16 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
 use crate::message::Endpoint;
-use crate::plan::Network;
-use crate::rng::RngExt;
+use crate::network::{Delay, Network};
 
 /// The latency once all faults have ended.
-const HEALTHY_LATENCY_US: (u64, u64) = (50, 300);
+const HEALTHY_LATENCY: Delay = Delay::Micros(50, 300);
 
 /// All links. A pair of ends is a direction, from the first to the second.
 pub(crate) struct Net {
-    plan: Network,
+    network: Network,
+    /// Each link delivers messages in the order sent.
+    in_order: bool,
     cuts: BTreeSet<(Endpoint, Endpoint)>,
     /// No message arrives before this time.
     clogs: BTreeMap<(Endpoint, Endpoint), Moment>,
@@ -26,9 +27,10 @@ pub(crate) struct Net {
 }
 
 impl Net {
-    pub(crate) fn new(plan: Network) -> Self {
+    pub(crate) fn new(network: Network, in_order: bool) -> Self {
         Self {
-            plan,
+            network,
+            in_order,
             cuts: BTreeSet::new(),
             clogs: BTreeMap::new(),
             slow_ms: BTreeMap::new(),
@@ -59,13 +61,8 @@ impl Net {
 
     /// From now on, no message is lost, duplicated or late.
     pub(crate) fn stop_losses(&mut self) {
-        self.plan = Network {
-            loss_permille: 0,
-            duplicate_permille: 0,
-            in_order: true,
-            latency_us: HEALTHY_LATENCY_US,
-            late_permille: 0,
-        };
+        self.network = Network::reliable(HEALTHY_LATENCY);
+        self.in_order = true;
     }
 
     pub(crate) fn is_cut(&self, from: Endpoint, to: Endpoint) -> bool {
@@ -90,27 +87,12 @@ impl Net {
         to: Endpoint,
         rng: &mut SeededRng,
     ) -> Vec<Moment> {
-        let plan = &self.plan;
-        if plan.loss_permille > 0 && rng.permille(plan.loss_permille) {
-            return Vec::new();
-        }
-        let is_duplicated = plan.duplicate_permille > 0 && rng.permille(plan.duplicate_permille);
-        let copies = if is_duplicated { 2 } else { 1 };
-        (0..copies).map(|_| self.arrival(now, from, to, rng)).collect()
+        let arrivals = self.network.arrivals(now, rng);
+        arrivals.into_iter().map(|at| self.delay_on_link(at, from, to)).collect()
     }
 
-    fn arrival(
-        &mut self,
-        now: Moment,
-        from: Endpoint,
-        to: Endpoint,
-        rng: &mut SeededRng,
-    ) -> Moment {
-        let (low, high) = self.plan.latency_us;
-        let mut at = Moment(now.0 + rng.between(low, high));
-        if self.plan.late_permille > 0 && rng.permille(self.plan.late_permille) {
-            at = at + Millis(rng.between(5, 250));
-        }
+    /// Postpones an arrival if its link is slow or clogged, or must keep its order.
+    fn delay_on_link(&mut self, mut at: Moment, from: Endpoint, to: Endpoint) -> Moment {
         if !self.slow_ms.is_empty() {
             for end in [from, to] {
                 at = at + Millis(self.slow_ms.get(&end).copied().unwrap_or_default());
@@ -119,7 +101,7 @@ impl Net {
         if let Some(until) = self.clogs.get(&(from, to)) {
             at = at.max(*until);
         }
-        if self.plan.in_order {
+        if self.in_order {
             let last = self.last_arrival.entry((from, to)).or_default();
             at = at.max(*last);
             *last = at;

@@ -33,19 +33,21 @@ impl World {
     }
 
     pub(super) fn start_observer(&mut self, observer: u32) {
-        let Self { observers, plan, now, checks, .. } = self;
+        let now = self.scheduler.now();
+        let Self { observers, plan, checks, .. } = self;
         let Some(it) = observers.get_mut(&observer).filter(|it| it.driver.is_none()) else {
             return;
         };
         checks.trace.log(|| format!("{now} o{observer} starts"));
-        it.start(*now, plan);
+        it.start(now, plan);
         self.observer_after_ms(1, observer, ObserverDue::Tick);
     }
 
     /// Ends the process, or with `power` cuts the power. It starts again later.
     pub(super) fn end_observer(&mut self, observer: u32, power: bool) {
         let (finishes_step, away_ms) = (self.rng.percent(50), self.rng.below(self.plan.away_ms));
-        let Self { observers, checks, now, .. } = self;
+        let now = self.scheduler.now();
+        let Self { observers, checks, .. } = self;
         let Some(it) = observers.get_mut(&observer).filter(|it| it.driver.is_some()) else {
             return;
         };
@@ -70,7 +72,7 @@ impl World {
             return;
         }
         if let Some(until) = self.paused_until(end) {
-            return self.schedule(until, Due::Observer { observer, life, due });
+            return self.scheduler.schedule(until, Due::Observer { observer, life, due });
         }
         let input = match due {
             ObserverDue::Tick => {
@@ -91,7 +93,8 @@ impl World {
     pub(super) fn observer_is_called(&mut self, observer: u32, call: CallId, request: Request) {
         let Request::Node(request) = request else { return };
         let driver::Request::Kv(author, request) = *request else { return };
-        let deadline = self.observers[&observer].clock.now(self.now) + Millis(REQUEST_MS);
+        let deadline =
+            self.observers[&observer].clock.now(self.scheduler.now()) + Millis(REQUEST_MS);
         let call = driver::CallId(call.0);
         self.observer_takes(observer, Input::Request { call, author, request, deadline });
     }
@@ -159,7 +162,11 @@ impl World {
                 if agreement.members > 0 {
                     "majority read at an observer"
                 } else {
-                    self.checks.observers.read_weakly(*applied, heard_ms_ago.map(Millis), self.now);
+                    self.checks.observers.read_weakly(
+                        *applied,
+                        heard_ms_ago.map(Millis),
+                        self.scheduler.now(),
+                    );
                     "weak read at an observer"
                 }
             }
@@ -178,7 +185,7 @@ impl World {
         }
         let fault = self.rng.one_of(ObserverFault::ALL);
         let observer = self.rng.between(1, self.plan.observers.into()) as u32;
-        let now = self.now;
+        let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} fault {} at o{observer}", fault.name()));
         self.figures.fault(fault.name());
         self.inject_at_observer(fault, observer);
@@ -187,10 +194,11 @@ impl World {
     }
 
     fn inject_at_observer(&mut self, fault: ObserverFault, observer: u32) {
-        let (end, until) = (Endpoint::Observer(observer), self.now + Millis(self.rng.below(3_000)));
+        let (end, until) =
+            (Endpoint::Observer(observer), self.scheduler.now() + Millis(self.rng.below(3_000)));
         let host = Endpoint::Host(self.random_host());
         let key = crate::client::key(self.rng.below(self.plan.keys));
-        let now = self.observers[&observer].clock.now(self.now);
+        let now = self.observers[&observer].clock.now(self.scheduler.now());
         let it = self.observer(observer);
         match (fault, &mut it.driver) {
             (ObserverFault::Kill, _) => self.end_observer(observer, false),

@@ -79,7 +79,9 @@ impl World {
     fn command(&mut self, command: &AdminCommand) {
         for seat in 1..=self.plan.seats {
             let server = &self.servers[&seat];
-            if server.state().is_some() && server.paused_until.is_none_or(|at| at <= self.now) {
+            if server.state().is_some()
+                && server.paused_until.is_none_or(|at| at <= self.scheduler.now())
+            {
                 let request = RegistryRequest::Admin { command: command.clone() };
                 self.server_step(seat, Event::Call(CallId(0), request));
             }
@@ -111,7 +113,7 @@ impl World {
         self.damaged = Some(self.frontier());
         self.damages += 1;
         self.checks.data_lost();
-        let now = self.now;
+        let now = self.scheduler.now();
         self.checks.trace.log(|| format!("{now} all disks but that of h{survivor} are lost"));
         for host in (1..=self.hosts.len() as u32).filter(|host| *host != survivor) {
             self.kill(host, true);

@@ -32,7 +32,8 @@ impl World {
             }
             Fault::KillGateway => self.stop(run),
             Fault::PauseGateway => {
-                self.gateways[run.gateway].paused_until_ms = self.now_ms + self.rng.below(3_000);
+                self.gateways[run.gateway].paused_until_ms =
+                    self.scheduler.now_ms() + self.rng.below(3_000);
             }
             // The gateway goes on for a while, as if it had its lease.
             Fault::EndLease => {
@@ -49,7 +50,7 @@ impl World {
     /// A client that is no device changes the key of a topic.
     fn write_plain_key(&mut self) {
         let key = format!("{PREFIX}{}", self.rng.one_of(&["a/r1", "b/r1"]));
-        let name = format!("plain-{}", self.next_serial());
+        let name = format!("plain-{}", self.scheduler.next_serial());
         let txn = if self.rng.percent(30) { Txn::delete(key) } else { Txn::put(key, name) };
         self.command(Command::Txn(txn));
     }

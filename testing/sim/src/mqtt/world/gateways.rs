@@ -56,7 +56,7 @@ impl World {
     }
 
     pub(super) fn start(&mut self, gateway: usize) {
-        let lease = LeaseId(self.next_serial());
+        let lease = LeaseId(self.scheduler.next_serial());
         self.command(Command::Grant { lease, ttl: Millis(5_000), key: None });
         let revision = self.cluster.store.revision();
         let mirror = Mirror::load(PREFIX.to_owned(), &self.cluster.records(), revision);
@@ -95,7 +95,7 @@ impl World {
     }
 
     pub(super) fn give(&mut self, run: Run, input: Input) {
-        let now_ms = self.now_ms;
+        let now_ms = self.scheduler.now_ms();
         let Some(running) = self.running(run) else { return };
         let is_from_feed = matches!(input, Input::Changes { .. });
         let clock = running.clock(now_ms);
@@ -109,7 +109,7 @@ impl World {
     }
 
     fn plan_advance(&mut self, run: Run, delay_ms: u64) {
-        let at_ms = self.now_ms + delay_ms;
+        let at_ms = self.scheduler.now_ms() + delay_ms;
         let Some(running) = self.running(run) else { return };
         if running.advance_at_ms.is_none_or(|planned| at_ms < planned) {
             running.advance_at_ms = Some(at_ms);
@@ -118,7 +118,7 @@ impl World {
     }
 
     pub(super) fn advance(&mut self, run: Run) {
-        let now_ms = self.now_ms;
+        let now_ms = self.scheduler.now_ms();
         let Some(running) = self.running(run) else { return };
         if running.advance_at_ms.take_if(|at_ms| *at_ms <= now_ms).is_none() {
             return;

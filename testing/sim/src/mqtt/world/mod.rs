@@ -1,4 +1,4 @@
-//! The event queue, and the course of a run: a busy time with faults, a time to settle, and a time in which nothing may be
+//! The events, and the course of a run: a busy time with faults, a time to settle, and a time in which nothing may be
 //! written.
 //!
 //! * `gateways`: the shell of a broker, with its calls and its feed.
@@ -15,7 +15,7 @@ use quorate_mqtt::core::{Caller, Input, Request};
 use quorate_protocol::command::{Command, WatchPosition};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::seeded::SeededRng;
-use quorate_protocol::time::Timestamp;
+use quorate_protocol::time::{Millis, Moment, Timestamp};
 
 use self::gateways::Gateway;
 use self::sockets::Socket;
@@ -24,7 +24,9 @@ use super::cluster::Cluster;
 use super::device::Device;
 use super::plan::Plan;
 use crate::figures::Figures;
+use crate::network::{Chance, Delay, Network};
 use crate::rng::RngExt;
+use crate::scheduler::Scheduler;
 use crate::trace::Trace;
 use crate::world::Outcome;
 
@@ -73,11 +75,8 @@ enum Event {
 struct World {
     plan: Plan,
     rng: SeededRng,
-    now_ms: u64,
-    /// By time, and then in the order in which they were planned.
-    events: BTreeMap<(u64, u64), Event>,
-    /// Numbers events, leases and sockets.
-    serial: u64,
+    /// All its times are whole milliseconds.
+    scheduler: Scheduler<Event>,
     cluster: Cluster,
     /// The checkers have seen the changes up to here.
     checked: Revision,
@@ -109,9 +108,7 @@ impl World {
         let devices = plan.devices.iter().enumerate().map(|(at, it)| Device::new(at, *it));
         let mut world = Self {
             rng,
-            now_ms: 0,
-            events: BTreeMap::new(),
-            serial: 0,
+            scheduler: Scheduler::default(),
             checked: cluster.store.revision(),
             cluster,
             gateways: Default::default(),
@@ -134,12 +131,10 @@ impl World {
     }
 
     fn run_until(&mut self, end_ms: u64) {
-        while self.checks.violation.is_none()
-            && let Some(first) = self.events.first_entry().filter(|it| it.key().0 <= end_ms)
-        {
-            let ((at_ms, _), event) = first.remove_entry();
-            self.now_ms = at_ms;
-            self.cluster.time = Timestamp(BEGIN_MS + at_ms);
+        let end = Moment(0) + Millis(end_ms);
+        while self.checks.violation.is_none() && self.scheduler.has_event_by(end) {
+            let event = self.scheduler.pop().expect("an event is due");
+            self.cluster.time = Timestamp(BEGIN_MS + self.scheduler.now_ms());
             self.figures.steps += 1;
             assert!(self.figures.steps < STEPS_MAX, "the run does not come to rest");
             self.step(event);
@@ -155,8 +150,8 @@ impl World {
             _ => None,
         };
         let paused_until = gateway.map_or(0, |at| self.gateways[at].paused_until_ms);
-        if paused_until > self.now_ms {
-            return self.after(paused_until - self.now_ms, event);
+        if paused_until > self.scheduler.now_ms() {
+            return self.after(paused_until - self.scheduler.now_ms(), event);
         }
         match event {
             Event::Start(gateway) => self.start(gateway),
@@ -222,17 +217,11 @@ impl World {
     }
 
     fn is_busy(&self) -> bool {
-        self.now_ms < self.plan.busy_ms
-    }
-
-    fn next_serial(&mut self) -> u64 {
-        self.serial += 1;
-        self.serial
+        self.scheduler.now_ms() < self.plan.busy_ms
     }
 
     fn after(&mut self, delay_ms: u64, event: Event) {
-        let serial = self.next_serial();
-        self.events.insert((self.now_ms + delay_ms, serial), event);
+        self.scheduler.schedule(self.scheduler.now() + Millis(delay_ms), event);
     }
 
     fn within(&mut self, delay_ms_max: u64, event: Event) {
@@ -242,12 +231,17 @@ impl World {
 
     /// Plans the arrival of something that travels.
     fn travel(&mut self, event: Event) {
-        let is_slow = self.is_busy() && self.rng.permille(self.plan.slow_permille);
-        self.within(if is_slow { 1_500 } else { self.plan.delay_ms }, event);
+        let slow = Chance::permille_if(self.is_busy(), self.plan.slow_permille);
+        let network = Network {
+            slow: Some((slow, Delay::Millis(0, 1_500))),
+            ..Network::reliable(Delay::Millis(0, self.plan.delay_ms))
+        };
+        let at = network.arrival(self.scheduler.now(), &mut self.rng);
+        self.scheduler.schedule(at, event);
     }
 
     fn log(&mut self, line: impl FnOnce() -> String) {
-        let now_ms = self.now_ms;
+        let now_ms = self.scheduler.now_ms();
         self.trace.log(|| format!("{now_ms:>6} {}", line()));
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Socket {
 impl World {
     /// A device does whatever it does next.
     pub(super) fn tick(&mut self, number: usize) {
-        let (is_busy, now_ms) = (self.is_busy(), self.now_ms);
+        let (is_busy, now_ms) = (self.is_busy(), self.scheduler.now_ms());
         let device = &mut self.devices[number];
         if !is_busy && device.traits.dies {
             return self.hang_up(number);
@@ -65,9 +65,9 @@ impl World {
     fn dial(&mut self, number: usize) {
         let gateway = self.rng.pick(&self.gateways).and_then(|it| it.running.as_ref());
         let Some(run) = gateway.map(|it| it.run) else { return };
-        let id = self.next_serial();
+        let id = self.scheduler.next_serial();
         let device = &mut self.devices[number];
-        device.heard_ms = self.now_ms;
+        device.heard_ms = self.scheduler.now_ms();
         let hello = Hello {
             who: self.cluster.log_in(number),
             address: SocketAddr::from(([127, 0, 0, 1], 1)),
@@ -183,7 +183,7 @@ impl World {
             _ => {}
         }
         let device = &mut self.devices[number];
-        device.heard_ms = self.now_ms;
+        device.heard_ms = self.scheduler.now_ms();
         if let Packet::SubscribeAck(ack) = &packet {
             let is_granted = (ack.status[0] as u8) < 0x80;
             device.subscribed(is_granted, self.cluster.store.revision(), &mut self.checks);
