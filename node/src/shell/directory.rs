@@ -36,7 +36,7 @@ pub enum DirectoryError {
     Unreadable { file: PathBuf, why: String },
 }
 
-const NODE: Owner = Owner { role: "node", file: "node", lock: "lock" };
+pub(super) const NODE: Owner = Owner { role: "node", file: "node", lock: "lock" };
 
 pub(super) const OBSERVER: Owner = Owner { role: "observer", file: "observer", lock: "lock" };
 
@@ -58,16 +58,8 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens a node's directory, or creates one for the disk `new_disk` if there is none.
-    pub(crate) fn open(dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
-        Self::open_as(NODE, dir, new_disk)
-    }
-
-    pub(super) fn open_as(
-        owner: Owner,
-        dir: &Path,
-        new_disk: DiskId,
-    ) -> Result<Self, DirectoryError> {
+    /// Opens the directory of a node or an observer, or creates one for the disk `new_disk` if there is none.
+    pub(super) fn open(owner: Owner, dir: &Path, new_disk: DiskId) -> Result<Self, DirectoryError> {
         let lock = quorate_disk::claim(dir, owner)?;
         let file = dir.join(owner.file);
         let text = match fs::read_to_string(&file) {
@@ -183,14 +175,14 @@ mod tests {
     #[test]
     fn every_flipped_byte_is_noticed() {
         let dir = tempfile::tempdir().unwrap();
-        drop(Directory::open(dir.path(), DiskId(7)).unwrap());
+        drop(Directory::open(NODE, dir.path(), DiskId(7)).unwrap());
         let file = dir.path().join("node");
         let good = fs::read(&file).unwrap();
         for at in 0..good.len() - 1 {
             let mut bad = good.clone();
             bad[at] ^= 1;
             fs::write(&file, &bad).unwrap();
-            let error = Directory::open(dir.path(), DiskId(8)).unwrap_err();
+            let error = Directory::open(NODE, dir.path(), DiskId(8)).unwrap_err();
             assert!(matches!(error, DirectoryError::Unreadable { .. }), "byte {at}: {error}");
             assert_eq!(fs::read(&file).unwrap(), bad);
         }

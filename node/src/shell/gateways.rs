@@ -1,28 +1,9 @@
-//! The gateways of this process: their calls, and what they may know of the node without a call.
+//! The gateways of this process: what they may know of the node without a call.
 
-use quorate_protocol::access::Principal;
 use quorate_store::Store;
-use quorate_transport::own_node::{FromGateway, OwnNode, Standing};
+use quorate_transport::own_node::{OwnNode, Standing};
 
-use super::Shell;
 use super::clients::Host;
-use super::inbox::Input;
-use crate::core::event::Event;
-use crate::driver;
-
-impl Shell {
-    pub(super) fn open_for_gateways(&self) {
-        let inbox = self.inbox.clone();
-        self.own.open(move |message| match message {
-            FromGateway::Call(request, responder) => {
-                inbox.put(Input::Kv(Principal::Machine, request, responder));
-            }
-            FromGateway::Committed(entry_id) => {
-                inbox.drive(driver::Input::Heard(Event::Committed(entry_id)));
-            }
-        });
-    }
-}
 
 pub(super) fn publish_standing(own: &OwnNode, host: &impl Host) {
     let store = host.caught_up_store();

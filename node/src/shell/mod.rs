@@ -10,6 +10,7 @@
 //! One current-thread runtime runs the driver and the sockets. It takes all inputs that are ready in the inbox, lets
 //! the driver settle once, and carries out the outputs in order.
 //!
+//! * `process`: what a node and an observer share, from start to stop.
 //! * `inbox`: the one queue in.
 //! * `directory`, `identity`, `open`: the data directory, and opening what is in it.
 //! * `job_thread`, `log_thread`, `checkpoint_thread`: the threads that write the log and checkpoints.
@@ -17,7 +18,7 @@
 //! * `ticks`: how often the driver gets a tick.
 //! * `registry`: calls to the server.
 //! * `serve`: incoming connections; `clients`: the calls of clients; `gateways`: those of this process.
-//! * [`observer`]: the same for an observer, from the same parts.
+//! * [`observer`]: an observer's main loop and calls. This file has those of a node.
 //! * `trace`: spans, events and log lines; `meter`: how long things take.
 
 mod heartbeats;
@@ -31,6 +32,7 @@ mod log_thread;
 mod memory;
 mod meter;
 pub(crate) mod open;
+mod process;
 mod registry;
 mod checkpoint_thread;
 mod serve;
@@ -43,7 +45,9 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
+use quorate_disk::Owner;
 use quorate_protocol::access::Author;
+use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{DiskId, NodeId, ProcessId};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::appoint::AppointeeResponse;
@@ -55,24 +59,23 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
-use quorate_transport::{KnownCluster, Link, Listener, OwnNode, Responder, Service, trace_context};
+use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
 
-use self::clients::{Caller, ClientCall, Clients};
-use self::directory::Directory;
+use self::clients::{Caller, ClientCall};
+use self::directory::{Directory, NODE};
 use self::heartbeats::HeartbeatThread;
 use self::inbox::{Inbox, Input};
 use self::job_thread::JobThread;
 use self::open::Opened;
+use self::process::{Process, Shell};
 use self::registry::Servers;
-use self::trace::Timeline;
 use crate::core::event::Event;
 use crate::core::{Core, NodeIdentity};
 use crate::driver::{
-    self, CallId, CallPurpose, CheckpointStep, Driver, InitialState, LogJob, Output, PART_BYTES,
-    Request, Response,
+    self, CallId, CallPurpose, Driver, InitialState, LogJob, Output, PART_BYTES, Request, Response,
 };
 
 pub use self::directory::{DirectoryError, saved_news};
@@ -135,99 +138,7 @@ pub async fn run(
     listener: TcpListener,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let port = listener.into_std()?;
-    tokio::pin!(stop);
-    loop {
-        let listener = TcpListener::from_std(port.try_clone()?)?;
-        match run_once(&config, listener, stop.as_mut()).await {
-            Err(Error::Damaged(why)) => {
-                tracing::error!(%why, "damaged; the files are opened anew, without what is lost");
-            }
-            outcome => return outcome,
-        }
-    }
-}
-
-/// Runs a node until it is told to stop or cannot go on.
-async fn run_once(
-    config: &Config,
-    listener: TcpListener,
-    stop: Pin<&mut impl Future<Output = ()>>,
-) -> Result<(), Error> {
-    let directory = Directory::open(&config.data, DiskId(random_u128()));
-    let directory = directory.map_err(OpenFailed::from)?;
-    let cluster = config.cluster.clone();
-    if let Some(tls) = &cluster.credentials().tls {
-        tls.revoke(&directory.revoked);
-    }
-    let server = Servers::new(&config.servers, &cluster);
-    if let Some((known, _)) = directory.identity {
-        cluster.set_id(known);
-        // Check this before opening the files. Opening changes them, and they may belong to another cluster.
-        server.check().await?;
-    }
-    let Opened { directory, log, state, found } = open::open(directory, config.log_segment_bytes)?;
-    let (inbox, inputs) = Inbox::new();
-    let (disk_id, dir) = (directory.disk_id, directory.path().to_owned());
-    let myself = NodeIdentity {
-        address: config.own.address().to_owned(),
-        public_address: config.public_address.clone(),
-        disk_id,
-        certificate: cluster.credentials().tls.as_ref().and_then(|tls| tls.serial()),
-        identity: directory.identity,
-    };
-    let found = InitialState {
-        node: Core::new(myself, Settings::default(), found),
-        store: state,
-        state_bytes_max: memory::state_bytes_max(),
-        log_bytes: log.bytes(),
-        part_bytes: PART_BYTES,
-        rules_known: config.rules_known,
-    };
-    let mut shell = Shell {
-        started: Instant::now(),
-        ticked_at: Instant::now(),
-        stirred_at: Instant::now(),
-        clients: Clients::new(config),
-        driver: Driver::new(Moment::default(), found),
-        log_thread: JobThread::start("log", inbox.clone(), move |jobs, inbox| {
-            log_thread::run(log, jobs, inbox);
-        })?,
-        checkpoint_thread: JobThread::start("checkpoint", inbox.clone(), move |steps, inbox| {
-            checkpoint_thread::run(steps, &dir, disk_id, inbox, driver::Input::CheckpointReply);
-        })?,
-        heartbeats: HeartbeatThread::start(inbox.clone(), cluster.clone())?,
-        server,
-        cluster,
-        inbox,
-        directory,
-        own: config.own.clone(),
-        links: BTreeMap::new(),
-        source: None,
-        pending_calls: BTreeMap::new(),
-        next_call: 1,
-        timeline: Timeline::start(),
-        is_short_of_memory: false,
-        failed: None,
-    };
-    let listener = Listener::from_tcp(listener, Service::OF_NODE, shell.cluster.clone(), disk_id)
-        .with_users(shell.inbox.users());
-    let sentinel = shell.inbox.sentinel("the task that accepts connections");
-    let accepting = serve::accept(listener, shell.inbox.clone(), {
-        let (runtime, beats) = (shell.heartbeats.runtime.clone(), shell.heartbeats.beats.clone());
-        move |connection| drop(runtime.spawn(heartbeats::serve(beats.clone(), connection)))
-    });
-    let connections = tokio::spawn(async move {
-        let _sentinel = sentinel;
-        accepting.await;
-    });
-    shell.open_for_gateways();
-    let outcome = shell.run(inputs, stop).await;
-    shell.own.close();
-    connections.abort();
-    shell.log_thread.close();
-    shell.checkpoint_thread.close();
-    outcome
+    process::run::<Node>(config, listener, stop).await
 }
 
 /// Where to send the answer to a call.
@@ -240,38 +151,91 @@ enum PendingCall {
 }
 
 /// One running node.
-struct Shell {
-    /// The driver counts its time from here.
-    started: Instant,
+struct Node {
     ticked_at: Instant,
     /// When the last input came that was not routine.
     stirred_at: Instant,
-    clients: Clients,
     driver: Driver,
     log_thread: JobThread<LogJob>,
-    checkpoint_thread: JobThread<(u64, CheckpointStep)>,
     heartbeats: HeartbeatThread,
     server: Servers,
-    cluster: KnownCluster,
-    inbox: Inbox,
-    directory: Directory,
-    own: OwnNode,
     /// The connections for calls to other nodes.
     links: BTreeMap<NodeId, Link<ReplicaRequest, ReplicaResponse>>,
     /// The connection to the node that a state is copied from, or was last.
     source: Option<Link<BulkRequest, BulkResponse>>,
-    /// Bounded, because each connection has a bound on its unanswered requests.
-    pending_calls: BTreeMap<CallId, PendingCall>,
-    next_call: u64,
-    timeline: Timeline,
     /// The state takes more memory than this machine has for it.
     is_short_of_memory: bool,
-    failed: Option<Error>,
+    /// Dropped last, because it holds the lock of the data directory.
+    shell: Shell<Self>,
 }
 
-impl Shell {
-    /// The main loop. The first input is the registration.
-    async fn run(
+impl Process for Node {
+    type Input = driver::Input;
+    type PendingCall = PendingCall;
+
+    const OWNER: Owner = NODE;
+    const SERVICES: &[Service] = Service::OF_NODE;
+    const AFTER_DAMAGE: &str = "damaged; the files are opened anew, without what is lost";
+
+    async fn open(config: &Config, directory: Directory, inbox: Inbox) -> Result<Self, Error> {
+        let cluster = &config.cluster;
+        let server = Servers::new(&config.servers, cluster);
+        if let Some((known, _)) = directory.identity {
+            cluster.set_id(known);
+            // Check this before opening the files. Opening changes them, and they may belong to another cluster.
+            server.check().await?;
+        }
+        let Opened { directory, log, state, found } =
+            open::open(directory, config.log_segment_bytes)?;
+        let myself = NodeIdentity {
+            address: config.own.address().to_owned(),
+            public_address: config.public_address.clone(),
+            disk_id: directory.disk_id,
+            certificate: cluster.credentials().tls.as_ref().and_then(|tls| tls.serial()),
+            identity: directory.identity,
+        };
+        let initial = InitialState {
+            node: Core::new(myself, Settings::default(), found),
+            store: state,
+            state_bytes_max: memory::state_bytes_max(),
+            log_bytes: log.bytes(),
+            part_bytes: PART_BYTES,
+            rules_known: config.rules_known,
+        };
+        let shell = Shell::start(config, directory, inbox.clone(), driver::Input::CheckpointReply)?;
+        Ok(Self {
+            ticked_at: Instant::now(),
+            stirred_at: Instant::now(),
+            driver: Driver::new(Moment::default(), initial),
+            log_thread: JobThread::start("log", inbox.clone(), move |jobs, inbox| {
+                log_thread::run(log, jobs, inbox);
+            })?,
+            heartbeats: HeartbeatThread::start(inbox, cluster.clone())?,
+            server,
+            links: BTreeMap::new(),
+            source: None,
+            is_short_of_memory: false,
+            shell,
+        })
+    }
+
+    fn shell(&self) -> &Shell<Self> {
+        &self.shell
+    }
+
+    fn heartbeat_handler(&self) -> Box<dyn Fn(Accepted) + Send> {
+        let (runtime, beats) = (self.heartbeats.runtime.clone(), self.heartbeats.beats.clone());
+        Box::new(move |connection| {
+            drop(runtime.spawn(heartbeats::serve(beats.clone(), connection)));
+        })
+    }
+
+    fn committed(entry_id: EntryId) -> Option<driver::Input> {
+        Some(driver::Input::Heard(Event::Committed(entry_id)))
+    }
+
+    /// The first input is the registration.
+    async fn serve(
         &mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
         mut stop: Pin<&mut impl Future<Output = ()>>,
@@ -289,7 +253,7 @@ impl Shell {
                 biased;
                 () = stop.as_mut(), if !self.driver.is_stopping() => {
                     tracing::info!("stopping");
-                    self.driver.stop(self.now(), &mut self.timeline);
+                    self.driver.stop(self.shell.now(), &mut self.shell.timeline);
                 }
                 () = &mut tick => self.tick(),
                 () = beats.news.notified(), if self.is_calm() => self.stirred_at = Instant::now(),
@@ -312,17 +276,14 @@ impl Shell {
                     }
                 }
             }
-            let outputs = self.driver.settle(&mut self.timeline);
+            let outputs = self.driver.settle(&mut self.shell.timeline);
             outputs.into_iter().for_each(|output| self.carry_out(output));
             self.heartbeats.beats.publish(self.driver.beat());
-            gateways::publish_standing(&self.own, &self.driver);
-            match self.failed.take() {
-                // Do not open the files again just to stop.
-                Some(Error::Damaged(_)) if self.driver.is_stopping() => return Ok(()),
-                Some(error) => return Err(error),
-                None => {}
+            gateways::publish_standing(&self.shell.config.own, &self.driver);
+            if let Some(outcome) = self.shell.take_failure(self.driver.is_stopping()) {
+                return outcome;
             }
-            if self.driver.may_end(self.now()) {
+            if self.driver.may_end(self.shell.now()) {
                 return Ok(());
             }
             // Only a tick begins a rest. Under load, moving the timer back and forth would cost more.
@@ -333,6 +294,13 @@ impl Shell {
         }
     }
 
+    fn close(self) {
+        self.log_thread.close();
+        self.shell.checkpoint_thread.close();
+    }
+}
+
+impl Node {
     fn registered(&mut self, registered: Registered) {
         let (cluster, me) = (registered.cluster, registered.node);
         let address = &self.driver.node().myself().address;
@@ -340,21 +308,13 @@ impl Shell {
         if let Some(recorder) = trace_context::recorder() {
             recorder.record_identity(Some(&me.to_string()), &cluster.to_string());
         }
-        self.cluster.set_id(cluster);
-        self.cluster.apply_settings(&registered.settings);
+        self.shell.config.cluster.set_id(cluster);
+        self.shell.config.cluster.apply_settings(&registered.settings);
         self.drive(driver::Input::Registered(Box::new(registered)));
     }
 
-    fn at(&self, instant: Instant) -> Moment {
-        moment(self.started, instant)
-    }
-
-    fn now(&self) -> Moment {
-        self.at(Instant::now())
-    }
-
     fn drive(&mut self, input: driver::Input) {
-        self.driver.take(self.now(), input, &mut self.timeline);
+        self.driver.take(self.shell.now(), input, &mut self.shell.timeline);
     }
 
     fn take(&mut self, input: Input) {
@@ -373,7 +333,7 @@ impl Shell {
                 }
             }
             Input::Driver(input) => self.drive(input),
-            Input::Failed(error) => self.failed = Some(error),
+            Input::Failed(error) => self.shell.failed = Some(error),
         }
     }
 
@@ -384,7 +344,8 @@ impl Shell {
         deadline: Instant,
         caller: Caller,
     ) {
-        if let Some(call) = self.clients.admit(&author, &request, caller, &mut self.timeline.meter)
+        if let Some(call) =
+            self.shell.clients.admit(&author, &request, caller, &mut self.shell.timeline.meter)
         {
             self.request(Request::Kv(author, request), deadline, PendingCall::Kv(call));
         }
@@ -410,19 +371,22 @@ impl Shell {
     }
 
     fn request(&mut self, request: Request, deadline: Instant, caller: PendingCall) {
-        let call = CallId(self.next_call);
-        self.next_call += 1;
-        self.pending_calls.insert(call, caller);
-        let deadline = self.at(deadline);
+        let call = self.shell.add_call(caller);
+        let deadline = self.shell.at(deadline);
         self.drive(driver::Input::Request { call, request, deadline });
     }
 
     fn answer(&mut self, call: CallId, response: Response) {
-        match (self.pending_calls.remove(&call), response) {
+        match (self.shell.pending_calls.remove(&call), response) {
             (Some(PendingCall::Replica(to)), Response::Replica(response)) => to.send(response),
             (Some(PendingCall::Appoint(to)), Response::Appoint(response)) => to.send(response),
             (Some(PendingCall::Kv(call)), Response::Kv(response)) => {
-                self.clients.answer(call, response, &self.driver, &mut self.timeline.meter);
+                self.shell.clients.answer(
+                    call,
+                    response,
+                    &self.driver,
+                    &mut self.shell.timeline.meter,
+                );
             }
             (Some(PendingCall::Bulk(to)), Response::Bulk(response)) => to.send(response),
             (Some(PendingCall::Source(to)), Response::Source(response)) => to.send(response),
@@ -433,13 +397,13 @@ impl Shell {
     fn carry_out(&mut self, output: Output) {
         match output {
             Output::Answer { call, response } => self.answer(call, response),
-            Output::Forget(call) => drop(self.pending_calls.remove(&call)),
+            Output::Forget(call) => drop(self.shell.pending_calls.remove(&call)),
             Output::Call { to, request, then } => self.call(to, request, then),
             Output::CallBulk { address, disk_id, request, then } => {
                 self.call_bulk(address, disk_id, request, then);
             }
             Output::AskServer(request) => {
-                let (server, inbox) = (self.server.clone(), self.inbox.clone());
+                let (server, inbox) = (self.server.clone(), self.shell.inbox.clone());
                 tokio::spawn(async move {
                     let answer = server.send(&request).await.map(Box::new);
                     inbox.drive(driver::Input::ServerAnswered(request, answer));
@@ -447,20 +411,18 @@ impl Shell {
             }
             Output::Log(job) => {
                 if let LogJob::Write { ticket, .. } = &job {
-                    self.timeline.meter.log_write_begins(*ticket);
+                    self.shell.timeline.meter.log_write_begins(*ticket);
                 }
                 self.log_thread.take(job);
             }
-            Output::CheckpointStep(number, step) => self.checkpoint_thread.take((number, step)),
-            Output::Identify(cluster, node) => {
-                if let Err(error) = self.directory.identify(cluster, node) {
-                    self.failed = Some(Error::Failed(error.to_string()));
-                }
+            Output::CheckpointStep(number, step) => {
+                self.shell.checkpoint_thread.take((number, step));
             }
+            Output::Identify(cluster, node) => self.shell.identify(cluster, node),
             Output::Peers(nodes) => self.follow_peers(&nodes),
-            Output::ApplyMore => self.inbox.drive(driver::Input::ApplyMore),
-            Output::Fail(why) => drop(self.failed.get_or_insert(Error::Failed(why))),
-            Output::Reopen(why) => drop(self.failed.get_or_insert(Error::Damaged(why))),
+            Output::ApplyMore => self.shell.inbox.drive(driver::Input::ApplyMore),
+            Output::Fail(why) => self.shell.fail(Error::Failed(why)),
+            Output::Reopen(why) => self.shell.fail(Error::Damaged(why)),
         }
     }
 
@@ -478,7 +440,7 @@ impl Shell {
     fn link(&mut self, to: NodeId) -> Option<&Link<ReplicaRequest, ReplicaResponse>> {
         if !self.links.contains_key(&to) {
             let Registration { address, disk_id, .. } = self.driver.node().nodes().get(&to)?;
-            let cluster = self.cluster.clone();
+            let cluster = self.shell.config.cluster.clone();
             let link = Link::to_disk(*disk_id, address.clone(), Service::Replica, cluster);
             self.links.insert(to, link);
         }
@@ -486,7 +448,7 @@ impl Shell {
     }
 
     fn call(&mut self, to: NodeId, request: ReplicaRequest, then: CallPurpose) {
-        let inbox = self.inbox.clone();
+        let inbox = self.shell.inbox.clone();
         let span = match (&then, &request) {
             (_, ReplicaRequest::Append { append: Append { round: Some(number), .. } }) => {
                 tracing::debug_span!(parent: None, "read round", %to, number)
@@ -523,10 +485,10 @@ impl Shell {
         let open = self.source.take();
         let open = open.filter(|link| link.disk_id() == disk_id && link.address() == address);
         let link = open.unwrap_or_else(|| {
-            Link::to_disk(disk_id, address, Service::Bulk, self.cluster.clone())
+            Link::to_disk(disk_id, address, Service::Bulk, self.shell.config.cluster.clone())
         });
         self.source = Some(link.clone());
-        let inbox = self.inbox.clone();
+        let inbox = self.shell.inbox.clone();
         tokio::spawn(async move {
             let answer = link.call(request, LONG_CALL_TIMEOUT).await;
             let answer = answer.inspect_err(|error| tracing::warn!(%error, "a copy call failed"));
@@ -538,9 +500,9 @@ impl Shell {
     /// Gives the driver each new heartbeat with the time at which it came, so that a rest delays no suspicion.
     fn take_beats(&mut self) {
         for (came_at, beat) in self.heartbeats.beats.take_heard() {
-            let at = self.at(came_at).max(self.driver.now());
+            let at = self.shell.at(came_at).max(self.driver.now());
             let input = driver::Input::Heard(Event::Heard(Box::new(beat)));
-            self.driver.take(at, input, &mut self.timeline);
+            self.driver.take(at, input, &mut self.shell.timeline);
         }
     }
 
@@ -551,20 +513,16 @@ impl Shell {
         self.heartbeats.beats.set_pace(heartbeat_ms.into(), suspect_after_ms.into());
         let node = self.driver.node();
         if node.is_registered() {
-            self.cluster.apply_settings(node.settings());
+            self.shell.config.cluster.apply_settings(node.settings());
         }
         if let Some(view) = node.view() {
-            self.timeline.meter.follows(view.coordinator);
+            self.shell.timeline.meter.follows(view.coordinator);
         }
-        self.driver.set_clock(self.now(), Timestamp(now_ms()));
+        self.driver.set_clock(self.shell.now(), Timestamp(now_ms()));
         self.drive(driver::Input::Tick);
         self.ticked_at = Instant::now();
         self.watch_memory();
-        if let Err(why) =
-            self.directory.follow_revocations(self.cluster.credentials().tls.as_deref())
-        {
-            self.failed.get_or_insert(Error::Failed(why));
-        }
+        self.shell.follow_revocations();
     }
 
     /// Logs an error once the state outgrows this machine, before it begins to swap.
@@ -583,12 +541,6 @@ impl Shell {
         }
         self.is_short_of_memory = is_short;
     }
-}
-
-/// The time of a driver that has begun at `started`.
-fn moment(started: Instant, instant: Instant) -> Moment {
-    let micros = instant.saturating_duration_since(started).as_micros();
-    Moment(u64::try_from(micros).unwrap_or(u64::MAX))
 }
 
 fn random_u128() -> u128 {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use quorate_protocol::rpc::replica::ReplicaRequest;
 
-use super::Shell;
+use super::Node;
 use super::inbox::Input;
 use crate::driver::Request;
 
@@ -17,7 +17,7 @@ const CALM_MIN: Duration = Duration::from_secs(1);
 /// The longest rest, whatever the setting `heartbeat` is. The settings and the history are looked after at ticks.
 const REST_MAX: Duration = Duration::from_millis(250);
 
-impl Shell {
+impl Node {
     pub(super) fn is_calm(&self) -> bool {
         self.ticked_at >= self.stirred_at + CALM_MIN
     }
@@ -27,11 +27,11 @@ impl Shell {
         let long_polls = self.driver.watchers()
             + self.driver.waiting_observers()
             + self.driver.waiting_stewards();
-        if !self.is_calm() || self.pending_calls.len() > long_polls {
+        if !self.is_calm() || self.shell.pending_calls.len() > long_polls {
             return soon;
         }
         let later = self.ticked_at + Duration::from(self.driver.rest()).clamp(TICK, REST_MAX);
-        if self.driver.may_rest(self.at(later + TICK)) { later } else { soon }
+        if self.driver.may_rest(self.shell.at(later + TICK)) { later } else { soon }
     }
 }
 

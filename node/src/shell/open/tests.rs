@@ -19,6 +19,7 @@ use crate::checkpoint::Writer;
 use crate::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
 use crate::log::files::RealFiles;
 use crate::log::{Keep, LogOp};
+use crate::shell::directory::NODE;
 
 const DISK_ID: DiskId = DiskId(7);
 const ENTRIES: u64 = 40;
@@ -58,7 +59,7 @@ fn save(dir: &Path, disk_id: DiskId, through: u64) {
 fn node() -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path();
-    let mut directory = Directory::open(dir, DISK_ID).unwrap();
+    let mut directory = Directory::open(NODE, dir, DISK_ID).unwrap();
     directory.identify(ClusterId(9), NodeId(3)).unwrap();
     let mut log = open_log(dir);
     let coordinator = NodeId(1);
@@ -93,7 +94,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, (Vec<u8>, std::time::SystemTime)> {
 
 /// Starts as a node would.
 fn try_start(dir: &Path) -> Result<Opened, OpenFailed> {
-    let directory = Directory::open(dir, DiskId(99)).unwrap();
+    let directory = Directory::open(NODE, dir, DiskId(99)).unwrap();
     open(directory, SEGMENT_BYTES_MIN)
 }
 
@@ -157,7 +158,7 @@ fn a_log_that_is_gone_marks_the_node() {
 #[test]
 fn a_log_that_was_never_begun_is_no_loss() {
     let root = tempfile::tempdir().unwrap();
-    drop(Directory::open(root.path(), DISK_ID).unwrap());
+    drop(Directory::open(NODE, root.path(), DISK_ID).unwrap());
     for _ in 0..2 {
         assert!(!start(root.path()).found.log.meta.lost_data, "nobody was promised anything");
     }
