@@ -16,10 +16,10 @@ use quorate_protocol::rpc::kv::ChangeReply;
 use quorate_protocol::time::Timestamp;
 use quorate_store::{ApplyResult, Store};
 
+use super::apply_loop::{ApplyLoop, Entries, Stopped};
 use super::message::CoordinatorEvent;
 use super::{Driver, Output, Probe, ReadPurpose, Work};
 use crate::core::event::Event;
-use crate::reader::COST_PER_PART_BYTE;
 
 /// How much of the log is read at once to be applied.
 const READ_BYTES: usize = 8 << 20;
@@ -38,12 +38,9 @@ pub(super) struct Applying {
     pub(super) written: VecDeque<Entry>,
     /// The log is being read for the entries after this one.
     waits_for_log: Option<EntryId>,
-    /// The entry that is not finished.
-    unfinished: Option<EntryId>,
+    progress: ApplyLoop,
     /// Applying goes on at the next `ApplyMore`, after other work.
     pub(super) is_paused: bool,
-    /// The [cost](Store::cost) of applying in this [turn](Driver::begin_turn).
-    cost: u64,
     /// Something was applied since the process started, or since the state was copied.
     has_begun: bool,
 }
@@ -94,60 +91,40 @@ impl Driver {
 
     /// Whether there is something to apply now.
     pub(super) fn may_apply(&self) -> bool {
-        let Applying { through, waits_for_log, unfinished, is_paused, .. } = &self.applying;
+        let Applying { through, waits_for_log, progress, is_paused, .. } = &self.applying;
         let Some(store) = &self.store else { return false };
         let has_more = through.index > store.applied().index && waits_for_log.is_none();
-        (has_more || unfinished.is_some()) && !is_paused
+        (has_more || progress.is_within_entry()) && !is_paused
     }
 
     /// Gives reading and applying their full share again.
     pub(super) fn begin_turn(&mut self) {
-        self.applying.cost = 0;
+        self.applying.progress.begin_turn();
         if let Some(store) = &mut self.store {
             store.begin_turn();
         }
     }
 
-    fn pause(&mut self) {
-        self.applying.is_paused = true;
-        self.out.push(Output::ApplyMore);
-    }
-
     /// Applies entries until there are no more, or they take too long.
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let Some(mut store) = self.store.take() else { return };
-        let mut replies = Vec::new();
-        let (before, cost_before) = (store.applied(), store.cost());
-        if let Some(entry_id) = self.applying.unfinished.take() {
-            let result = store.apply_more();
-            self.entry_applied(entry_id, result, &store, &mut replies, probe);
-        } else {
+        let (before, part_bytes) = (store.applied(), self.part_bytes);
+        let mut progress = self.applying.progress;
+        if !progress.is_within_entry() {
             probe.before_batch(before);
         }
-        let (through, rules) = (self.applying.through, store.rules());
-        let cost_max = self.part_bytes as u64 * COST_PER_PART_BYTE;
-        while !self.applying.is_paused && store.applied().index < through.index {
-            if self.applying.cost + (store.cost() - cost_before) > cost_max {
-                self.pause();
-                break;
-            }
-            let Some(entry) = self.next_entry(store.applied()) else { break };
-            let rules = if let Command::RaiseRules { to } = entry.command { to } else { rules };
-            if let Some(fail) = self.unknown_rules(rules) {
-                self.applying.is_paused = true;
-                self.out.push(fail);
-                break;
-            }
-            probe.applies(&store, &entry);
-            if entry.token.is_some() {
-                self.waiting.shares.note(&entry.author.who.account(), self.now);
-            }
-            let entry_id = entry.id;
-            let result = store.apply(entry);
-            self.entry_applied(entry_id, result, &store, &mut replies, probe);
+        let cost_before = store.cost();
+        let rules = store.rules();
+        progress.charge(store.cost() - cost_before);
+        let mut batch = Batch { driver: self, rules, replies: Vec::new() };
+        let stopped = progress.run(&mut store, &mut batch, part_bytes, probe);
+        let mut replies = batch.replies;
+        self.applying.progress = progress;
+        if stopped == Stopped::OutOfTime {
+            self.applying.is_paused = true;
+            self.out.push(Output::ApplyMore);
         }
         let applied = store.applied();
-        self.applying.cost += store.cost() - cost_before;
         if store.is_damaged() {
             // The answers may be wrong.
             replies.iter_mut().for_each(|applied| applied.reply = ChangeReply::Unknown);
@@ -156,7 +133,7 @@ impl Driver {
         if applied > before {
             self.applying.has_begun = true;
             probe.after_batch(before, applied);
-            if self.applying.unfinished.is_some() {
+            if progress.is_within_entry() {
                 // The long entry is measured by itself.
                 probe.before_batch(applied);
             }
@@ -164,33 +141,6 @@ impl Driver {
             let event = CoordinatorEvent::Applied { through: applied, replies };
             self.work.push_back(Work::Coordinator(event));
             self.state_changed();
-        }
-    }
-
-    /// An entry was applied, or one slice of it.
-    fn entry_applied(
-        &mut self,
-        entry_id: EntryId,
-        result: Option<ApplyResult>,
-        store: &Store,
-        replies: &mut Vec<EntryApplied>,
-        probe: &mut impl Probe,
-    ) {
-        match result {
-            None => {
-                self.applying.unfinished = Some(entry_id);
-                self.pause();
-            }
-            Some(result) => {
-                probe.applied(store, &result);
-                if self.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
-                    replies.push(EntryApplied {
-                        entry_id,
-                        reply: result.reply(),
-                        cost: store.entry_cost(),
-                    });
-                }
-            }
         }
     }
 
@@ -239,6 +189,42 @@ impl Driver {
             )));
         };
         (self.applying.read, self.applying.read_through) = (batch, through);
+    }
+}
+
+/// One run of the apply loop on a node: takes entries from the log, and collects the replies for the coordinator.
+struct Batch<'a> {
+    driver: &'a mut Driver,
+    /// The state machine version when the run began.
+    rules: u32,
+    replies: Vec<EntryApplied>,
+}
+
+impl Entries for Batch<'_> {
+    fn has_next(&self, store: &Store) -> bool {
+        store.applied().index < self.driver.applying.through.index
+    }
+
+    fn take_next(&mut self, store: &Store) -> Option<Entry> {
+        let driver = &mut *self.driver;
+        let entry = driver.next_entry(store.applied())?;
+        let rules = if let Command::RaiseRules { to } = entry.command { to } else { self.rules };
+        if let Some(fail) = driver.unknown_rules(rules) {
+            driver.applying.is_paused = true;
+            driver.out.push(fail);
+            return None;
+        }
+        if entry.token.is_some() {
+            driver.waiting.shares.note(&entry.author.who.account(), driver.now);
+        }
+        Some(entry)
+    }
+
+    fn applied(&mut self, store: &Store, entry_id: EntryId, result: &ApplyResult) {
+        if self.driver.coordinator.as_ref().is_some_and(|it| it.needs_reply(entry_id)) {
+            let (reply, cost) = (result.reply(), store.entry_cost());
+            self.replies.push(EntryApplied { entry_id, reply, cost });
+        }
     }
 }
 

@@ -11,7 +11,7 @@
 //! * `message`: inputs and outputs.
 //! * `requests`: incoming calls.
 //! * `effects`: carries out what the cores ask for.
-//! * `apply`: applies entries to the state.
+//! * `apply_loop`: applies entries to a state, also an observer's. `apply`: feeds it from the log.
 //! * `reads`: passes reads and watches to the module `reader`.
 //! * `observers`: calls of observers.
 //! * `shard`: the calls of the steward, and pauses for readers of several shards.
@@ -22,6 +22,7 @@
 mod message;
 mod requests;
 mod effects;
+pub(crate) mod apply_loop;
 mod apply;
 mod reads;
 mod observers;

@@ -14,10 +14,11 @@ use quorate_protocol::rpc::source::{
 };
 use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::Registration;
+use quorate_store::Store;
 
 use super::{CallFailed, Driver, Output, Purpose};
 use crate::driver::Probe;
-use crate::reader::COST_PER_PART_BYTE;
+use crate::driver::apply_loop::{ApplyLoop, Entries, Stopped};
 
 const CHECK_IN_INTERVAL: Millis = Millis(1_000);
 /// The same after a sign that there is another coordinator.
@@ -92,8 +93,7 @@ pub(super) struct Following {
     /// Entries that are not applied yet, and the age that the state has once they are.
     entries: VecDeque<Entry>,
     aged_then: Option<(Moment, Millis)>,
-    /// An entry is applied in slices, and not finished.
-    is_unfinished: bool,
+    progress: ApplyLoop,
     /// The next call for entries waits until these are applied.
     is_applying: bool,
     /// When the state last changed, or was loaded.
@@ -116,7 +116,7 @@ impl Following {
             batch_bytes: BATCH_BYTES_MIN,
             entries: VecDeque::new(),
             aged_then: None,
-            is_unfinished: false,
+            progress: ApplyLoop::default(),
             is_applying: false,
             applied_at: now,
             problem: None,
@@ -154,6 +154,16 @@ impl Following {
             self.patience = self.patience.times(2).min(PATIENCE_MAX);
             self.batch_bytes = BATCH_BYTES_MIN;
         }
+    }
+}
+
+impl Entries for VecDeque<Entry> {
+    fn has_next(&self, _: &Store) -> bool {
+        !self.is_empty()
+    }
+
+    fn take_next(&mut self, _: &Store) -> Option<Entry> {
+        self.pop_front()
     }
 }
 
@@ -397,23 +407,11 @@ impl Driver {
     pub(super) fn apply(&mut self, probe: &mut impl Probe) {
         let (store, following) = (&mut self.store, &mut self.following);
         let before = store.applied();
-        let cost_max = store.cost() + self.part_bytes as u64 * COST_PER_PART_BYTE;
         probe.before_batch(before);
-        while store.cost() <= cost_max {
-            let result = if following.is_unfinished {
-                store.apply_more()
-            } else if let Some(entry) = following.entries.pop_front() {
-                probe.applies(store, &entry);
-                store.apply(entry)
-            } else {
-                break;
-            };
-            following.is_unfinished = result.is_none();
-            let Some(result) = result else { break };
-            probe.applied(store, &result);
-        }
+        following.progress.begin_turn();
+        let stopped = following.progress.run(store, &mut following.entries, self.part_bytes, probe);
         let applied = store.applied();
-        following.is_applying = following.is_unfinished || !following.entries.is_empty();
+        following.is_applying = stopped == Stopped::OutOfTime;
         if following.is_applying {
             self.out.push(Output::ApplyMore);
         } else {

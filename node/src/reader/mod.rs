@@ -24,9 +24,6 @@ use crate::core::event::CallId;
 #[cfg(test)]
 pub(crate) use reads::WaitingRead;
 
-/// Applying pauses for reads after this much cost for each byte of [`Reader::part_bytes`].
-pub(crate) const COST_PER_PART_BYTE: u64 = 256;
-
 /// A state is behind if it may be older than this many times `suspect_after`. A normal failover takes less.
 pub(crate) const BEHIND_AFTER_SUSPECTS: u64 = 2;
 
