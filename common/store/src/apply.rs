@@ -8,6 +8,7 @@ use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
+use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 
 use crate::changes::Origin;
@@ -43,17 +44,14 @@ impl Store {
             Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
                 Answer::Failed(CommandError::TooLarge)
             }
-            Command::Txn(txn) | Command::Layer { txn, .. } => match self.admits(&txn) {
+            Command::Txn(txn) | Command::Layer { txn, .. } => match self.before_txn(&txn) {
                 Ok(()) => {
                     return self.run_slice(cost_before, Execution::of_txn(self, request, txn));
                 }
                 Err(error) => Answer::Failed(error),
             },
             Command::Revoke { lease, granted_at, key } => {
-                match self
-                    .owns_key(key.as_ref())
-                    .and_then(|()| self.check_revoke(lease, granted_at))
-                {
+                match self.check_revoke(lease, granted_at, key.as_ref()) {
                     Ok(()) => {
                         return self
                             .run_slice(cost_before, Execution::of_revoke(self, request, lease));
@@ -61,10 +59,7 @@ impl Store {
                     Err(error) => Answer::Failed(error),
                 }
             }
-            Command::Grant { lease, ttl, key } => match self.owns_key(key.as_ref()) {
-                Ok(()) if self.is_reserved(lease) => {
-                    Answer::Failed(CommandError::LeaseExists { lease })
-                }
+            Command::Grant { lease, ttl, key } => match self.before_grant(lease, key.as_ref()) {
                 Ok(()) => {
                     let (granted_at, owner) = (entry_id.index, self.owner(&request.who));
                     self.leases
@@ -94,7 +89,7 @@ impl Store {
                 }
                 Answer::Done
             }
-            Command::Access(changes) => match self.keeps_users() {
+            Command::Access(changes) => match self.before_access_change() {
                 Ok(()) => self.change_access(changes, &request.origin),
                 Err(error) => Answer::Failed(error),
             },
@@ -109,10 +104,12 @@ impl Store {
         &mut self,
         lease: LeaseId,
         granted_at: Option<Index>,
+        key: Option<&Key>,
     ) -> Result<(), CommandError> {
+        self.before_lease_lookup(key)?;
         match self.leases.get(lease) {
             Some(found) if granted_at.is_none_or(|at| at == found.granted_at) => {
-                self.may_revoke(lease, granted_at)
+                self.before_revoke(lease, granted_at)
             }
             _ => Err(CommandError::NoLease { lease }),
         }
@@ -177,9 +174,7 @@ impl Store {
         let skipped = entry_id.epoch.0.saturating_sub(self.applied.epoch.0);
         let is_new_history =
             barrier.view.incarnation > self.incarnation || skipped >= Epoch::SKIPPED_BY_REBUILD;
-        if let Some(shard) = &mut self.shard {
-            shard.open_epoch(entry_id, is_new_history);
-        }
+        self.on_new_epoch(entry_id, is_new_history);
         if is_new_history {
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
             // The state that goes on may be empty, and know nothing of the jumps before.

@@ -15,12 +15,11 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::entry::Token;
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{AttemptId, LeaseId};
+use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::steward::Decision;
 
 use crate::changes::Origin;
-use crate::part::Prepared;
+use crate::hooks::TxnHook;
 use crate::read::Budget;
 use crate::record::ChangeSeq;
 use crate::record::Record;
@@ -55,16 +54,11 @@ pub(crate) struct Execution {
 
 /// What happens when all operations have run.
 #[derive(Debug, Default)]
-pub(crate) enum Ending {
+enum Ending {
     #[default]
     Nothing,
     Revoke(LeaseId),
-    /// If the conditions hold, this part is kept. The changes are undone.
-    Prepare(Arc<Prepared>),
-    /// If the conditions hold, this decision is kept.
-    Decide(Decision),
-    /// This part is finished.
-    Unlock(AttemptId),
+    Hook(TxnHook),
 }
 
 /// One transaction, without those nested in it.
@@ -107,8 +101,8 @@ impl Execution {
         }
     }
 
-    pub(crate) fn with(self, ending: Ending) -> Self {
-        Self { ending, ..self }
+    pub(crate) fn with_hook(self, hook: TxnHook) -> Self {
+        Self { ending: Ending::Hook(hook), ..self }
     }
 
     fn new(store: &Store, request: Request) -> Self {
@@ -150,7 +144,7 @@ impl Execution {
                                 results: level.results,
                             }))
                         }
-                        None if matches!(self.ending, Ending::Prepare(_)) => {
+                        None if matches!(&self.ending, Ending::Hook(hook) if hook.is_dry_run()) => {
                             self.undoing = Some(self.answer(store));
                             continue;
                         }
@@ -243,13 +237,10 @@ impl Execution {
     }
 
     fn end(&mut self, store: &mut Store) -> Answer {
-        match (mem::take(&mut self.ending), &mut store.shard) {
-            (Ending::Revoke(lease), _) => store.leases.remove(lease),
-            (Ending::Decide(decision), Some(shard)) if self.level.succeeded => {
-                shard.decide(decision);
-            }
-            (Ending::Unlock(attempt), Some(shard)) => shard.remove_part(attempt),
-            _ => {}
+        match mem::take(&mut self.ending) {
+            Ending::Nothing => {}
+            Ending::Revoke(lease) => store.leases.remove(lease),
+            Ending::Hook(hook) => hook.after_commit(store, self.level.succeeded),
         }
         if store.changes.next_seq() > self.first {
             store.revision = store.revision.next();
@@ -260,11 +251,8 @@ impl Execution {
     fn end_undone(&mut self, store: &mut Store) -> Answer {
         let answer = self.undoing.take().expect("only an answer is undone");
         let has_succeeded = matches!(&answer, Answer::Txn(result) if result.succeeded);
-        match (mem::take(&mut self.ending), &mut store.shard) {
-            (Ending::Prepare(part), Some(shard)) if has_succeeded => shard.keep_part(part),
-            // Only if its shard has lost data can a part fail. Its locks must not stay for ever.
-            (Ending::Unlock(attempt), Some(shard)) => shard.remove_part(attempt),
-            _ => {}
+        if let Ending::Hook(hook) = mem::take(&mut self.ending) {
+            hook.after_undo(store, has_succeeded);
         }
         answer
     }

@@ -72,6 +72,7 @@
 //! * `apply`: one entry, from its session to its answer.
 //! * `rights`, `users`: who may do what; changes of users and roles.
 //! * `cursors`: named watch positions.
+//! * `hooks`: the points at which `apply` and `execution` call `shard`.
 //! * `shard`: what a shard keeps besides its keys: ownership, prepared parts (`part`), decisions and moves.
 //! * `shares`: what each user costs a node, and who has to wait.
 //! * `snapshot`, `load`: saves a state in parts, and loads it.
@@ -90,6 +91,7 @@ mod apply;
 mod rights;
 mod users;
 mod cursors;
+mod hooks;
 mod part;
 mod shard;
 mod shares;

@@ -14,6 +14,7 @@
 //! * `apply_loop`: applies entries to a state, also an observer's. `apply`: feeds it from the log.
 //! * `reads`: passes reads and watches to the module `reader`.
 //! * `observers`: calls of observers.
+//! * `gate`, `hooks`: the only points at which the paths above meet shards.
 //! * `shard`: the calls of the steward, and pauses for readers of several shards.
 //! * `copies`: state copies, both ends.
 //! * `checkpoints`: when the state is saved, and when the log is shortened.
@@ -26,6 +27,8 @@ pub(crate) mod apply_loop;
 mod apply;
 mod reads;
 mod observers;
+mod gate;
+mod hooks;
 mod shard;
 mod copies;
 mod checkpoints;
@@ -53,6 +56,7 @@ use crate::core::event::Event;
 use crate::reader::Waiting;
 use checkpoints::Checkpoints;
 use copies::Copies;
+use gate::WriteGate;
 use message::CoordinatorEvent;
 use observers::Observers;
 
@@ -132,6 +136,7 @@ pub struct Driver {
     applying: apply::Applying,
     waiting: Waiting,
     observers: Observers,
+    write_gate: WriteGate,
     shard: shard::Waiting,
     copies: Copies,
     checkpoints: Checkpoints,
@@ -166,6 +171,7 @@ impl Driver {
             applying: apply::Applying::default(),
             waiting: Waiting::default(),
             observers: Observers::default(),
+            write_gate: WriteGate::default(),
             shard: shard::Waiting::default(),
             copies: Copies::default(),
             checkpoints: Checkpoints::default(),
@@ -307,8 +313,7 @@ impl Driver {
         self.out.extend(self.node.check_in(self.now).map(Output::AskServer));
         self.reader().tick();
         self.answer_observers();
-        self.wake_steward();
-        self.end_pause();
+        self.on_tick();
         self.expire_copies();
         self.maintain_log();
         if let Some(store) = &mut self.store {

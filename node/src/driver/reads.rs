@@ -94,6 +94,6 @@ impl Driver {
         self.reader().state_changed();
         self.ask_coordinator();
         self.answer_observers();
-        self.wake_steward();
+        self.after_state_change();
     }
 }

@@ -90,12 +90,11 @@ impl Driver {
             KvRequest::Change { change, .. } => match self.redirect() {
                 Some(refused) => KvResponse::Change(ChangeReply::Refused(refused)),
                 None => {
-                    return self.order_or_hold(CoordinatorEvent::Change {
-                        call,
-                        author,
-                        change,
-                        deadline,
-                    });
+                    let event = CoordinatorEvent::Change { call, author, change, deadline };
+                    if let Some(event) = self.write_gate.pass(event) {
+                        self.work.push_back(Work::Coordinator(event));
+                    }
+                    return;
                 }
             },
             KvRequest::KeepAlive { lease, key, renew, .. } => match self.redirect() {

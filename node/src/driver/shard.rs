@@ -1,4 +1,6 @@
 //! What a shard's coordinator does outside the log: it answers its steward, and pauses writes for readers.
+//!
+//! The rest of the driver calls this module only as [`hooks`](super::hooks) describes.
 
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand};
@@ -7,7 +9,6 @@ use quorate_protocol::rpc::steward::{StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
 use quorate_store::Store;
 
-use super::message::CoordinatorEvent;
 use super::{CallId, Driver, Response, Work};
 
 /// How long the steward's call waits for news. It notices old parts only when it is answered.
@@ -28,14 +29,11 @@ pub(super) struct Waiting {
     /// When the pause began, and when it ends.
     pause: Option<(Moment, Moment)>,
     next_pause_at: Moment,
-    /// The changes that it holds back. Each caller has a bound on its unanswered calls.
-    held: Vec<CoordinatorEvent>,
 }
 
 impl Driver {
     /// How many calls of the steward wait for news.
-    #[must_use]
-    pub fn waiting_stewards(&self) -> usize {
+    pub(super) fn waiting_stewards(&self) -> usize {
         usize::from(self.shard.steward.is_some())
     }
 
@@ -87,6 +85,7 @@ impl Driver {
             Some((_, until)) if time.0 == 0 => *until = self.now,
             None if is_shard && time.0 > 0 && self.now >= self.shard.next_pause_at => {
                 self.shard.pause = Some((self.now, self.now + time.min(PAUSE_MAX)));
+                self.write_gate.close(waits_during_pause);
             }
             _ => {}
         }
@@ -98,25 +97,17 @@ impl Driver {
     pub(super) fn end_pause(&mut self) {
         if let Some((began, _)) = self.shard.pause.take_if(|(_, until)| self.now >= *until) {
             self.shard.next_pause_at = self.now + self.now.since(began).times(RUN_FACTOR);
-            self.work.extend(self.shard.held.drain(..).map(Work::Coordinator));
+            self.work.extend(self.write_gate.open().into_iter().map(Work::Coordinator));
         }
     }
+}
 
-    /// What finishes a transaction across shards passes during a pause, because readers wait for its locks.
-    pub(super) fn order_or_hold(&mut self, event: CoordinatorEvent) {
-        let begins = |command: &Command| match command {
-            Command::Shard(command) => {
-                matches!(**command, ShardCommand::Prepare { .. } | ShardCommand::Give(_))
-            }
-            command => command.txn().is_some(),
-        };
-        match &event {
-            CoordinatorEvent::Change { change, .. }
-                if self.shard.pause.is_some() && begins(&change.command) =>
-            {
-                self.shard.held.push(event);
-            }
-            _ => self.work.push_back(Work::Coordinator(event)),
+/// Commands that finish a transaction across shards pass during a pause, because readers wait for its locks.
+fn waits_during_pause(command: &Command) -> bool {
+    match command {
+        Command::Shard(command) => {
+            matches!(**command, ShardCommand::Prepare { .. } | ShardCommand::Give(_))
         }
+        command => command.txn().is_some(),
     }
 }

@@ -26,7 +26,7 @@ impl Node {
         let soon = self.ticked_at + TICK;
         let long_polls = self.driver.watchers()
             + self.driver.waiting_observers()
-            + self.driver.waiting_stewards();
+            + self.driver.long_polls_in_hooks();
         if !self.is_calm() || self.shell.pending_calls.len() > long_polls {
             return soon;
         }

@@ -19,7 +19,8 @@ use super::locks::Count;
 use super::ownership::needs;
 use super::{Digest, Outcome, Shard};
 use crate::Store;
-use crate::execution::{Ending, Execution, Request};
+use crate::execution::{Execution, Request};
+use crate::hooks::TxnHook;
 use crate::part::{Mode, Prepared};
 
 /// The most locked ranges that are not single keys. Each request is compared with all of them.
@@ -98,13 +99,13 @@ impl Shard {
 impl Store {
     pub(super) fn prepare(&self, request: Request, attempt: Attempt, txn: Txn) -> Outcome {
         match self.draft_part(&request.who, attempt, &txn) {
-            Ok(part) => self.run_with(request, txn, Ending::Prepare(Arc::new(part))),
+            Ok(part) => self.run_with(request, txn, TxnHook::Prepare(Arc::new(part))),
             Err(error) => Outcome::Answer(request, Answer::Failed(error)),
         }
     }
 
-    fn run_with(&self, request: Request, txn: Txn, ending: Ending) -> Outcome {
-        Outcome::Run(Box::new(Execution::of_txn(self, request, txn).with(ending)))
+    fn run_with(&self, request: Request, txn: Txn, hook: TxnHook) -> Outcome {
+        Outcome::Run(Box::new(Execution::of_txn(self, request, txn).with_hook(hook)))
     }
 
     fn draft_part(
@@ -186,7 +187,7 @@ impl Store {
             Ok(()) => self.run_with(
                 request,
                 txn,
-                Ending::Decide(Decision { attempt: attempt.id, others }),
+                TxnHook::Decide(Decision { attempt: attempt.id, others }),
             ),
             Err(error) => Outcome::Answer(request, Answer::Failed(error)),
         }
@@ -206,7 +207,7 @@ impl Store {
             Some((part, _)) => {
                 request.origin.user.clone_from(&part.user);
                 let writes = part.writes.clone();
-                self.run_with(request, writes, Ending::Unlock(attempt))
+                self.run_with(request, writes, TxnHook::Unlock(attempt))
             }
             None => {
                 shard.remove_part(attempt);

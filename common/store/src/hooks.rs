@@ -1,0 +1,101 @@
+//! The points at which `apply` and `execution` call the module `shard`.
+//!
+//! In a store that was never sharded, each hook succeeds and changes nothing. The only other way into that module is
+//! [`Store::apply_shard`], which runs the commands that exist only for shards.
+//!
+//! A hook that fails rejects the command, and its error is the answer. So hooks are part of the state machine: a change
+//! to their results or their order needs a new [version](Store::rules).
+
+use std::sync::Arc;
+
+use quorate_protocol::command::{CommandError, Txn};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, Index, LeaseId};
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::steward::Decision;
+
+use crate::Store;
+use crate::part::Prepared;
+
+impl Store {
+    /// Before a transaction runs. A shard must own its keys, and none of them may be locked.
+    pub(crate) fn before_txn(&self, txn: &Txn) -> Result<(), CommandError> {
+        self.admits(txn)
+    }
+
+    /// Before a lease is granted. A shard must own the key that places the lease, and no lease with the same id may be
+    /// on its way from another shard.
+    pub(crate) fn before_grant(
+        &self,
+        lease: LeaseId,
+        key: Option<&Key>,
+    ) -> Result<(), CommandError> {
+        self.owns_key(key)?;
+        if self.is_reserved(lease) { Err(CommandError::LeaseExists { lease }) } else { Ok(()) }
+    }
+
+    /// Before the lease of a `Revoke` is looked up. A shard must own the key that places the lease.
+    pub(crate) fn before_lease_lookup(&self, key: Option<&Key>) -> Result<(), CommandError> {
+        self.owns_key(key)
+    }
+
+    /// Before an existing lease ends. In a shard, neither the lease nor its keys may be locked.
+    pub(crate) fn before_revoke(
+        &mut self,
+        lease: LeaseId,
+        granted_at: Option<Index>,
+    ) -> Result<(), CommandError> {
+        self.may_revoke(lease, granted_at)
+    }
+
+    /// Before users or roles change. Only the first shard may change them.
+    pub(crate) fn before_access_change(&self) -> Result<(), CommandError> {
+        self.keeps_users()
+    }
+
+    /// When an epoch begins. A shard suspends itself if the epoch begins a new history.
+    pub(crate) fn on_new_epoch(&mut self, barrier: EntryId, is_new_history: bool) {
+        if let Some(shard) = &mut self.shard {
+            shard.open_epoch(barrier, is_new_history);
+        }
+    }
+}
+
+/// Runs at the end of a transaction that is one step of a two-phase commit. Ordinary transactions have none.
+#[derive(Debug)]
+pub(crate) enum TxnHook {
+    /// If the conditions hold, this part is kept. The changes are undone.
+    Prepare(Arc<Prepared>),
+    /// If the conditions hold, this decision is kept.
+    Decide(Decision),
+    /// This part is finished.
+    Unlock(AttemptId),
+}
+
+impl TxnHook {
+    /// Whether the changes are undone even if every operation succeeds.
+    pub(crate) fn is_dry_run(&self) -> bool {
+        matches!(self, Self::Prepare(_))
+    }
+
+    /// After all operations have run, and their changes stay. `succeeded`: the conditions held.
+    pub(crate) fn after_commit(self, store: &mut Store, succeeded: bool) {
+        let Some(shard) = &mut store.shard else { return };
+        match self {
+            Self::Decide(decision) if succeeded => shard.decide(decision),
+            Self::Unlock(attempt) => shard.remove_part(attempt),
+            Self::Decide(_) | Self::Prepare(_) => {}
+        }
+    }
+
+    /// After the changes were undone. `succeeded`: the conditions of a dry run held, and no operation failed.
+    pub(crate) fn after_undo(self, store: &mut Store, succeeded: bool) {
+        let Some(shard) = &mut store.shard else { return };
+        match self {
+            Self::Prepare(part) if succeeded => shard.keep_part(part),
+            // A part can fail only if its shard has lost data. Its locks must not stay forever.
+            Self::Unlock(attempt) => shard.remove_part(attempt),
+            Self::Prepare(_) | Self::Decide(_) => {}
+        }
+    }
+}

@@ -1,0 +1,29 @@
+//! The points at which the driver calls code outside the core store. Only [shards](super::shard) use them.
+//!
+//! | hook | called | purpose |
+//! | --- | --- | --- |
+//! | [`WriteGate`](super::gate::WriteGate) | for each change, before it is ordered | delays writes for a reader of several shards |
+//! | [`after_state_change`](Driver::after_state_change) | after entries were applied, or the state was replaced | wakes the shard recovery task |
+//! | [`on_tick`](Driver::on_tick) | at each tick | ends waits and pauses whose time is up |
+//! | [`long_polls_in_hooks`](Driver::long_polls_in_hooks) | before the node rests | counts the calls that only wait for news |
+//!
+//! In addition, `requests` passes on the calls that exist only for shards: `Shard`, `Pause` and `Steward`.
+
+use super::Driver;
+
+impl Driver {
+    pub(super) fn after_state_change(&mut self) {
+        self.wake_steward();
+    }
+
+    pub(super) fn on_tick(&mut self) {
+        self.wake_steward();
+        self.end_pause();
+    }
+
+    /// The number of calls that wait for news in a hook. They do not keep the node from resting.
+    #[must_use]
+    pub fn long_polls_in_hooks(&self) -> usize {
+        self.waiting_stewards()
+    }
+}
