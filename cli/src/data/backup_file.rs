@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::AsOf;
+use quorate_admin::backup::{AsOf, left_out};
 
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{print_message, progress};
@@ -72,14 +72,6 @@ impl Drop for BackupFile<'_> {
             // It is gone if it was renamed.
             let _ = std::fs::remove_file(name);
         }
-    }
-}
-
-/// The end of a summary.
-pub(super) fn left_out(expiring: u64) -> String {
-    match expiring {
-        0 => String::new(),
-        _ => format!("; {expiring} that expire were left out"),
     }
 }
 

@@ -22,7 +22,6 @@ mod checkpoint;
 mod backup_file;
 mod from_etcd;
 pub(crate) mod hints;
-mod setup;
 mod ledger;
 pub(crate) mod shards;
 pub(crate) mod time;
