@@ -4,6 +4,7 @@
 //! * `context`: saved connections; `local`: the files of a cluster on this machine.
 //! * `exit`: exit codes and errors; `output`: standard output and standard error.
 //! * `password`, `address`, `logging`, `signals`, `process`: small services of a command-line process.
+//! * `access`: changes users and roles.
 //!
 //! Apart from `quorate context`, nothing here knows a particular command.
 
@@ -17,5 +18,8 @@ pub mod password;
 pub mod address;
 pub mod ledger_files;
 pub mod logging;
-pub mod signals;
+pub mod data;
+pub mod access;
 pub mod process;
+
+pub use quorate_process::signals;

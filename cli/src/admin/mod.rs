@@ -13,5 +13,4 @@ pub(crate) mod ledger;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;
-pub(crate) mod devices;
 pub(crate) mod certs;

@@ -11,9 +11,6 @@ mod cluster;
 mod access;
 mod shard;
 mod ledger;
-mod device;
-mod spool;
-mod sink;
 mod bench;
 mod trace;
 
@@ -27,7 +24,10 @@ use quorate_cli_common::args::{
     parse_node, parse_sleep, parse_timeout,
 };
 use quorate_cli_common::context::ContextCommand;
+use quorate_mqtt::DeviceCommand;
 use quorate_protocol::ids::NodeId;
+use quorate_sink::SinkCommand;
+use quorate_spool::Spool;
 
 #[cfg(test)]
 pub(crate) use access::AuthorityDir;
@@ -44,14 +44,11 @@ pub(crate) use data::{
     Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
     parse_delete_prefix,
 };
-pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
 pub(crate) use ledger::{
     LedgerAudit, LedgerChange, LedgerCommand, LedgerOptions, LedgerServe, LedgerUp,
 };
 pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
-pub(crate) use sink::{PostgresSink, SinkCommand};
-pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \

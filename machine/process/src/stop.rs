@@ -1,47 +1,30 @@
-//! How a server or a node starts and stops as a process.
+//! Planned stops.
 //!
 //! SIGTERM and SIGINT request a planned stop. So does the end of standard input, for a child of `quorate up`. A second
 //! signal, or [`STOP_TIMEOUT`], ends the process at once.
 
-use std::net::SocketAddr;
+use std::pin::Pin;
 use std::time::Duration;
 
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
-use super::notify::notify;
-use quorate_cli_common::args::Child;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message};
-use quorate_cli_common::signals::{self, Signals};
-
-use quorate_cli_common::process::raise_open_files;
+use crate::error::Error;
+use crate::notify::{notify, print_message};
+use crate::options::Child;
+use crate::signals::{self, Signals};
 
 /// Above the upper limit of the setting `stop_timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(660);
 
-pub(crate) fn prepare_child(child: Child) -> Result<(), Failure> {
-    raise_open_files();
-    if child.own_session {
-        rustix::process::setsid().map_err(Failure::cannot("start a session"))?;
-    }
-    Ok(())
-}
+/// The documented exit code of a server or a node that had to stop.
+const EXIT_UNAVAILABLE: i32 = 5;
 
-/// Prints the listening address, for people and for a parent process that waits for it.
-///
-/// The process is ready for systemd now. That cannot wait for a majority: the first machine would never get ready.
-pub(crate) fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<(), Failure> {
-    print_message(&format!("quorate {role} listens at {bound}"));
-    notify("READY=1");
-    if child.announce {
-        print_data(format!("{bound}\n"))?;
-    }
-    Ok(())
-}
+/// Completes when the role should stop.
+pub type Stop = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A future that completes when the process should stop.
-pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
+/// Installs the signal handlers.
+pub(crate) fn on_signal(child: Child) -> Result<Stop, Error> {
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     // `parent_gone` completes when `alive` is dropped: when the parent's pipe closes, or never without one.
     let (alive, parent_gone) = oneshot::channel::<()>();
@@ -56,7 +39,7 @@ pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'st
         }
         false => Some(alive),
     };
-    Ok(async move {
+    Ok(Box::pin(async move {
         let _alive = alive;
         let why = tokio::select! {
             signal = signals.next() => signals::name(signal),
@@ -72,7 +55,7 @@ pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'st
                 }
             };
             print_message(&format!("ending at once: {why}"));
-            std::process::exit(i32::from(Code::Unavailable as u8));
+            std::process::exit(EXIT_UNAVAILABLE);
         });
-    })
+    }))
 }

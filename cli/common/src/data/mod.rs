@@ -1,0 +1,3 @@
+//! The input and output of commands on keys.
+
+pub mod time;

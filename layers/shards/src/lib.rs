@@ -1,0 +1,12 @@
+//! The shards layer: spreads keys over several clusters, for more data than one machine holds. `docs/shards.md` is for
+//! users, and `docs/sharding.md` has the rules.
+//!
+//! * [`recovery`]: the shard recovery task, which runs beside each coordinator.
+//!
+//! This crate does not route requests: the client library does. The store applies the shard commands, because they are
+//! part of the log format.
+
+pub mod recovery;
+
+#[cfg(feature = "layer")]
+pub use recovery::Recovery;
