@@ -5,23 +5,20 @@ use std::net::ToSocketAddrs;
 use quorate_http::{Gauges, serve_gauges};
 use quorate_ledger::format::Member;
 use quorate_ledger::shell::{Report, Server};
+use quorate_process::port::Port;
+use quorate_process::{Error, Options, Process, Role};
 use quorate_protocol::time::Millis;
-use tokio::net::TcpListener;
 
-use super::lifecycle::{announce, prepare_child, stop};
-use super::listen::listen;
 use crate::args::LedgerServe;
 use quorate_cli_common::address::with_port;
-use quorate_cli_common::args::{LEDGER_PORT, ProcessArgs};
+use quorate_cli_common::args::LEDGER_PORT;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::ledger_files::read_file;
 use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
-use quorate_cli_common::process::block_on;
 
 pub(crate) fn serve_ledger(args: LedgerServe) -> Result<Code, Failure> {
     let LedgerServe { log, log_format, tracing, child, .. } = args;
-    prepare_child(child)?;
     let file = read_file(&args.ledger)?;
     let round_timeout = Millis(args.round_timeout.as_millis() as u64);
     let server = Server::open(&args.data, file, round_timeout).map_err(Failure::usage)?;
@@ -33,35 +30,27 @@ pub(crate) fn serve_ledger(args: LedgerServe) -> Result<Code, Failure> {
         );
     }
     let address = address(args.listen.as_deref(), member)?;
-    block_on(async {
-        let bind = |address: &str, flag| {
-            let (listener, bound) = listen(address, flag)?;
-            Ok::<_, Failure>((
-                TcpListener::from_std(listener).map_err(Failure::cannot("listen"))?,
-                bound,
-            ))
-        };
-        let (port, bound) = bind(&address, "--listen")?;
-        let process =
-            ProcessArgs { advertise: None, log, log_format, insecure: false, tracing, child };
-        let shown = member.map_or_else(|| bound.to_string(), |member| member.address.clone());
-        let _trace = logging::start("ledger", &shown, &process)?;
-        if let Some(address) = &args.http {
-            let (listener, _) = bind(&with_port(address, quorate_http::PORT), "--http")?;
-            let report = server.reporter();
-            tokio::spawn(serve_gauges(listener, move || gauges(&report())));
-        }
-        if let Some(lie) = args.lie {
-            tracing::warn!(%lie, "this machine lies on purpose");
-        }
-        let stop = stop(child)?;
-        announce("ledger machine", bound, child)?;
-        let ended = server.run(port, args.lie, stop).await;
-        ended.map_err(|why| {
-            Failure::unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+    let role = Role { name: "ledger", listen: &address, certificate: None };
+    let mode = logging::service(&log, log_format, &tracing, child);
+    let (mut process, port) = Process::start(&role, mode, Options::default(), |bound| {
+        Ok(member.map_or_else(|| bound.to_string(), |member| member.address.clone()))
+    })?;
+    if let Some(address) = &args.http {
+        let port = Port::open(&with_port(address, quorate_http::PORT), "--http")?;
+        let report = server.reporter();
+        process.spawn("http", move || async move {
+            match serve_gauges(port.into_listener()?, move || gauges(&report())).await {}
         })?;
-        Ok(Code::Done)
-    })
+    }
+    if let Some(lie) = args.lie {
+        tracing::warn!(%lie, "this machine lies on purpose");
+    }
+    process.serve("ledger machine", port.bound, |stop| async move {
+        server.run(port.into_listener()?, args.lie, stop).await.map_err(|why| {
+            Error::Unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+        })
+    })?;
+    Ok(Code::Done)
 }
 
 fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failure> {

@@ -44,8 +44,8 @@ pub struct Process {
     options: Options,
     tls: Option<Arc<Tls>>,
     supervisor: Supervisor,
-    /// Runs the main role.
-    runtime: Runtime,
+    /// The runtime of the main role. `None` after that has ended.
+    runtime: Option<Runtime>,
     trace: logging::Guard,
 }
 
@@ -87,7 +87,7 @@ impl Process {
         }
         let supervisor = Supervisor::new(options.stall_timeout);
         let runtime = Builder::new_current_thread().enable_all().build();
-        let runtime = runtime.map_err(Error::cannot("start"))?;
+        let runtime = Some(runtime.map_err(Error::cannot("start"))?);
         Ok(Self { mode, options, tls: None, supervisor, runtime, trace: logging::Guard::default() })
     }
 
@@ -168,13 +168,17 @@ impl Process {
 
     /// Calls `prepare` inside the main runtime, so that it can spawn tasks and install signal handlers.
     pub fn enter<T>(&self, prepare: impl FnOnce() -> T) -> T {
-        let _entered = self.runtime.enter();
+        let _entered = self.runtime.as_ref().expect("the role has not run yet").enter();
         prepare()
     }
 
     /// Runs `work` on this thread until it ends, or until a supervised thread does. `work` handles signals itself.
     pub fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
-        Ok(self.runtime.block_on(self.supervisor.watch(work))?)
+        let runtime = self.runtime.take().expect("a process runs one role");
+        let ended = runtime.block_on(self.supervisor.watch(work));
+        // This closes the role's sockets. After a fault, its blocking tasks may never end, so do not wait for them.
+        runtime.shutdown_background();
+        Ok(ended?)
     }
 
     fn stop(&self) -> Result<Stop, Error> {
