@@ -59,6 +59,11 @@ impl Fleet {
         self.children[machine].is_none()
     }
 
+    /// Returns `None` while the machine runs.
+    pub(crate) fn exit_status(&mut self, machine: usize) -> Option<std::process::ExitStatus> {
+        self.children[machine].as_mut().expect("it was started").try_wait().unwrap()
+    }
+
     /// Empties the disk of a machine that does not run.
     pub(crate) fn wipe(&self, machine: usize) {
         std::fs::remove_dir_all(self.dir().join(format!("data-{machine}"))).unwrap();
