@@ -10,9 +10,10 @@ use tokio::net::TcpListener;
 use crate::args::NodeOptions;
 use quorate_cli_common::args::{ProcessArgs, TlsArgs};
 use quorate_cli_common::exit::Failure;
+use quorate_cli_common::lifecycle::listen;
 use quorate_cli_common::output::print_message;
 
-use super::listen::{check_protected, listen};
+use super::listen::check_protected;
 use quorate_cli_common::address::{ETCD_PORT, with_port};
 
 /// Opens the endpoints given on the command line: HTTP, the API of etcd, and MQTT. Each has its own thread, so that it never

@@ -1,6 +1,6 @@
 //! Where a process listens, how that is secured, and which addresses it tells others.
 
-use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::net::ToSocketAddrs as _;
 use std::sync::Arc;
 
 use quorate_client::parse_address;
@@ -14,9 +14,6 @@ use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 
 use quorate_cli_common::address::{server_address, with_port};
-
-/// How many connections the system holds until they are accepted.
-const BACKLOG: i32 = 1_024;
 
 /// Parses `--cluster`: the servers of a new cluster.
 pub(crate) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
@@ -91,26 +88,6 @@ pub(crate) fn check_protected(
     }
     tracing::warn!(listen, "not secure: anyone who can connect may read and change everything");
     Ok(())
-}
-
-/// Listens on an address that was given with `flag`. Not a listener of tokio, because that would belong to one runtime.
-pub(crate) fn listen(
-    address: &str,
-    flag: &str,
-) -> Result<(std::net::TcpListener, SocketAddr), Failure> {
-    let listen = || {
-        let listener = std::net::TcpListener::bind(address)?;
-        listener.set_nonblocking(true)?;
-        // The standard library's queue is too short for many clients that reconnect at once.
-        socket2::SockRef::from(&listener).listen(BACKLOG)?;
-        let bound = listener.local_addr()?;
-        Ok((listener, bound))
-    };
-    listen().map_err(|error: std::io::Error| {
-        Failure::usage(format!(
-            "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
-        ))
-    })
 }
 
 /// The address of the node for clients outside the network of the machines.

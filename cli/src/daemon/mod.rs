@@ -7,8 +7,6 @@ mod sink;
 mod roles;
 mod gateways;
 mod listen;
-mod lifecycle;
-mod notify;
 
 pub(crate) use observe::observe;
 pub(crate) use roles::warn_existing_cluster;

@@ -7,12 +7,12 @@ use quorate_protocol::command::RULES;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
 
 use super::gateways::{open_endpoints, stop_gateway};
-use super::lifecycle::{announce, prepare_child, stop};
-use super::listen::{listen, open_tls_of, public_address};
+use super::listen::{open_tls_of, public_address};
 use super::roles::run_observer;
 use crate::args::Observe;
 use quorate_cli_common::address::{OBSERVER_PORT, server_address, with_port};
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::lifecycle::{announce, listen, prepare_child, stop};
 use quorate_cli_common::logging;
 use quorate_cli_common::process::block_on;
 

@@ -15,7 +15,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 
-use super::lifecycle::{announce, stop};
+use quorate_cli_common::lifecycle::{announce, stop};
 
 /// Runs a server as the only role of this process.
 pub(crate) fn server_alone(

@@ -16,14 +16,14 @@ use quorate_transport::{KnownCluster, OwnNode};
 use tokio::sync::oneshot;
 
 use super::gateways::{open_endpoints, stop_gateway};
-use super::lifecycle::{announce, prepare_child, stop};
-use super::listen::{listen, open_tls, public_address, seats};
-use super::notify::notify;
+use super::listen::{open_tls, public_address, seats};
 use super::roles::{run_node, run_server, server_alone, server_failure};
 use crate::args::Serve;
 use quorate_cli_common::address::{server_address, with_port};
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::lifecycle::{announce, listen, prepare_child, stop};
 use quorate_cli_common::logging;
+use quorate_cli_common::notify::notify;
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::process::block_on;
 

@@ -5,11 +5,11 @@ use quorate_sink::{Config, Error, METRICS_PORT, Sink};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 
-use super::listen::listen;
 use crate::args::PostgresSink;
 use quorate_cli_common::address::with_port;
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::lifecycle::listen;
 use quorate_cli_common::logging;
 use quorate_cli_common::process::block_on;
 use quorate_cli_common::signals::Signals;

@@ -10,14 +10,14 @@ use quorate_transport::OwnNode;
 use quorate_transport::{Credentials, KnownCluster};
 
 use super::gateways::{open_endpoints, stop_gateway};
-use super::lifecycle::{announce, prepare_child, stop};
-use super::listen::{listen, open_tls, public_address, seats};
+use super::listen::{open_tls, public_address, seats};
 use super::roles::{run_node, server_alone, warn_existing_cluster};
 use crate::args::{Node, Server};
 use quorate_cli_common::address::{server_address, with_port};
 use quorate_cli_common::args::ProcessArgs;
 use quorate_cli_common::connect::{Target, nearest_dir};
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::lifecycle::{announce, listen, prepare_child, stop};
 use quorate_cli_common::logging;
 use quorate_cli_common::process::block_on;
 

@@ -2,13 +2,15 @@
 
 use std::fs;
 use std::net::TcpListener;
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::Output;
 
 use quorate_harness::{
-    Process, assert_frozen_metrics, executable, is_alive, pids, quorate, read_log, run_ok, runtime,
-    stderr, stdout, wait_until,
+    Process, TIMEOUT, assert_frozen_metrics, executable, is_alive, pids, quorate, read_log, run_ok,
+    runtime, stderr, stdout, wait_until,
 };
+use rustix::process::Signal;
 
 use crate::parties::Parties;
 
@@ -190,6 +192,26 @@ fn a_machine_is_only_who_has_its_key_and_its_votes() {
     )
     .unwrap();
     parties.exits(2, "read a", "has not signed it");
+}
+
+#[test]
+fn a_machine_tells_systemd_when_it_is_ready_and_when_it_stops() {
+    let mut parties = Parties::start();
+    parties.kill(4);
+    let path = parties.dir().join("notify");
+    let systemd = UnixDatagram::bind(&path).unwrap();
+    systemd.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let receive = || {
+        let mut line = [0; 64];
+        let length = systemd.recv(&mut line).unwrap();
+        String::from_utf8_lossy(&line[..length]).into_owned()
+    };
+    let log = parties.dir().join("notifying.log");
+    let mut machine = Process::spawn_logged(parties.serving(4).env("NOTIFY_SOCKET", &path), &log);
+    assert_eq!(receive(), "READY=1");
+    machine.signal(Signal::TERM);
+    assert_eq!(receive(), "STOPPING=1");
+    assert!(machine.wait_ended().success(), "{}", read_log(&log));
 }
 
 #[test]

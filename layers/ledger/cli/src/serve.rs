@@ -1,34 +1,27 @@
 //! `quorate ledger serve`: one machine of a ledger.
 
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{self, UnixDatagram};
+use std::net::ToSocketAddrs;
 
 use quorate_cli_common::address::with_port;
-use quorate_cli_common::args::{Child, ProcessArgs};
+use quorate_cli_common::args::ProcessArgs;
 use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::lifecycle::{announce, listen, prepare_child, stop};
 use quorate_cli_common::logging;
-use quorate_cli_common::output::{print_data, print_message};
-use quorate_cli_common::process::{block_on, raise_open_files};
-use quorate_cli_common::signals::{self, Signals};
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
 use quorate_http::{Gauges, serve_gauges};
 use quorate_ledger::format::Member;
 use quorate_ledger::shell::{Report, Server};
 use quorate_machine::Supervisor;
 use quorate_protocol::time::Millis;
-use rustix::process::Signal;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
 
 use crate::args::{LEDGER_PORT, LedgerServe};
 use crate::files::read_file;
 
 pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
     let LedgerServe { log, log_format, tracing, child, .. } = args;
-    raise_open_files();
-    if child.own_session {
-        rustix::process::setsid().map_err(Failure::cannot("start a session"))?;
-    }
+    prepare_child(child)?;
     let file = read_file(&args.ledger)?;
     let round_timeout = Millis(args.round_timeout.as_millis() as u64);
     let server = Server::open(&args.data, file, round_timeout).map_err(Failure::usage)?;
@@ -61,7 +54,7 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
             tracing::warn!(%lie, "this machine lies on purpose");
         }
         let stop = stop(child)?;
-        announce(bound, child)?;
+        announce("ledger machine", bound, child)?;
         let ended = supervisor.supervise(server.run(port, args.lie, stop)).await;
         let ended = ended.unwrap_or_else(|fault| {
             // Returning would wait for the machine's thread, which nothing has told to stop.
@@ -72,61 +65,6 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
             Failure::unavailable(format!("cannot go on with {}: {why}", args.data.display()))
         })?;
         Ok(Code::Done)
-    })
-}
-
-fn listen(address: &str, flag: &str) -> Result<(std::net::TcpListener, SocketAddr), Failure> {
-    let listen = || {
-        let listener = std::net::TcpListener::bind(address)?;
-        listener.set_nonblocking(true)?;
-        // The standard library's queue is too short for many clients that reconnect at once.
-        socket2::SockRef::from(&listener).listen(1_024)?;
-        let bound = listener.local_addr()?;
-        Ok((listener, bound))
-    };
-    listen().map_err(|error: std::io::Error| {
-        Failure::usage(format!(
-            "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
-        ))
-    })
-}
-
-/// Tells people, systemd and a waiting `up` that the machine listens.
-fn announce(bound: SocketAddr, child: Child) -> Result<(), Failure> {
-    print_message(&format!("quorate ledger machine listens at {bound}"));
-    if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
-        let to = match socket.as_encoded_bytes().strip_prefix(b"@") {
-            Some(name) => net::SocketAddr::from_abstract_name(name),
-            None => net::SocketAddr::from_pathname(&socket),
-        };
-        if let Err(error) = to.and_then(|to| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &to))
-        {
-            print_message(&format!("warning: cannot notify systemd: {error}"));
-        }
-    }
-    if child.announce {
-        print_data(format!("{bound}\n"))?;
-    }
-    Ok(())
-}
-
-/// Completes at SIGTERM or SIGINT, or when the `up` that started this process has ended.
-fn stop(child: Child) -> Result<impl Future<Output = ()>, Failure> {
-    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-    let (alive, parent_gone) = oneshot::channel::<()>();
-    if child.parent_pipe {
-        std::thread::spawn(move || {
-            // The parent never writes: the pipe only closes when the parent ends.
-            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
-            drop(alive);
-        });
-    }
-    Ok(async move {
-        let why = tokio::select! {
-            signal = signals.next() => signals::name(signal),
-            _ = parent_gone, if child.parent_pipe => "the parent is gone",
-        };
-        print_message(&format!("stopping: {why}"));
     })
 }
 

@@ -1,4 +1,4 @@
-//! How a server or a node starts and stops as a process.
+//! Starts and stops a long-running process, such as a server or a node.
 //!
 //! SIGTERM and SIGINT request a planned stop. So does the end of standard input, for a child of `quorate up`. A second
 //! signal, or [`STOP_TIMEOUT`], ends the process at once.
@@ -9,18 +9,21 @@ use std::time::Duration;
 use rustix::process::Signal;
 use tokio::sync::oneshot;
 
-use super::notify::notify;
-use quorate_cli_common::args::Child;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message};
-use quorate_cli_common::signals::{self, Signals};
-
-use quorate_cli_common::process::raise_open_files;
+use crate::args::Child;
+use crate::exit::{Code, Failure};
+use crate::notify::notify;
+use crate::output::{print_data, print_message};
+use crate::process::raise_open_files;
+use crate::signals::{self, Signals};
 
 /// Above the upper limit of the setting `stop_timeout`.
 const STOP_TIMEOUT: Duration = Duration::from_secs(660);
 
-pub(crate) fn prepare_child(child: Child) -> Result<(), Failure> {
+/// How many connections the system holds until they are accepted.
+const BACKLOG: i32 = 1_024;
+
+/// Raises the limit of open files, and detaches from the terminal if the parent asks for that.
+pub fn prepare_child(child: Child) -> Result<(), Failure> {
     raise_open_files();
     if child.own_session {
         rustix::process::setsid().map_err(Failure::cannot("start a session"))?;
@@ -28,10 +31,27 @@ pub(crate) fn prepare_child(child: Child) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Listens on an address that was given with `flag`. Not a listener of tokio, because that would belong to one runtime.
+pub fn listen(address: &str, flag: &str) -> Result<(std::net::TcpListener, SocketAddr), Failure> {
+    let listen = || {
+        let listener = std::net::TcpListener::bind(address)?;
+        listener.set_nonblocking(true)?;
+        // The standard library's queue is too short for many clients that reconnect at once.
+        socket2::SockRef::from(&listener).listen(BACKLOG)?;
+        let bound = listener.local_addr()?;
+        Ok((listener, bound))
+    };
+    listen().map_err(|error: std::io::Error| {
+        Failure::usage(format!(
+            "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
+        ))
+    })
+}
+
 /// Prints the listening address, for people and for a parent process that waits for it.
 ///
 /// The process is ready for systemd now. That cannot wait for a majority: the first machine would never get ready.
-pub(crate) fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<(), Failure> {
+pub fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<(), Failure> {
     print_message(&format!("quorate {role} listens at {bound}"));
     notify("READY=1");
     if child.announce {
@@ -41,7 +61,7 @@ pub(crate) fn announce(role: &str, bound: SocketAddr, child: Child) -> Result<()
 }
 
 /// A future that completes when the process should stop.
-pub(crate) fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
+pub fn stop(child: Child) -> Result<impl Future<Output = ()> + Send + 'static, Failure> {
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     // `parent_gone` completes when `alive` is dropped: when the parent's pipe closes, or never without one.
     let (alive, parent_gone) = oneshot::channel::<()>();

@@ -4,10 +4,10 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use quorate_cli_common::output::print_message;
+use crate::output::print_message;
 
 /// Sends a line such as `READY=1`, if systemd has started this process.
-pub(super) fn notify(line: &str) {
+pub fn notify(line: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let send = |to| UnixDatagram::unbound()?.send_to_addr(line.as_bytes(), &to);
     if let Err(error) = address(&socket).and_then(send) {
