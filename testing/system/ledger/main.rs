@@ -10,3 +10,4 @@ mod commands;
 mod library;
 mod receipts;
 mod faults;
+mod upgrade;

@@ -1,7 +1,7 @@
 //! Each archive `RELEASE.tar.gz` has the files that a release left after [`write`]: two shards, an observer, a spool, a
 //! backup and a trace. The nodes have logs, and the observer has a checkpoint, whose format nodes use too.
 //!
-//! The archive of 1.0.0 also has a ledger. It is not checked, because the ledger's formats are no longer frozen.
+//! The archive of 1.0.0 also has a ledger. `testing/system/ledger/upgrade.rs` checks it.
 
 use std::fs;
 use std::io::{Read, Write};
