@@ -1,4 +1,4 @@
-//! `quorate up`: a whole cluster on this machine, as real processes. [`crate::supervisor`] keeps track of them.
+//! `quorate up`: a whole cluster on this machine, as real processes. [`quorate_local`] keeps track of them.
 
 mod shards;
 
