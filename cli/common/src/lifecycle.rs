@@ -17,7 +17,7 @@ use crate::process::raise_open_files;
 use crate::signals::{self, Signals};
 
 /// Above the upper limit of the setting `stop_timeout`.
-const STOP_TIMEOUT: Duration = Duration::from_secs(660);
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(660);
 
 /// How many connections the system holds until they are accepted.
 const BACKLOG: i32 = 1_024;
