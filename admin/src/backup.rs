@@ -22,17 +22,17 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
 use quorate_protocol::command::{Get, Item, Put, Range};
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
-use quorate_protocol::record::{Key, Value};
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::settings::Settings;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use crate::client::Client;
-use crate::error::Error;
-use crate::json::{BytesField, to_json};
-use crate::options::ReadOptions;
-use crate::read::Listing;
+use quorate_client::Client;
+use quorate_client::Error;
+use quorate_client::Listing;
+use quorate_client::ReadOptions;
+use quorate_client::json::{item_json, put_from_json, take_bytes, to_json};
 
 /// How long a backup waits for the settings. The servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -92,6 +92,15 @@ impl fmt::Display for AsOf {
     }
 }
 
+/// The end of a summary: how many keys with a lease were left out.
+#[must_use]
+pub fn left_out(expiring: u64) -> String {
+    match expiring {
+        0 => String::new(),
+        _ => format!("; {expiring} that expire were left out"),
+    }
+}
+
 /// A backup under way.
 #[derive(Debug)]
 pub struct Backup {
@@ -140,15 +149,15 @@ pub struct BackupSetup {
     pub revoked: Vec<Serial>,
 }
 
-impl Client {
+impl Backup {
     /// Makes a backup of these keys, as of `at`, or else of the first call to [`Backup::next`].
     #[must_use]
-    pub fn backup(&self, range: Range, at: Option<Revision>, options: ReadOptions) -> Backup {
-        Backup {
-            client: self.clone(),
+    pub fn new(client: &Client, range: Range, at: Option<Revision>, options: ReadOptions) -> Self {
+        Self {
+            client: client.clone(),
             options,
             has_all_keys: range == Range::all(),
-            listing: self.list(Get { at, ..Get::of(range) }, options),
+            listing: client.list(Get { at, ..Get::of(range) }, options),
             stage: Stage::Keys,
             revision: at,
             revisions: BTreeMap::new(),
@@ -159,9 +168,7 @@ impl Client {
             has_settings: false,
         }
     }
-}
 
-impl Backup {
     /// Leaves out the first and the last line. The others can then be edited, but damage is not noticed.
     #[must_use]
     pub fn plain(mut self) -> Self {
@@ -237,7 +244,7 @@ impl Backup {
         Ok(())
     }
 
-    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](crate::QueryResult).
+    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](quorate_client::QueryResult).
     #[must_use]
     pub fn heard_ms_ago(&self) -> Option<u64> {
         self.age_ms
@@ -489,61 +496,6 @@ impl BackupSetup {
     }
 }
 
-#[derive(Serialize)]
-struct ItemJson<'a> {
-    #[serde(flatten)]
-    key: BytesField<'a>,
-    #[serde(flatten)]
-    value: Option<BytesField<'a>>,
-    revision: u64,
-    created: u64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    headers_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    lease: Option<String>,
-}
-
-/// A key as JSON, perhaps with its value: the format of backups and of the command line.
-#[must_use]
-pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
-    let has_headers = value.is_some() && !item.headers.is_empty();
-    to_json(ItemJson {
-        key: BytesField::new("key", item.key.as_bytes()),
-        value: value.map(|value| BytesField::new("value", value.as_bytes())),
-        revision: item.modified.0,
-        created: item.created.0,
-        headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
-        lease: (item.lease != LeaseId::NONE).then(|| item.lease.to_string()),
-    })
-}
-
-/// The write that restores what [`item_json`] has made, without a lease. `None` if the fields are invalid.
-#[must_use]
-pub fn put_from_json(fields: &Json) -> Option<Put> {
-    let put = Put::of(take_bytes(fields, "key")?.into(), take_bytes(fields, "value")?.into());
-    if fields["headers_base64"].is_null() {
-        return Some(put);
-    }
-    Some(Put { headers: take_bytes(fields, "headers")?.into(), ..put })
-}
-
-/// Sets a field to these bytes. If they are not UTF-8, the field is called `NAME_base64`.
-pub fn put_bytes(fields: &mut Json, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => fields[name] = text.into(),
-        Err(_) => fields[format!("{name}_base64")] = BASE64.encode(bytes).into(),
-    }
-}
-
-/// Reads a field that [`put_bytes`] has set.
-#[must_use]
-pub fn take_bytes(fields: &Json, name: &str) -> Option<Vec<u8>> {
-    if let Some(text) = fields[name].as_str() {
-        return Some(text.as_bytes().to_vec());
-    }
-    BASE64.decode(fields[format!("{name}_base64")].as_str()?).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -559,13 +511,5 @@ mod tests {
         let mut reader = BackupReader::new(&lines[..]);
         assert!(reader.next_key().unwrap().is_none());
         assert_eq!((reader.as_of().highest(), reader.as_of()), (Revision(9), as_of));
-    }
-
-    #[test]
-    fn bytes_that_are_no_text_come_back_as_they_were() {
-        for bytes in [&b"text\n"[..], b"\xff\x00", b""] {
-            let fields = to_json(BytesField::new("value", bytes));
-            assert_eq!(take_bytes(&fields, "value").as_deref(), Some(bytes));
-        }
     }
 }

@@ -1,23 +1,18 @@
-//! `quorate machine`: adds, removes, replaces and drains machines.
+//! Adds, removes, replaces and drains machines.
 //!
 //! The registry changes one seat at a time. So each command handles one machine after the other, and waits for each.
 //! All commands may be repeated.
 
 use std::time::{Duration, Instant};
 
-use quorate_client::Health;
-use quorate_client::{Client, OperatorError};
+use quorate_client::{Client, Credentials, OperatorError};
 use quorate_protocol::access::Serial;
+use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
 
-use super::certs;
-use crate::args::{Machine, MachineCommand};
-use quorate_cli_common::address::server_address;
-use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::Target;
-use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::print_message;
+use crate::health::Health;
+use crate::{AdminError, Progress, users};
 
 /// The pause before a command is repeated, or its effect is checked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,44 +20,12 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a status waits for a process that hangs.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Result<Code, Failure> {
-    let registry = Registry::connect(args).await?;
-    match command {
-        MachineCommand::Drain { machine } => return registry.drain(&machine).await,
-        MachineCommand::Add { addresses } => {
-            let addresses = addresses.iter().map(|args| server_address(args));
-            for address in addresses.collect::<Result<Vec<_>, _>>()? {
-                registry.add(&address).await?;
-            }
-        }
-        MachineCommand::Remove { machines } => {
-            let status = registry.status().await?;
-            // All are looked up first, so that a typing error removes none.
-            let found = machines.iter().map(|machine| Parts::of(machine, &status));
-            let found = found.collect::<Result<Vec<_>, _>>()?;
-            let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
-            if status.servers.iter().all(is_named) {
-                let why = "no machine with a seat would be left; add another machine first";
-                return Err(Failure::refused(why.to_owned()));
-            }
-            for parts in found {
-                registry.remove(parts).await?;
-            }
-        }
-        MachineCommand::Replace { old, new } => {
-            registry.replace(old, server_address(&new)?).await?;
-        }
-    }
-    let health = Health::take(&registry.client, STATUS_TIMEOUT).await;
-    print_message(&format!("the cluster has {}", health.tolerance()));
-    if let Some(server) = health.server() {
-        let servers: Vec<_> = server.servers.iter().map(|seat| seat.address.as_str()).collect();
-        print_message(&format!(
-            "the seats are {}; update --cluster of each machine for its next start, and --server of the clients",
-            servers.join(",")
-        ));
-    }
-    Ok(Code::Done)
+/// A machine, as an operator names it.
+#[derive(Clone, Debug)]
+pub enum Machine {
+    Node(NodeId),
+    /// The address of its server, or of its node.
+    Address(String),
 }
 
 /// What the registry has of one machine.
@@ -74,9 +37,9 @@ struct Parts {
 }
 
 impl Parts {
-    fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, Failure> {
+    fn of(machine: &Machine, status: &ServerStatus) -> Result<Self, AdminError> {
         let unknown = |name: &dyn std::fmt::Display| {
-            Failure::usage(format!(
+            AdminError::invalid(format!(
                 "the cluster has no machine {name}; `quorate status` lists their names and addresses"
             ))
         };
@@ -142,27 +105,39 @@ impl Certificate {
 }
 
 /// The registry of a cluster, as an operator uses it.
-struct Registry {
+pub struct Registry<'a> {
     client: Client,
     /// The time for each machine.
     timeout: Duration,
     has_tls: bool,
+    progress: &'a dyn Progress,
 }
 
-impl Registry {
-    /// Connects to all servers: those that were given may be the ones to remove.
-    async fn connect(args: &OperatorArgs) -> Result<Self, Failure> {
-        let (target, timeout) = (Target::with_login(&args.connect)?, args.timeout);
-        let has_tls = target.credentials.tls.is_some();
-        let given = Self { client: target.connect(timeout).await?, timeout, has_tls };
-        let mut addresses = target.addresses.clone();
-        addresses.extend(given.status().await?.servers.into_iter().map(|seat| seat.address));
+impl<'a> Registry<'a> {
+    /// Connects to all servers that `given` knows of, because its own `addresses` may be the ones to remove.
+    pub async fn connect(
+        given: Client,
+        addresses: &[String],
+        credentials: Credentials,
+        timeout: Duration,
+        progress: &'a dyn Progress,
+    ) -> Result<Self, AdminError> {
+        let (_, status) = given.status(STATUS_TIMEOUT).await.server?;
+        let mut addresses = addresses.to_vec();
+        addresses.extend(status.servers.into_iter().map(|seat| seat.address));
         addresses.sort();
         addresses.dedup();
-        Ok(Self { client: target.client_of(&addresses)?, timeout, has_tls })
+        let has_tls = credentials.tls.is_some();
+        let client = Client::connect_lazily(&addresses, credentials)?;
+        Ok(Self { client, timeout, has_tls, progress })
     }
 
-    async fn status(&self) -> Result<ServerStatus, Failure> {
+    /// The health of the cluster now.
+    pub async fn health(&self) -> Health {
+        Health::take(&self.client, STATUS_TIMEOUT).await
+    }
+
+    async fn status(&self) -> Result<ServerStatus, AdminError> {
         let (_, status) = self.client.status(STATUS_TIMEOUT).await.server?;
         Ok(status)
     }
@@ -191,10 +166,11 @@ impl Registry {
         false
     }
 
-    async fn add(&self, address: &String) -> Result<(), Failure> {
+    /// Makes the running machine at this address a registry member.
+    pub async fn add(&self, address: &String) -> Result<(), AdminError> {
         self.command(AdminCommand::AddServer { address: address.clone() }).await?;
         if !self.wait_until(|status| votes(status, address)).await {
-            return Err(Failure::unavailable(format!(
+            return Err(AdminError::unavailable(format!(
                 "{address} is added, but has not taken its seat yet; see its log, and `quorate status`"
             )));
         }
@@ -203,20 +179,37 @@ impl Registry {
             let node = status.nodes.beside(address).iter().last();
             node.is_none_or(|node| members.is_some_and(|members| members.contains(node)))
         };
-        print_message(&match self.wait_until(is_member).await {
+        self.progress.message(&match self.wait_until(is_member).await {
             true => format!("{address} has a seat"),
             false => format!("{address} has a seat; its node is still catching up"),
         });
         Ok(())
     }
 
-    async fn remove(&self, parts: Parts) -> Result<(), Failure> {
+    /// Removes machines permanently, one after the other. Refuses to remove all registry members.
+    pub async fn remove(&self, machines: &[Machine]) -> Result<(), AdminError> {
+        let status = self.status().await?;
+        // All are looked up first, so that a typing error removes none.
+        let found = machines.iter().map(|machine| Parts::of(machine, &status));
+        let found = found.collect::<Result<Vec<_>, _>>()?;
+        let is_named = |seat: &SeatStatus| found.iter().any(|it| it.has_server(&seat.address));
+        if status.servers.iter().all(is_named) {
+            let why = "no machine with a seat would be left; add another machine first";
+            return Err(AdminError::refused(why));
+        }
+        for parts in found {
+            self.remove_one(parts).await?;
+        }
+        Ok(())
+    }
+
+    async fn remove_one(&self, parts: Parts) -> Result<(), AdminError> {
         let (name, Parts { server, nodes }) = (parts.name(), parts);
         let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::RemoveMachine { server, nodes: nodes.clone() }).await?;
         let is_gone =
             |status: &ServerStatus| nodes.iter().all(|it| !status.nodes.contains_key(&it));
-        print_message(&match self.wait_until(is_gone).await {
+        self.progress.message(&match self.wait_until(is_gone).await {
             true => format!("{name} is removed; stop its service, and empty its data directory"),
             false => format!(
                 "{name} is being removed; keep its data until `quorate status` no longer lists it"
@@ -226,7 +219,7 @@ impl Registry {
     }
 
     /// The certificate of a machine with these nodes. `None` without TLS.
-    async fn certificate(&self, nodes: &Members) -> Result<Option<Certificate>, Failure> {
+    async fn certificate(&self, nodes: &Members) -> Result<Option<Certificate>, AdminError> {
         if !self.has_tls {
             return Ok(None);
         }
@@ -248,9 +241,9 @@ impl Registry {
         &self,
         certificate: Option<Certificate>,
         nodes: &Members,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), AdminError> {
         let Some(certificate) = certificate else { return Ok(()) };
-        print_message(&certificate.fate());
+        self.progress.message(&certificate.fate());
         let Certificate::Own(serial) = certificate else { return Ok(()) };
         let health = self.client.status(STATUS_TIMEOUT).await;
         if !health.nodes.iter().any(|it| it.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
@@ -260,14 +253,16 @@ impl Registry {
             format!("the other shards may still accept it: run `quorate certs revoke {serial}`");
         let listed = self.status().await?.nodes;
         if nodes.iter().any(|node| listed.contains_key(&node)) {
-            print_message(&format!("{by_hand} when it is no longer listed"));
+            self.progress.message(&format!("{by_hand} when it is no longer listed"));
             return Ok(());
         }
-        let revoked = certs::revoke_at_servers(&self.client, serial, self.timeout).await;
-        revoked.map_err(|failure| failure.hint(by_hand))
+        let revoked =
+            users::revoke_at_servers(&self.client, serial, self.timeout, self.progress).await;
+        revoked.map_err(|error| error.hint(by_hand))
     }
 
-    async fn replace(&self, old: Machine, new: String) -> Result<(), Failure> {
+    /// Gives the place of a permanently lost machine to the one at the address `new`.
+    pub async fn replace(&self, old: Machine, new: String) -> Result<(), AdminError> {
         let old = match old {
             // Either port names the machine. If the command is repeated, it may have neither any more.
             Machine::Address(address) => {
@@ -275,19 +270,19 @@ impl Registry {
             }
             Machine::Node(node) => {
                 Parts::of(&old, &self.status().await?)?.server.ok_or_else(|| {
-                    Failure::usage(format!("{node} has no seat; use `quorate machine remove`"))
+                    AdminError::invalid(format!("{node} has no seat; use `quorate machine remove`"))
                 })?
             }
         };
         let nodes = self.status().await?.nodes.beside(&old);
         let certificate = self.certificate(&nodes).await?;
         self.command(AdminCommand::ReplaceServer { old: old.clone(), new: new.clone() }).await?;
-        print_message(&match self.wait_until(|status| votes(status, &new)).await {
+        self.progress.message(&match self.wait_until(|status| votes(status, &new)).await {
             true => format!("{new} has taken the place of {old}"),
             false => format!("{new} takes the place of {old} as soon as it runs `quorate serve`"),
         });
         if !self.wait_until(|status| status.nodes.beside(&old).is_empty()).await {
-            print_message(&format!(
+            self.progress.message(&format!(
                 "the data of {old} may still be needed: keep its disk until `quorate status` no longer lists it"
             ));
         }
@@ -295,25 +290,24 @@ impl Registry {
     }
 
     /// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.
-    async fn drain(&self, machine: &Machine) -> Result<Code, Failure> {
+    pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
         let parts = Parts::of(machine, &self.status().await?)?;
         let (name, node) = (parts.name(), parts.nodes.iter().last());
         let health = Health::take(&self.client, self.timeout).await;
         if let Some(why) = health.outage() {
-            return Err(Failure::unavailable(format!("the cluster does not serve: {why}")));
+            return Err(AdminError::unavailable(format!("the cluster does not serve: {why}")));
         }
         if !health.can_do_without(parts.server.as_deref(), node) {
-            return Err(Failure::refused(format!(
+            return Err(AdminError::refused(format!(
                 "without {name}, the cluster would stop serving; see `quorate status`"
             )));
         }
         if let Some(node) = node {
             self.client.admin(AdminCommand::DrainNode { node, to: None }, self.timeout).await?;
         }
-        print_message(&format!(
-            "{name} can be stopped now; stop no other machine until it is back"
-        ));
-        Ok(Code::Done)
+        self.progress
+            .message(&format!("{name} can be stopped now; stop no other machine until it is back"));
+        Ok(())
     }
 }
 

@@ -105,9 +105,10 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Machine { command, operator } => {
             client(&operator.connect, machine::machine(command, &operator))
         }
-        Command::Shard { command, output, operator } => {
-            client(&operator.connect, admin::shard::shard(command, &operator, output.format()))
-        }
+        Command::Shard { command, output, operator } => client(
+            &operator.connect,
+            quorate_shards::commands::run(command, &operator, output.format()),
+        ),
         Command::Upgrade { command: UpgradeCommand::Finish, operator } => {
             client(&operator.connect, upgrade::finish(&operator))
         }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use quorate_protocol::command::Range;
+use quorate_protocol::command::{Item, Put, Range};
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::Value;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -56,6 +58,66 @@ impl<'a> RangeFields<'a> {
         Self {
             first: BytesField::new(name, range.first().as_bytes()),
             to: to.map(|to| BytesField::new("to", to.as_bytes())),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct ItemJson<'a> {
+    #[serde(flatten)]
+    key: BytesField<'a>,
+    #[serde(flatten)]
+    value: Option<BytesField<'a>>,
+    revision: u64,
+    created: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    headers_base64: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    lease: Option<String>,
+}
+
+/// A key as JSON, perhaps with its value: the format of backups and of the command line.
+#[must_use]
+pub fn item_json(item: &Item, value: Option<&Value>) -> Json {
+    let has_headers = value.is_some() && !item.headers.is_empty();
+    to_json(ItemJson {
+        key: BytesField::new("key", item.key.as_bytes()),
+        value: value.map(|value| BytesField::new("value", value.as_bytes())),
+        revision: item.modified.0,
+        created: item.created.0,
+        headers_base64: has_headers.then(|| BASE64.encode(item.headers.as_bytes())),
+        lease: (item.lease != LeaseId::NONE).then(|| item.lease.to_string()),
+    })
+}
+
+/// The write that restores what [`item_json`] has made, without a lease. `None` if the fields are invalid.
+#[must_use]
+pub fn put_from_json(fields: &Json) -> Option<Put> {
+    let put = Put::of(take_bytes(fields, "key")?.into(), take_bytes(fields, "value")?.into());
+    if fields["headers_base64"].is_null() {
+        return Some(put);
+    }
+    Some(Put { headers: take_bytes(fields, "headers")?.into(), ..put })
+}
+
+/// Reads a field that [`BytesField`] has written.
+#[must_use]
+pub fn take_bytes(fields: &Json, name: &str) -> Option<Vec<u8>> {
+    if let Some(text) = fields[name].as_str() {
+        return Some(text.as_bytes().to_vec());
+    }
+    BASE64.decode(fields[format!("{name}_base64")].as_str()?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_that_are_no_text_come_back_as_they_were() {
+        for bytes in [&b"text\n"[..], b"\xff\x00", b""] {
+            let fields = to_json(BytesField::new("value", bytes));
+            assert_eq!(take_bytes(&fields, "value").as_deref(), Some(bytes));
         }
     }
 }

@@ -39,9 +39,8 @@
 //!
 //! The modules, in reading order:
 //!
-//! * `client`: the client itself; `operator`: looking at a cluster and changing its settings; `health`: judging what it reports.
-//! * `read`, `watch`, `cursor`, `lease`, `lock`, `transaction`, `backup`, `access`: what it offers beyond one read or change.
-//! * [`feed`]: the watches of a gateway.
+//! * `client`: the client itself; `operator`: looking at a cluster and changing its settings.
+//! * `read`, `watch`, `cursor`, `lease`, `lock`, `transaction`, `access`: what it offers beyond one read or change.
 //! * [`device_time`]: the header with the time at which a device took a reading.
 //! * [`json`]: the shared parts of JSON output.
 //! * `options`, `results`, `error`, `address`: parameters and results.
@@ -58,17 +57,14 @@
 
 mod client;
 mod operator;
-mod health;
 mod read;
 mod watch;
-pub mod feed;
 pub mod device_time;
 mod lease;
 mod lock;
 mod transaction;
 mod cursor;
 pub mod shards;
-mod backup;
 pub mod json;
 mod access;
 mod options;
@@ -87,14 +83,10 @@ mod calls;
 mod random;
 
 pub use address::{BadAddress, DEFAULT_PORT, parse_address};
-pub use backup::{
-    AsOf, Backup, BackupReader, BackupSetup, BackupWriter, BadBackup, item_json, put_bytes,
-    put_from_json, take_bytes,
-};
 pub use client::{CONNECT_TIMEOUT, Client, REQUESTS_IN_FLIGHT_MAX};
 pub use cursor::{CursorReader, Delivery};
 pub use error::{ADDRESSES_MAX, ConnectError, Error, OperatorError};
-pub use health::{Health, Observer, ObserverState, ShardHealth, ShardsHealth, Warning};
+pub use json::{item_json, put_from_json, take_bytes};
 pub use lease::Lease;
 pub use lock::{Broken, Election, Lock, Loss, Turn, held_condition, is_in_queue};
 pub use operator::{ClusterStatus, NodeReport};
@@ -110,7 +102,7 @@ pub use quorate_transport::{Credentials, Login, OwnNode, Tls, TlsError};
 pub use read::Listing;
 pub use results::{Changed, Committed, QueryResult, Reading};
 pub use transaction::Transaction;
-pub use watch::{Changes, Polled};
+pub use watch::{Changes, POLL_TIMEOUT, Polled};
 
 /// The examples of the README are compiled.
 #[cfg(doctest)]

@@ -17,7 +17,7 @@ use crate::route::Route;
 use crate::shards::{Cut, Polls};
 
 /// The timeout of a long poll. The node answers by then, even if nothing has changed.
-pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(20);
+pub const POLL_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The same for changes in the past, which need no waiting.
 const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);

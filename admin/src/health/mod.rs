@@ -23,8 +23,8 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::View;
 
-use crate::client::Client;
-use crate::operator::{ClusterStatus, NodeReport};
+use quorate_client::Client;
+use quorate_client::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
 pub use observers::{Observer, ObserverState};

@@ -12,9 +12,9 @@ use serde_json::Value as Json;
 
 use super::Health;
 use super::margin::Warning;
-use crate::client::Client;
-use crate::error::Error;
-use crate::json::to_json;
+use quorate_client::Client;
+use quorate_client::Error;
+use quorate_client::json::to_json;
 
 /// The most ranges of one shard that are named.
 const NAMED_MAX: usize = 3;

@@ -5,7 +5,7 @@ use quorate_protocol::time::Millis;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use crate::{ConnectError, EntryId};
+use quorate_client::{ConnectError, EntryId};
 
 fn view(epoch: u64, coordinator: u32) -> View {
     let members = [1, 2, 3].map(NodeId).into_iter().collect();

@@ -6,16 +6,15 @@
 
 use std::time::Duration;
 
-use quorate_client::{BackupSetup, Client};
+use crate::backup::BackupSetup;
+use quorate_client::Client;
 use quorate_protocol::access::{ACCESS_CHANGES_MAX, AccessChange, Name, SystemKey};
 use quorate_protocol::command::COMMAND_BYTES_MAX;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::units::{self, SIZES};
 
-use super::shards;
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
+use crate::{AdminError, Progress, shards, users};
 
 /// The settings that can keep keys out if they are too low.
 const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", "value_bytes_max"];
@@ -23,20 +22,26 @@ const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", 
 /// More than a restored record takes in a command, besides its key and value.
 const RECORD_OVERHEAD: usize = 16;
 
-pub(crate) struct Setup<'a> {
+pub(super) struct Setup<'a> {
     client: &'a Client,
     wanted: BackupSetup,
     timeout: Duration,
+    progress: &'a dyn Progress,
 }
 
 impl<'a> Setup<'a> {
-    pub(crate) fn new(client: &'a Client, wanted: BackupSetup, timeout: Duration) -> Self {
-        Self { client, wanted, timeout }
+    pub(super) fn new(
+        client: &'a Client,
+        wanted: BackupSetup,
+        timeout: Duration,
+        progress: &'a dyn Progress,
+    ) -> Self {
+        Self { client, wanted, timeout, progress }
     }
 
     /// Before the keys. Returns whether it has raised any. What fails here is tried again, and reported, by
     /// [`finish`](Self::finish).
-    pub(crate) async fn raise_limits(&self) -> bool {
+    pub(super) async fn raise_limits(&self) -> bool {
         if self.wanted.settings.is_empty() {
             return false;
         }
@@ -65,25 +70,24 @@ impl<'a> Setup<'a> {
     }
 
     /// After the keys. The users are written even if the settings fail: without them, the keys are open to everybody.
-    pub(crate) async fn finish(self) -> Result<(), Failure> {
+    pub(super) async fn finish(self) -> Result<(), AdminError> {
         let settings = self.write_settings().await;
         let has_switch = self.wanted.access.iter().any(|it| restores(it, &SystemKey::Switch));
         let has_users = !self.wanted.access.is_empty();
         for changes in transactions(self.wanted.access) {
-            shards::change_access(self.client, changes, self.timeout).await?;
+            users::change_access(self.client, changes, self.timeout, self.progress).await?;
         }
         if has_users {
             let switch = if has_switch { "; every client must log in now" } else { "" };
-            print_message(&format!("users and roles are restored{switch}"));
+            self.progress.message(&format!("users and roles are restored{switch}"));
         }
-        settings.map_err(|failure| {
-            failure.hint("not all settings and revoked certificates are restored")
-        })
+        settings
+            .map_err(|error| error.hint("not all settings and revoked certificates are restored"))
     }
 
-    async fn write_settings(&self) -> Result<(), Failure> {
+    async fn write_settings(&self) -> Result<(), AdminError> {
         if self.wanted.settings.is_empty() {
-            print_message(
+            self.progress.message(
                 "the backup has no settings, and no revoked certificates of machines or of root",
             );
             return Ok(());
@@ -94,7 +98,7 @@ impl<'a> Setup<'a> {
             let now = shard.settings(self.timeout).await.map_err(&failed)?;
             for (name, value) in steps(now.clone(), &self.wanted.settings) {
                 shard.set_setting(name, value, self.timeout).await.map_err(&failed)?;
-                print_message(&format!("the setting {name} is now '{value}'{place}"));
+                self.progress.message(&format!("the setting {name} is now '{value}'{place}"));
             }
             for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
                 shard

@@ -4,6 +4,7 @@ use std::fmt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
+use quorate_admin::{AdminError, ErrorKind};
 use quorate_client::{ConnectError, Error, OperatorError};
 
 /// The exit codes. Scripts rely on them, so they never change.
@@ -148,5 +149,21 @@ impl From<OperatorError> for Failure {
             OperatorError::Unavailable { .. } => Self::unavailable(error),
             OperatorError::Unknown { .. } => Self::new(Code::Unknown, error),
         }
+    }
+}
+
+impl From<AdminError> for Failure {
+    fn from(error: AdminError) -> Self {
+        let failure = match *error.kind {
+            ErrorKind::Invalid(why) => Self::usage(why),
+            ErrorKind::Refused(why) => Self::refused(why),
+            ErrorKind::Unavailable(why) => Self::unavailable(why),
+            ErrorKind::Unknown(why) => Self::new(Code::Unknown, why),
+            ErrorKind::LockLost => Self::new(Code::Unmet, ErrorKind::LockLost),
+            ErrorKind::Request(error) => error.into(),
+            ErrorKind::Connect(error) => error.into(),
+            ErrorKind::Registry(error) => error.into(),
+        };
+        error.hints.into_iter().fold(failure, Self::hint)
     }
 }

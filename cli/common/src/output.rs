@@ -208,6 +208,21 @@ fn line(text: &[u8]) -> Vec<u8> {
     line
 }
 
+/// Prints the progress of an operator's procedure on standard error.
+#[derive(Debug)]
+pub struct Terminal;
+
+impl quorate_admin::Progress for Terminal {
+    fn message(&self, text: &str) {
+        progress("");
+        print_message(text);
+    }
+
+    fn keys_written(&self, done: u64, all: u64) {
+        progress_bar(done, all, "keys");
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Credentials, Error, Health, Refused};
+use quorate_admin::health::Health;
+use quorate_client::{Client, Credentials, Error, Refused};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
 

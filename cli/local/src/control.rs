@@ -7,7 +7,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_client::{Client, Credentials, Health};
+use quorate_admin::health::Health;
+use quorate_client::{Client, Credentials};
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 

@@ -19,12 +19,12 @@ use quorate_transport::password::{self, PasswordKey};
 use serde::Serialize;
 
 use crate::args::{DeviceCommand, NewDevice};
-use crate::data::shards;
+use quorate_admin::users::change_access;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{escaped, json_line, print_data, print_message, table};
+use quorate_cli_common::output::{Terminal, escaped, json_line, print_data, print_message, table};
 
 /// The role of all devices. It begins with each device's own topics, and operators may change it.
 const SHARED_ROLE: &str = "mqtt-device";
@@ -275,7 +275,7 @@ impl Admin {
     }
 
     async fn change_access(&self, changes: Vec<AccessChange>) -> Result<(), Failure> {
-        Ok(shards::change_access(&self.client, changes, self.timeout).await?)
+        Ok(change_access(&self.client, changes, self.timeout, &Terminal).await?)
     }
 
     fn read_options(&self) -> ReadOptions {

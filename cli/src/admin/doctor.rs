@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use quorate_admin::health::{Health, ShardsHealth, Warning};
+use quorate_client::ShardId;
 use quorate_client::{Client, ClusterStatus, ConnectError, Error, Level, NodeReport, ReadOptions};
-use quorate_client::{Health, ShardId, ShardsHealth, Warning};
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::rpc::registry::ServerStatus;

@@ -3,7 +3,8 @@
 //! The cluster knows servers and nodes. A machine is a server and the node on the next port, or just one of them. It
 //! is shown under the address of its server, which is the one in `--cluster`.
 
-use quorate_client::{Health, NodeReport};
+use quorate_admin::health::Health;
+use quorate_client::NodeReport;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;

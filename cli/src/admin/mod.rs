@@ -8,7 +8,6 @@ pub(crate) mod doctor;
 mod zones;
 pub(crate) mod settings;
 pub(crate) mod machine;
-pub(crate) mod shard;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;

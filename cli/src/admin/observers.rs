@@ -1,6 +1,6 @@
 //! What `quorate status`, `doctor` and `upgrade finish` say about observers.
 
-use quorate_client::{Health, Observer, ObserverState};
+use quorate_admin::health::{Health, Observer, ObserverState};
 use quorate_protocol::view::View;
 
 use quorate_cli_common::data::time::span;

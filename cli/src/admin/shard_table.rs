@@ -1,6 +1,6 @@
 //! What `quorate status` says about shards.
 
-use quorate_client::{ShardHealth, ShardsHealth};
+use quorate_admin::health::{ShardHealth, ShardsHealth};
 
 use quorate_cli_common::output::table;
 

@@ -7,8 +7,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_admin::health::{Health, ShardsHealth};
 use quorate_client::json::to_json;
-use quorate_client::{Client, ConnectError, Health, ShardsHealth};
+use quorate_client::{Client, ConnectError};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::DeviceCounts;

@@ -1,7 +1,8 @@
 //! `quorate upgrade finish`: raises the version of the rules, after which no machine can go back to an older release.
 
+use quorate_admin::health::Health;
+use quorate_client::ChangeOptions;
 use quorate_client::command::Command;
-use quorate_client::{ChangeOptions, Health};
 
 use super::observers;
 use quorate_cli_common::args::OperatorArgs;

@@ -3,9 +3,10 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use quorate_admin::health::Health;
 use quorate_client::command::{CommandError, Range};
 use quorate_client::json::RangeFields;
-use quorate_client::{Client, Error, Health, ReadOptions};
+use quorate_client::{Client, Error, ReadOptions};
 use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -13,11 +14,11 @@ use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserRole};
-use crate::data::shards;
+use quorate_admin::users::change_access;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{json_line, print_data, print_message};
+use quorate_cli_common::output::{Terminal, json_line, print_data, print_message};
 use quorate_cli_common::password::ask_password;
 
 const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
@@ -136,7 +137,7 @@ impl Users {
     }
 
     async fn change(&self, changes: Vec<AccessChange>) -> Result<(), Error> {
-        shards::change_access(&self.client, changes, self.timeout).await
+        change_access(&self.client, changes, self.timeout, &Terminal).await
     }
 
     /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.

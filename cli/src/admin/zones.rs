@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::Warning;
+use quorate_admin::health::Warning;
 use quorate_protocol::rpc::registry::ServerStatus;
 
 /// The zones and providers that the cluster cannot do without. A provider is the part of a zone before `/`.

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand, value_parser};
+use quorate_admin::membership::Machine;
 use quorate_client::parse_address;
 use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
-use quorate_protocol::ids::NodeId;
 
 use quorate_cli_common::args::{ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_node};
 
@@ -72,14 +72,6 @@ pub(crate) enum MachineCommand {
         #[arg(value_parser = parse_machine)]
         machine: Machine,
     },
-}
-
-/// A machine, as an operator names it.
-#[derive(Clone, Debug)]
-pub(crate) enum Machine {
-    Node(NodeId),
-    /// The address of its server, or of its node.
-    Address(String),
 }
 
 fn parse_machine(text: &str) -> Result<Machine, String> {

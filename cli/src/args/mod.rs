@@ -9,7 +9,6 @@ mod data;
 mod at;
 mod cluster;
 mod access;
-mod shard;
 mod device;
 mod spool;
 mod sink;
@@ -28,16 +27,15 @@ use quorate_cli_common::args::{
 };
 use quorate_cli_common::context::ContextCommand;
 use quorate_protocol::ids::NodeId;
+use quorate_shards::commands::{self as shard, ShardCommand};
 
-#[cfg(test)]
-pub(crate) use access::AuthorityDir;
 pub(crate) use access::{
     AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserRole,
 };
 pub(crate) use at::At;
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    Machine, MachineCommand, Node, NodeOptions, Observe, Rebuild, Serve, Server, UpgradeCommand,
+    MachineCommand, Node, NodeOptions, Observe, Rebuild, Serve, Server, UpgradeCommand,
 };
 pub(crate) use data::{
     Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
@@ -45,7 +43,6 @@ pub(crate) use data::{
 };
 pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
-pub(crate) use shard::{Measure, MovedKeys, ShardCommand};
 pub(crate) use sink::{PostgresSink, SinkCommand};
 pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::Path;
 
+use quorate_admin::backup::{AsOf, BackupWriter};
 use quorate_client::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
 use quorate_client::shards::core::common_keys;
-use quorate_client::{AsOf, BackupWriter};
 use quorate_node::checkpoint::load_file;
 use quorate_node::shell::saved_news;
 use quorate_protocol::access::SystemKey;

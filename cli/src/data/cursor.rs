@@ -12,9 +12,9 @@ use rustix::process::Signal;
 use serde::Serialize;
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
-use super::shards;
 use super::watch::{Run, print, watched_range};
 use crate::args::{self, CursorCommand};
+use quorate_admin::shards;
 use quorate_cli_common::args::{Format, RequestArgs};
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
@@ -264,7 +264,7 @@ async fn remove(
         match shard.remove_cursor(name, ChangeOptions::default().timeout(timeout)).await {
             Ok(revision) => removed = Some(revision),
             Err(error) if error == missing => {}
-            Err(error) => failure = Some(shards::failed_in(id)(error)),
+            Err(error) => failure = Some(Failure::from(shards::failed_in(id)(error))),
         }
     }
     match (removed, failure) {
@@ -280,7 +280,7 @@ async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
     for (id, shard) in shards::each(client, request.timeout).await? {
         match shard.cursors(request.timeout).await {
             Ok(found) => cursors.extend(found.into_iter().map(|info| (id, info))),
-            Err(error) => outcome = Err(shards::failed_in(id)(error)),
+            Err(error) => outcome = Err(shards::failed_in(id)(error).into()),
         }
     }
     if request.format() == Format::Json {

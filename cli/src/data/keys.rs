@@ -102,6 +102,12 @@ pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOut
 
 /// Wraps a transaction in one that first checks that the locks are held. `--holding` has one `KEY@TOKEN` per line.
 pub(crate) fn fenced(txn: Txn, holding: &Holding) -> Result<Txn, Failure> {
+    let then = vec![Operation::Txn(Box::new(txn))];
+    Ok(Txn { compares: fence(holding)?, then, otherwise: Vec::new() })
+}
+
+/// The conditions that the locks of `--holding` are still held.
+pub(crate) fn fence(holding: &Holding) -> Result<Vec<Compare>, Failure> {
     let lines = holding.holding.as_deref().unwrap_or_default().lines();
     let compares = lines.map(|line| {
         let parts = line.rsplit_once('@').and_then(|(key, token)| Some((key, token.parse().ok()?)));
@@ -113,9 +119,7 @@ pub(crate) fn fenced(txn: Txn, holding: &Holding) -> Result<Txn, Failure> {
         })?;
         Ok(held_condition(key.into(), Revision(token)))
     });
-    let compares = compares.collect::<Result<_, Failure>>()?;
-    let then = vec![Operation::Txn(Box::new(txn))];
-    Ok(Txn { compares, then, otherwise: Vec::new() })
+    compares.collect()
 }
 
 /// The outcome of a [`fenced`] transaction; `None` if a lock was lost.

@@ -20,7 +20,6 @@ pub(crate) mod backup;
 mod checkpoint;
 mod from_etcd;
 pub(crate) mod hints;
-mod setup;
 pub(crate) mod shards;
 mod at;
 

@@ -6,50 +6,7 @@
 use std::time::Duration;
 
 use quorate_client::command::{CommandError, Operation, OperationResult, ShardError, Txn};
-use quorate_client::{ChangeOptions, Client, Committed, Error, ReadOptions, ShardId};
-use quorate_protocol::access::AccessChange;
-
-use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::print_message;
-
-/// How long a change of users waits for the other shards.
-const USERS_WAIT: Duration = Duration::from_secs(2);
-
-/// A client for each shard, or the one client of a cluster that is not sharded.
-pub(crate) async fn each(
-    client: &Client,
-    timeout: Duration,
-) -> Result<Vec<(Option<ShardId>, Client)>, Error> {
-    let shards = client.shards(timeout).await?;
-    Ok(match shards.is_empty() {
-        true => vec![(None, client.clone())],
-        false => shards.into_iter().map(|(id, client)| (Some(id), client)).collect(),
-    })
-}
-
-/// Says in which shard something failed.
-pub(crate) fn failed_in<E: Into<Failure>>(shard: Option<ShardId>) -> impl Fn(E) -> Failure {
-    move |error| match shard {
-        Some(shard) => error.into().hint(format!("that was in {shard}; see `quorate status`")),
-        None => error.into(),
-    }
-}
-
-/// Changes users and roles, and warns of the shards that do not have the change soon.
-pub(crate) async fn change_access(
-    client: &Client,
-    changes: Vec<AccessChange>,
-    timeout: Duration,
-) -> Result<(), Error> {
-    let options = ChangeOptions::default().timeout(timeout);
-    for shard in client.change_access_everywhere(changes, options, USERS_WAIT).await? {
-        print_message(&format!(
-            "warning: {shard} does not have this change yet, and goes by the old rights until it \
-             gets it from the first shard; see `quorate status`"
-        ));
-    }
-    Ok(())
-}
+use quorate_client::{ChangeOptions, Client, Committed, Error, ReadOptions};
 
 /// Whether the library has not sent a transaction, because it cannot span shards as it is.
 pub(super) fn spans_shards(error: &Error) -> bool {

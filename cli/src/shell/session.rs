@@ -4,7 +4,8 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_client::{Client, Health, ShardsHealth};
+use quorate_admin::health::{Health, ShardsHealth};
+use quorate_client::Client;
 
 use super::grammar::{Grammar, Step};
 use crate::admin::{doctor, settings, status};

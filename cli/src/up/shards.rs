@@ -8,7 +8,6 @@ use std::time::Duration;
 use quorate_client::{Client, ShardId};
 use quorate_protocol::shard::ShardMap;
 
-use crate::admin::shard;
 use crate::args::Start;
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::Failure;
@@ -18,6 +17,7 @@ use quorate_cli_common::local::{existing_nodes, further_shards, shard_dir};
 use quorate_cli_common::output::print_message;
 use quorate_local::cluster::{ASK_TIMEOUT, Cluster};
 use quorate_local::{control, ports};
+use quorate_shards::commands as shard;
 
 /// How long a shard may take to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);

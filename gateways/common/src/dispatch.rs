@@ -17,8 +17,8 @@ use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::client::Client;
-use crate::watch::{POLL_TIMEOUT, Polled};
+use quorate_client::Client;
+use quorate_client::{POLL_TIMEOUT, Polled};
 
 /// A mailbox with more than this overflows. A change counts its length once, and [`LETTER_BYTES`] for each watch.
 pub(super) const MAILBOX_BYTES_MAX: usize = 8 << 20;

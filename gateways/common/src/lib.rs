@@ -1,4 +1,4 @@
-//! The feed of a gateway: one poll of its node for any number of watches.
+//! The change feed that the gateways share: one poll of its node for any number of watches.
 //!
 //! ```text
 //!  node ──▶ feed ──▶ index ──▶ mailbox ──▶ subscriber ──▶ a client's connection

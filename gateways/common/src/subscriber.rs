@@ -15,9 +15,9 @@ use quorate_transport::budget::{Budget, Held};
 use tokio::sync::Notify;
 
 use super::dispatch::{Fed, Feed, Lags, Letters, MAILBOX_BYTES_MAX, MailboxId, WatchId};
-use crate::client::Client;
-use crate::error::Error;
-use crate::options::ReadOptions;
+use quorate_client::Client;
+use quorate_client::Error;
+use quorate_client::ReadOptions;
 
 /// How long one call to the node may take. Then the consumer gets a turn, and the call is made again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);

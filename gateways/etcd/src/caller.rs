@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_client::feed::Feed;
 use quorate_client::{Client, OwnNode};
+use quorate_gateway::Feed;
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::KnownCluster;

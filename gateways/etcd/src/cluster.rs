@@ -280,7 +280,8 @@ pub(crate) async fn snapshot(
         version: VERSION.to_owned(),
     };
     let options = ReadOptions::default().timeout(TIMEOUT);
-    let mut backup = caller.client.backup(Range::all(), None, options);
+    let mut backup =
+        quorate_admin::backup::Backup::new(&caller.client, Range::all(), None, options);
     let (mut digest, mut bytes) = (Context::new(&SHA256), 0);
     while let Some(lines) = backup.next().await.map_err(errors::of)? {
         digest.update(&lines);

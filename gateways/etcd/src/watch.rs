@@ -12,8 +12,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use quorate_client::command::{KeyChange, Range};
-use quorate_client::feed::{Delivery, Fed, Subscriber, WatchId};
 use quorate_client::{Error, Refused, Revision};
+use quorate_gateway::{Delivery, Fed, Subscriber, WatchId};
 use quorate_transport::budget::Held;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_client::Health;
+use quorate_admin::health::Health;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::view::{Members, View};

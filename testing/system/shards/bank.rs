@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
+use quorate_admin::backup::BackupReader;
 use quorate_client::command::{CommandError, Get, Item, Operation, OperationResult, Range, Txn};
-use quorate_client::{BackupReader, Changes, Client, Error, Key, ReadOptions, Transaction, Value};
+use quorate_client::{Changes, Client, Error, Key, ReadOptions, Transaction, Value};
 use quorate_harness::{Process, TIMEOUT, wait_until};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::seeded::SeededRng;
@@ -121,7 +122,8 @@ impl Reader {
 }
 
 async fn balances_in_backup(client: &Client) -> Result<Vec<i64>, Error> {
-    let mut backup = client.backup(Range::all(), None, ReadOptions::default());
+    let mut backup =
+        quorate_admin::backup::Backup::new(client, Range::all(), None, ReadOptions::default());
     let mut bytes = Vec::new();
     while let Some(lines) = backup.next().await? {
         bytes.extend(lines);

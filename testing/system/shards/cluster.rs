@@ -6,8 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use quorate_admin::health::Health;
 use quorate_client::command::{Answer, CommandError, Range, ShardAnswer, ShardCommand, ShardError};
-use quorate_client::{ChangeOptions, Client, Credentials, Error, Health, ShardId, Tls};
+use quorate_client::{ChangeOptions, Client, Credentials, Error, ShardId, Tls};
 use quorate_harness::{Fleet, POLL_INTERVAL, TIMEOUT, eventually, run_ok, succeeds, within};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::Site;

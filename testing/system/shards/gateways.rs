@@ -6,8 +6,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use quorate_client::command::{CommandError, Range};
-use quorate_client::feed::{Delivery, Feed, Subscriber, WatchId};
 use quorate_client::{Error, ReadOptions};
+use quorate_gateway::{Delivery, Feed, Subscriber, WatchId};
 use quorate_harness::postgres::Postgres;
 use quorate_harness::{TIMEOUT, free_pairs, stderr, wait_until};
 use quorate_transport::budget::Budget;

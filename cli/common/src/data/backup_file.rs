@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::AsOf;
+use quorate_admin::backup::{AsOf, BadBackup, left_out};
 
 use crate::exit::Failure;
 use crate::output::{print_message, progress};
@@ -75,12 +75,24 @@ impl Drop for BackupFile<'_> {
     }
 }
 
-/// The end of a summary.
-pub fn left_out(expiring: u64) -> String {
-    match expiring {
-        0 => String::new(),
-        _ => format!("; {expiring} that expire were left out"),
+/// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.
+/// Also returns what messages call it.
+pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
+    let spool = |from: &mut dyn io::Read| {
+        let copied = tempfile::tempfile().and_then(|mut to| io::copy(from, &mut to).map(|_| to));
+        copied.map_err(|error| {
+            let shown = path.display();
+            Failure::usage(format!("cannot copy {shown} to a temporary file: {error}; see TMPDIR"))
+        })
+    };
+    if path.as_os_str() == "-" {
+        return Ok((spool(&mut io::stdin().lock())?, Path::new("standard input")));
     }
+    let mut file = File::open(path).map_err(|error| {
+        Failure::usage(format!("{} {}", path.display(), BadBackup::from(error)))
+    })?;
+    let is_pipe = file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
+    Ok((if is_pipe { spool(&mut file)? } else { file }, path))
 }
 
 /// Refuses to replace data without `--force`. An empty file, as from `mktemp`, has none.

@@ -3,7 +3,7 @@
 //! * `value`, `words`, `time`: how values, lines and times are written.
 //! * `statements`: the lines of `txn`.
 //! * `lines`: how keys and changes are printed.
-//! * `backup_file`: the file that a backup or an export is written to; `source`: the file that is restored or imported.
+//! * `backup_file`: the file that a backup or an export is written to, or restored from.
 
 pub mod value;
 pub mod words;
@@ -11,4 +11,3 @@ pub mod time;
 pub mod statements;
 pub mod lines;
 pub mod backup_file;
-pub mod source;

@@ -13,7 +13,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_cli_common::data::source::{BATCH_BYTES, BATCH_KEYS};
 use quorate_client::command::{Command, CommandError};
 use quorate_client::json::BytesField;
 use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision};
@@ -23,8 +22,9 @@ use quorate_protocol::time::Millis;
 use serde::Serialize;
 
 use self::spool::{Spool, Spooled};
-use super::backup::{SETTINGS_DELAY, check_empty, skip_past, write_batch};
+use super::backup::destination;
 use crate::args::{self};
+use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{
@@ -147,7 +147,7 @@ pub(crate) async fn import(
     args: &args::Restore,
     origin: &Origin,
 ) -> Result<(), Failure> {
-    check_empty(client, args).await?;
+    destination(client, args)?.check_empty().await?;
     let settings = client.settings(args.common.request.timeout).await?;
     // The user may just have raised a limit for this import.
     let limits_hold = Instant::now() + SETTINGS_DELAY;
@@ -164,7 +164,7 @@ pub(crate) async fn import(
         )));
     }
     if !args.merge {
-        skip_past(client, args, snapshot.revision, |_| true).await?;
+        destination(client, args)?.skip_past(snapshot.revision, |_| true).await?;
     }
     let written = write(client, args, &snapshot, limits_hold).await;
     progress("");
@@ -258,7 +258,7 @@ async fn write(
         });
         let granted = stream::iter(grants).buffer_unordered(LEASE_CALLS_MAX).try_collect::<()>();
         granted.await.map_err(|error| Failure::from(error).hint(&resume))?;
-        write_batch(client, args, puts, limits_hold, &resume).await?;
+        destination(client, args)?.write_batch(puts, limits_hold, &resume).await?;
         done += batch.len();
         progress_bar(done as u64, all as u64, "keys written");
     }

@@ -1,6 +1,6 @@
 //! How far the observers are. A machine reports all that it knows of, and an observer itself.
 
-use quorate_client::{Observer, ObserverState};
+use quorate_admin::health::{Observer, ObserverState};
 use quorate_metrics::Scrape;
 
 /// Only so many observers have series of their own: first those that do not follow.

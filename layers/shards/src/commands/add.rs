@@ -22,7 +22,7 @@ const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cl
 const RULES_BYTES_MAX: u64 = 400;
 
 /// What has become of a cluster.
-pub(crate) enum Entered {
+pub enum Entered {
     Added(ShardId),
     /// The map has its new addresses.
     Updated(ShardId),
@@ -61,7 +61,7 @@ pub(super) async fn add(
 }
 
 /// Adds the cluster at these addresses to the shards of `target`, or updates its addresses.
-pub(crate) async fn enter(
+pub async fn enter(
     target: &Target,
     addresses: &[String],
     timeout: Duration,

@@ -3,7 +3,8 @@
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_client::ShardId;
 
-pub(super) const EXAMPLES: &str = "Examples:
+/// The end of `quorate shard --help`.
+pub const EXAMPLES: &str = "Examples:
   quorate shard add 10.0.0.4,10.0.0.5,10.0.0.6
   quorate shard move 2 --prefix orders/
   quorate shard list
@@ -12,7 +13,7 @@ pub(super) const EXAMPLES: &str = "Examples:
 To try it on this machine: quorate up --shards 3";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum ShardCommand {
+pub enum ShardCommand {
     /// Show each shard with its ranges, keys, bytes and load
     #[command(alias = "ls")]
     List,
@@ -94,27 +95,28 @@ pub(crate) enum ShardCommand {
 
 #[derive(Debug, Args)]
 #[group(required = true, multiple = true)]
-pub(crate) struct MovedKeys {
+pub struct MovedKeys {
     /// The keys with this prefix
     #[arg(long, conflicts_with_all = ["from", "to"])]
-    pub(crate) prefix: Option<String>,
+    pub prefix: Option<String>,
     /// The keys from this one on
     #[arg(long, value_name = "KEY")]
-    pub(crate) from: Option<String>,
+    pub from: Option<String>,
     /// The keys before this one
     #[arg(long, value_name = "KEY")]
-    pub(crate) to: Option<String>,
+    pub to: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Measure {
+pub enum Measure {
     /// The memory that the keys take
     Size,
     /// Requests per second, assuming that all keys of a shard get as many
     Load,
 }
 
-pub(super) fn parse_id(text: &str) -> Result<ShardId, &'static str> {
+/// Parses the number of a shard.
+pub fn parse_id(text: &str) -> Result<ShardId, &'static str> {
     let number = text.parse().ok().filter(|number| *number > 0);
     number.map(ShardId).ok_or("write the number of a shard, such as 2")
 }

@@ -11,10 +11,10 @@ use quorate_client::{Key, LeaseId, ShardId};
 use serde::Serialize;
 use serde_json::Value as Json;
 
+use super::args::Measure;
 use super::measure::{self, Size};
 use super::shards::{Report, Shards, Survey};
 use super::{moves, ranges};
-use crate::args::Measure;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{

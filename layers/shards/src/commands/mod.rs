@@ -3,11 +3,13 @@
 //! These commands keep no state. They look at the shards, refuse what would go wrong, and send orders, which the shards
 //! carry out by themselves. So each can be interrupted and repeated.
 //!
+//! * `args`: the command line.
 //! * `list`, `add`, `moves`, `balance`, `remove`, `resume`: the commands.
 //! * `measure`: counts keys, bytes and requests.
 //! * `shards`: finds the shards, and asks their coordinators.
 //! * `ranges`: sets of ranges.
 
+mod args;
 mod list;
 mod add;
 mod balance;
@@ -20,16 +22,17 @@ mod ranges;
 
 use quorate_client::ShardId;
 
-use crate::args::ShardCommand;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, print_data, print_message};
 use shards::Shards;
 
-pub(crate) use add::enter;
+pub use add::{Entered, enter};
+pub use args::{EXAMPLES, Measure, MovedKeys, ShardCommand, parse_id};
 
-pub(crate) async fn shard(
+/// Runs a subcommand of `quorate shard`.
+pub async fn run(
     command: ShardCommand,
     args: &OperatorArgs,
     format: Format,

@@ -7,7 +7,7 @@ use quorate_protocol::range_map::RangeMap;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use crate::args::MovedKeys;
+use super::args::MovedKeys;
 use quorate_cli_common::exit::Failure;
 
 pub(super) fn parse(keys: MovedKeys) -> Result<Range, Failure> {

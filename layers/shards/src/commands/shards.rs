@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use quorate_admin::health::Health;
 use quorate_client::command::{Answer, Range, ShardCommand, ShardError};
-use quorate_client::{ChangeOptions, Client, Error, Health, ShardId};
+use quorate_client::{ChangeOptions, Client, Error, ShardId};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::steward::ShardStatus;

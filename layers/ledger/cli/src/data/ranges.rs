@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
+use quorate_admin::backup::{AsOf, left_out};
+use quorate_admin::restore::Source;
 use quorate_cli_common::args::Format;
-use quorate_cli_common::data::backup_file::{BackupFile, left_out};
+use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
-use quorate_cli_common::data::source::{Source, open};
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{print_data, print_message, progress, progress_bar};
+use quorate_cli_common::output::{Terminal, print_data, print_message, progress};
+use quorate_client::Revision;
 use quorate_client::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
-use quorate_client::{AsOf, Revision};
 use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
 
@@ -145,40 +146,17 @@ pub(super) async fn import(
              the same name and keep the others",
         ));
     }
+    let write = async |puts: Vec<_>, done| {
+        let txn = Txn::of(puts.into_iter().map(Operation::Put).collect::<Vec<_>>());
+        let resume = format!("{done} keys are written; continue with --merge --skip {done}");
+        let outcome = session.ledger.txn(txn, session.options).await;
+        outcome.map(drop).map_err(|error| failure(error).hint(resume))
+    };
     let written =
-        write_keys(session, (Source::new(&opened, name)?, name), skip.min(all), all).await;
+        Source::new(&opened, name)?.write_batches(name, skip, all, &Terminal, write).await;
     progress("");
     written?;
     let expiring = if let Source::Plain(_, expiring) = checked { expiring } else { 0 };
     print_message(&format!("{all} keys are imported{}", left_out(expiring)));
-    Ok(())
-}
-
-/// Writes the keys of a file that has `all` of them, except the first `done`.
-async fn write_keys(
-    session: &Session,
-    (mut source, name): (Source, &Path),
-    mut done: u64,
-    all: u64,
-) -> Result<(), Failure> {
-    for _ in 0..done {
-        source.next_key(name)?;
-    }
-    while done < all {
-        let (puts, count) = source.next_batch(name)?;
-        if count == 0 {
-            let why = format!("{} became shorter; {done} keys are written", name.display());
-            return Err(Failure::refused(why));
-        }
-        let txn = Txn::of(puts.into_iter().map(Operation::Put).collect::<Vec<_>>());
-        let resume = format!("{done} keys are written; continue with --merge --skip {done}");
-        session
-            .ledger
-            .txn(txn, session.options)
-            .await
-            .map_err(|error| failure(error).hint(resume))?;
-        done += count;
-        progress_bar(done, all, "keys");
-    }
     Ok(())
 }

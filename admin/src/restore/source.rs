@@ -7,32 +7,12 @@ use std::iter::Enumerate;
 use std::path::Path;
 
 use quorate_client::command::Put;
-use quorate_client::{BackupReader, BadBackup, Value, put_from_json};
+use quorate_client::{Value, put_from_json};
 use serde_json::Value as Json;
 
-use crate::exit::Failure;
-
-/// The size of a transaction of `restore`, in keys and approximate bytes.
-pub const BATCH_KEYS: u64 = 500;
-pub const BATCH_BYTES: usize = 512 << 10;
-
-/// Opens a file so that it can be read twice. A pipe is first copied to a temporary file without a name.
-/// Also returns what messages call it.
-pub fn open(path: &Path) -> Result<(File, &Path), Failure> {
-    let spool = |from: &mut dyn io::Read| {
-        let copied = tempfile::tempfile().and_then(|mut to| io::copy(from, &mut to).map(|_| to));
-        copied.map_err(|error| {
-            let shown = path.display();
-            Failure::usage(format!("cannot copy {shown} to a temporary file: {error}; see TMPDIR"))
-        })
-    };
-    if path.as_os_str() == "-" {
-        return Ok((spool(&mut io::stdin().lock())?, Path::new("standard input")));
-    }
-    let mut file = File::open(path).map_err(|error| bad(path, &error.into()))?;
-    let is_pipe = file.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
-    Ok((if is_pipe { spool(&mut file)? } else { file }, path))
-}
+use super::{BATCH_BYTES, BATCH_KEYS};
+use crate::backup::{BackupReader, BadBackup};
+use crate::{AdminError, Progress};
 
 /// A file that can be restored.
 pub enum Source {
@@ -42,8 +22,8 @@ pub enum Source {
 }
 
 impl Source {
-    /// Reads `opened` from its beginning.
-    pub fn new(mut opened: &File, file: &Path) -> Result<Self, Failure> {
+    /// Reads `opened` from its beginning. Errors call it `file`.
+    pub fn new(mut opened: &File, file: &Path) -> Result<Self, AdminError> {
         let cannot = |error: io::Error| bad(file, &error.into());
         opened.rewind().map_err(cannot)?;
         let mut from = BufReader::new(opened.try_clone().map_err(cannot)?);
@@ -55,8 +35,35 @@ impl Source {
         })
     }
 
+    /// Passes the keys after the first `skip` to `write`, one transaction at a time, together with the number of keys
+    /// before them. The file must have `all` keys.
+    pub async fn write_batches<E: From<AdminError>>(
+        mut self,
+        file: &Path,
+        skip: u64,
+        all: u64,
+        progress: &dyn Progress,
+        mut write: impl AsyncFnMut(Vec<Put>, u64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut done = all.min(skip);
+        for _ in 0..done {
+            self.next_key(file)?;
+        }
+        while done < all {
+            let (puts, count) = self.next_batch(file)?;
+            if count == 0 {
+                let why = format!("{} became shorter; {done} keys are written", file.display());
+                return Err(AdminError::refused(why).into());
+            }
+            write(puts, done).await?;
+            done += count;
+            progress.keys_written(done, all);
+        }
+        Ok(())
+    }
+
     /// The writes of the next transaction, and the number of keys that were read for them; zero at the end.
-    pub fn next_batch(&mut self, file: &Path) -> Result<(Vec<Put>, u64), Failure> {
+    fn next_batch(&mut self, file: &Path) -> Result<(Vec<Put>, u64), AdminError> {
         // A transaction changes a key only once. If several lines have the same key, the last one counts.
         let (mut batch, mut count, mut bytes) = (BTreeMap::new(), 0, 0);
         while count < BATCH_KEYS && bytes < BATCH_BYTES {
@@ -69,7 +76,7 @@ impl Source {
     }
 
     /// The write that restores the next key; `None` at the end.
-    pub fn next_key(&mut self, file: &Path) -> Result<Option<Put>, Failure> {
+    pub fn next_key(&mut self, file: &Path) -> Result<Option<Put>, AdminError> {
         let (lines, expiring) = match self {
             Self::Backup(reader) => return reader.next_key().map_err(|why| bad(file, &why)),
             Self::Plain(lines, expiring) => (lines, expiring),
@@ -83,7 +90,7 @@ impl Source {
                 continue;
             }
             let put = put_from_json(&fields).ok_or_else(|| {
-                Failure::usage(format!(
+                AdminError::invalid(format!(
                     "line {} of {} is not like {{\"key\":\"lamp\",\"value\":\"on\"}}; put numbers in \
                      quotes too, and each key on one line, as `jq -c` does",
                     at + 1,
@@ -96,11 +103,10 @@ impl Source {
     }
 }
 
-/// The error for a file that cannot be restored.
-pub fn bad(file: &Path, why: &BadBackup) -> Failure {
+fn bad(file: &Path, why: &BadBackup) -> AdminError {
     let message = format!("{} {why}", file.display());
     match why {
-        BadBackup::Damaged { .. } => Failure::refused(message),
-        BadBackup::Unreadable(_) | BadBackup::Foreign => Failure::usage(message),
+        BadBackup::Damaged { .. } => AdminError::refused(message),
+        BadBackup::Unreadable(_) | BadBackup::Foreign => AdminError::invalid(message),
     }
 }

@@ -1,0 +1,24 @@
+//! The operator's library: the procedures behind `quorate status`, `machine`, `user`, `certs`, `backup` and `restore`.
+//!
+//! * [`health`]: judges a cluster by what its processes report.
+//! * [`membership`]: adds, removes, replaces and drains machines.
+//! * [`users`]: changes users and revokes certificates on all shards.
+//! * [`certificates`]: the certificate authority of a cluster.
+//! * [`backup`]: the backup format, and taking a backup; [`restore`]: writing one to a cluster.
+//! * [`shards`]: runs a step on each shard.
+//! * `error`, `progress`: how these procedures fail, and how they report their steps.
+//!
+//! Everything here uses the public API of [`quorate_client`]. This crate does not parse arguments, and does not print.
+
+pub mod health;
+pub mod membership;
+pub mod users;
+pub mod certificates;
+pub mod backup;
+pub mod restore;
+pub mod shards;
+mod error;
+mod progress;
+
+pub use error::{AdminError, ErrorKind};
+pub use progress::Progress;

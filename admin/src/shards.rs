@@ -1,0 +1,27 @@
+//! Runs a step on each shard. A cluster without shards counts as one shard without an id.
+
+use std::time::Duration;
+
+use quorate_client::{Client, Error, ShardId};
+
+use crate::AdminError;
+
+/// A client for each shard, or the one client of a cluster that is not sharded.
+pub async fn each(
+    client: &Client,
+    timeout: Duration,
+) -> Result<Vec<(Option<ShardId>, Client)>, Error> {
+    let shards = client.shards(timeout).await?;
+    Ok(match shards.is_empty() {
+        true => vec![(None, client.clone())],
+        false => shards.into_iter().map(|(id, client)| (Some(id), client)).collect(),
+    })
+}
+
+/// Names the shard in which a step failed.
+pub fn failed_in<E: Into<AdminError>>(shard: Option<ShardId>) -> impl Fn(E) -> AdminError {
+    move |error| match shard {
+        Some(shard) => error.into().hint(format!("that was in {shard}; see `quorate status`")),
+        None => error.into(),
+    }
+}

@@ -1,0 +1,58 @@
+//! Changes users and roles, and revokes certificates, on all shards.
+
+use std::time::Duration;
+
+use quorate_client::{ChangeOptions, Client, Error};
+use quorate_protocol::access::{AccessChange, Serial};
+use quorate_protocol::rpc::registry::AdminCommand;
+
+use crate::{AdminError, ErrorKind, Progress};
+
+/// How long a change of users waits for the other shards.
+const USERS_WAIT: Duration = Duration::from_secs(2);
+
+/// Changes users and roles, and warns of the shards that do not have the change soon.
+pub async fn change_access(
+    client: &Client,
+    changes: Vec<AccessChange>,
+    timeout: Duration,
+    progress: &dyn Progress,
+) -> Result<(), Error> {
+    let options = ChangeOptions::default().timeout(timeout);
+    for shard in client.change_access_everywhere(changes, options, USERS_WAIT).await? {
+        progress.message(&format!(
+            "warning: {shard} does not have this change yet, and goes by the old rights until it \
+             gets it from the first shard; see `quorate status`"
+        ));
+    }
+    Ok(())
+}
+
+/// Revokes the certificate of a machine, an observer or root.
+///
+/// Each shard has a registry of its own. Ours comes first, because that needs no node.
+pub async fn revoke_at_servers(
+    client: &Client,
+    serial: Serial,
+    timeout: Duration,
+    progress: &dyn Progress,
+) -> Result<(), AdminError> {
+    client.admin(AdminCommand::Revoke { serial }, timeout).await?;
+    let all = client.shards(timeout).await.unwrap_or_else(|why| {
+        progress.message(&format!(
+            "warning: no node says whether this cluster has other shards; if it has, run this again later: {why}"
+        ));
+        Vec::new()
+    });
+    let mut missed = Vec::new();
+    for (id, shard) in all {
+        if let Err(why) = shard.admin(AdminCommand::Revoke { serial }, timeout).await {
+            missed.push(format!("{id} may still accept certificate {serial}: {why}"));
+        }
+    }
+    match missed.is_empty() {
+        true => Ok(()),
+        false => Err(AdminError::from(ErrorKind::Unknown(missed.join("\n")))
+            .hint("the other shards have revoked it; run this again when all shards serve")),
+    }
+}

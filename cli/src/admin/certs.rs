@@ -1,0 +1,128 @@
+//! `quorate certs`: creates an authority, and issues, renews and revokes certificates.
+
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_admin::certificates::{self, AUTHORITY_KEY, Holder, Issued};
+use quorate_admin::users::{change_access, revoke_at_servers};
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{Terminal, print_message};
+use quorate_client::{Client, ReadOptions};
+use quorate_protocol::access::{AccessChange, Name, Serial};
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::tls::{CERTIFICATE, read_certificate};
+
+use crate::args::{Issue, Renew, Revoke};
+
+pub(crate) fn init(directory: &Path) -> Result<Code, Failure> {
+    certificates::init(directory)?;
+    print_message(&format!(
+        "{} is the authority of a cluster. Anyone with its {AUTHORITY_KEY} can act as any machine: keep \
+         it off the machines. Next: `quorate certs issue`, with the address or host name of each machine",
+        directory.display()
+    ));
+    Ok(Code::Done)
+}
+
+pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
+    let holder = match (args.client, args.observer) {
+        (true, _) => Holder::User,
+        (false, true) => Holder::Observer,
+        (false, false) => Holder::Machine,
+    };
+    for name in &args.names {
+        let Issued { directory, owner, serial } =
+            certificates::issue(&args.authority.authority, name, holder, args.days)?;
+        let directory = directory.display();
+        print_message(&format!(
+            "{directory} is for {owner}: use it with --tls. Its serial is {serial}"
+        ));
+    }
+    Ok(Code::Done)
+}
+
+pub(crate) fn renew(args: &Renew) -> Result<Code, Failure> {
+    for directory in &args.directories {
+        certificates::renew(&args.authority.authority, directory, args.days)?;
+        print_message(&format!("{} is valid for {} days", directory.display(), args.days));
+    }
+    Ok(Code::Done)
+}
+
+/// The servers revoke the certificates of machines, of observers and of root. Those of other users are revoked in their records.
+pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
+    let timeout = args.operator.timeout;
+    let target = Target::with_login(&args.operator.connect)?;
+    let Some(tls) = &target.credentials.tls else {
+        return Err(Failure::usage("give the certificate of root or of a machine with --tls DIR"));
+    };
+    let own = "that would revoke the certificate that this command uses; issue another one with \
+               `quorate certs issue`, and give that with --tls";
+    if let Some(user) = &args.all_of {
+        if !user.is_root() && tls.owner().name() == Some(user) {
+            return Err(Failure::usage(own));
+        }
+        let client = target.connect(timeout).await?;
+        warn_if_unknown(&client, user, timeout).await?;
+        let change = AccessChange::RevokeAll { user: user.clone(), now: Timestamp(now_ms()) };
+        change_access(&client, vec![change], timeout, &Terminal).await?;
+        print_message(&format!(
+            "all certificates that were issued for user {user} so far are revoked"
+        ));
+        return Ok(Code::Done);
+    }
+    let (user, serial) = to_revoke(args)?;
+    if tls.serial() == Some(serial) {
+        return Err(Failure::usage(own));
+    }
+    let client = target.connect(timeout).await?;
+    match user.filter(|user| !user.is_root()) {
+        Some(user) => {
+            warn_if_unknown(&client, &user, timeout).await?;
+            if args.of.is_some() {
+                print_message(&format!(
+                    "a serial does not name its user: this has no effect unless it is that of {user}"
+                ));
+            }
+            change_access(&client, vec![AccessChange::Revoke { user, serial }], timeout, &Terminal)
+                .await?;
+        }
+        None => revoke_at_servers(&client, serial, timeout, &Terminal).await?,
+    }
+    print_message(&format!("certificate {serial} is revoked, with all its renewals"));
+    Ok(Code::Done)
+}
+
+/// A certificate may be revoked before its user is added. More often the name is misspelt.
+async fn warn_if_unknown(client: &Client, user: &Name, timeout: Duration) -> Result<(), Failure> {
+    if client.user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
+        print_message(&format!("warning: there is no user {user}; see `quorate user list`"));
+    }
+    Ok(())
+}
+
+/// The serial of the certificate to revoke, and its user if that is known.
+fn to_revoke(args: &Revoke) -> Result<(Option<Name>, Serial), Failure> {
+    let given = args.certificate.clone().unwrap_or_default();
+    if let Some(serial) = given.to_str().and_then(|text| text.parse().ok()) {
+        if args.of.is_none() {
+            print_message(
+                "this takes it for the certificate of a machine, an observer or root; if it is another user's, \
+                 run it again with --of USER",
+            );
+        }
+        return Ok((args.of.clone(), serial));
+    }
+    if !given.exists() {
+        return Err(Failure::usage(format!(
+            "{} does not exist; name the directory of a certificate, its {CERTIFICATE}, or its serial of \
+             32 hexadecimal digits",
+            given.display()
+        )));
+    }
+    let file = if given.is_dir() { given.join(CERTIFICATE) } else { given };
+    let (owner, serial) = read_certificate(&file).map_err(Failure::usage)?;
+    Ok((owner.name().cloned(), serial))
+}

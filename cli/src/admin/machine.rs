@@ -1,0 +1,44 @@
+//! `quorate machine`: adds, removes, replaces and drains machines.
+
+use quorate_admin::membership::Registry;
+use quorate_cli_common::address::server_address;
+use quorate_cli_common::args::OperatorArgs;
+use quorate_cli_common::connect::Target;
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::{Terminal, print_message};
+
+use crate::args::MachineCommand;
+
+pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Result<Code, Failure> {
+    let target = Target::with_login(&args.connect)?;
+    let given = target.connect(args.timeout).await?;
+    let registry =
+        Registry::connect(given, &target.addresses, target.credentials, args.timeout, &Terminal)
+            .await?;
+    match command {
+        MachineCommand::Drain { machine } => {
+            registry.drain(&machine).await?;
+            return Ok(Code::Done);
+        }
+        MachineCommand::Add { addresses } => {
+            let addresses = addresses.iter().map(|args| server_address(args));
+            for address in addresses.collect::<Result<Vec<_>, _>>()? {
+                registry.add(&address).await?;
+            }
+        }
+        MachineCommand::Remove { machines } => registry.remove(&machines).await?,
+        MachineCommand::Replace { old, new } => {
+            registry.replace(old, server_address(&new)?).await?
+        }
+    }
+    let health = registry.health().await;
+    print_message(&format!("the cluster has {}", health.tolerance()));
+    if let Some(server) = health.server() {
+        let servers: Vec<_> = server.servers.iter().map(|seat| seat.address.as_str()).collect();
+        print_message(&format!(
+            "the seats are {}; update --cluster of each machine for its next start, and --server of the clients",
+            servers.join(",")
+        ));
+    }
+    Ok(Code::Done)
+}
