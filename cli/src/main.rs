@@ -4,20 +4,18 @@
 //!
 //! * `data`: applications and their developers: read, write, watch, lock and the like.
 //! * `shell`: the same people at a prompt or in a script.
-//! * `spool`: devices that must not lose a reading.
 //! * `admin`: operators.
-//! * `daemon`: service managers: a server, a node, or both; a sink.
+//! * `daemon`: service managers: a server, a node, or both.
 //! * `up`, `demo`, `bench`, `trace`: people who try Quorate out, measure it, or look into it.
 //! * `ledger`: users of the separate program `quorate-ledger`.
 //!
 //! `args` defines the command line. The crates `common` and `local` in this folder hold what the commands share, and the
 //! cluster of `up` and `demo`.
 //!
-//! The protocol is in the libraries, not here.
+//! The protocol is in the libraries, not here. The commands of a layer, such as `device`, `spool` and `sink`, are in its crate.
 
 mod data;
 mod shell;
-mod spool;
 mod admin;
 mod daemon;
 mod up;
@@ -31,8 +29,8 @@ use std::process::ExitCode;
 
 use clap::CommandFactory;
 
-use admin::{certs, devices, doctor, machine, recovery, settings, status, upgrade, users};
-use args::{Certs, Cli, Command, SinkCommand, UpgradeCommand, invocation};
+use admin::{certs, doctor, machine, recovery, settings, status, upgrade, users};
+use args::{Certs, Cli, Command, UpgradeCommand, invocation};
 use data::{backup, lock};
 use quorate_cli_common::args::ConnectArgs;
 use quorate_cli_common::exit::{Code, Failure};
@@ -54,7 +52,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Serve(args) => daemon::serve(&args),
         Command::Server(args) => daemon::server(args),
         Command::Node(args) => daemon::node(args),
-        Command::Sink(SinkCommand::Postgres(args)) => daemon::sink(&args),
+        Command::Sink(command) => quorate_sink::run(&command),
         Command::Observe(args) => daemon::observe(args),
         Command::Completions { shell } => {
             let mut script = Vec::new();
@@ -89,7 +87,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             client(&operator.connect, users::role(command, &operator))
         }
         Command::Device { command, output, operator } => {
-            client(&operator.connect, devices::device(command, &operator, output.format()))
+            client(&operator.connect, quorate_mqtt::device(command, &operator, output.format()))
         }
         Command::Bench(args) => client(&args.connect.clone(), bench::bench(args)),
         Command::Trace(args) => trace::trace(&args),
@@ -97,7 +95,7 @@ fn run(command: Command) -> Result<Code, Failure> {
             let connect = args.common().connect.clone();
             client(&connect, data::data(&connect, *args))
         }
-        Command::Spool(args) => client(&args.connect.clone(), spool::spool(args)),
+        Command::Spool(args) => client(&args.connect.clone(), quorate_spool::spool(args)),
         Command::Verify { file, output } => backup::verify(&file, output.format()),
         Command::Shell(args) => client(&args.connect.clone(), shell::shell(args)),
         Command::Run(args) => client(&args.connect.clone(), shell::run(args)),

@@ -130,6 +130,18 @@ impl From<Error> for Failure {
     }
 }
 
+impl From<quorate_process::Error> for Failure {
+    fn from(error: quorate_process::Error) -> Self {
+        use quorate_process::Error;
+        match error {
+            Error::Config(_) => Self::usage(error),
+            Error::Refused(_) => Self::refused(error),
+            Error::Unavailable(_) | Error::Fault(_) => Self::unavailable(error),
+            Error::StdoutClosed => Self::StdoutClosed,
+        }
+    }
+}
+
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         match error {

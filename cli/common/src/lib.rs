@@ -5,7 +5,6 @@
 //! * `exit`: exit codes and errors; `output`: standard output and standard error.
 //! * `invocation`: what each program does before and after its command.
 //! * `data`: the input and output of commands on keys.
-//! * `lifecycle`: starts and stops a long-running process; `notify`: reports its state to systemd.
 //! * `password`, `address`, `logging`, `signals`, `process`: small services of a command-line process.
 //!
 //! Apart from `quorate context`, nothing here knows a particular command.
@@ -18,10 +17,9 @@ pub mod exit;
 pub mod output;
 pub mod invocation;
 pub mod data;
-pub mod lifecycle;
-pub mod notify;
 pub mod password;
 pub mod address;
 pub mod logging;
-pub mod signals;
 pub mod process;
+
+pub use quorate_process::signals;

@@ -11,5 +11,4 @@ pub(crate) mod machine;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;
-pub(crate) mod devices;
 pub(crate) mod certs;

@@ -24,12 +24,8 @@ pub(crate) struct NodeOptions {
     /// Answer etcd's clients here, such as 127.0.0.1:2379
     #[arg(long, env = "QUORATE_ETCD", value_name = "ADDR")]
     pub(crate) etcd: Option<String>,
-    /// Be an MQTT broker here, such as 127.0.0.1:1883, also over WebSocket. With TLS, other machines reach it by TLS
-    #[arg(long, env = "QUORATE_MQTT", value_name = "ADDR")]
-    pub(crate) mqtt: Option<String>,
-    /// With TLS: a second MQTT port without it, for devices that have none. They need a password, and send it in the clear
-    #[arg(long, env = "QUORATE_MQTT_PLAIN", value_name = "ADDR", requires = "mqtt")]
-    pub(crate) mqtt_plain: Option<String>,
+    #[command(flatten)]
+    pub(crate) mqtt: quorate_mqtt::Mqtt,
     /// Size of a log segment, in bytes. Tests make it small
     #[arg(long, hide = true, value_name = "BYTES")]
     #[arg(default_value_t = LOG_SEGMENT_BYTES_DEFAULT)]

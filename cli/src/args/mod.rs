@@ -9,9 +9,6 @@ mod data;
 mod at;
 mod cluster;
 mod access;
-mod device;
-mod spool;
-mod sink;
 mod bench;
 mod trace;
 
@@ -26,8 +23,11 @@ use quorate_cli_common::args::{
     parse_node, parse_sleep, parse_timeout,
 };
 use quorate_cli_common::context::ContextCommand;
+use quorate_mqtt::DeviceCommand;
 use quorate_protocol::ids::NodeId;
 use quorate_shards::commands::{self as shard, ShardCommand};
+use quorate_sink::SinkCommand;
+use quorate_spool::Spool;
 
 pub(crate) use access::{
     AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserRole,
@@ -41,10 +41,7 @@ pub(crate) use data::{
     Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
     Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
 };
-pub(crate) use device::{DeviceCommand, NewDevice};
 pub(crate) use help::with_shared_heading;
-pub(crate) use sink::{PostgresSink, SinkCommand};
-pub(crate) use spool::{Spool, WhenFull};
 pub(crate) use trace::TraceCommand;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \

@@ -1,15 +1,124 @@
-//! The commands that a service manager types: `serve`, `server`, `node`, `observe` and `sink`.
+//! The commands that a service manager types: `serve`, `server`, `node` and `observe`.
+//!
+//! They only turn their arguments into a configuration for [`quorate_machine`].
 
-mod serve;
-mod standalone;
-mod observe;
-mod sink;
-mod roles;
-mod gateways;
-mod listen;
+mod addresses;
 
-pub(crate) use observe::observe;
-pub(crate) use roles::warn_existing_cluster;
-pub(crate) use serve::serve;
-pub(crate) use sink::sink;
-pub(crate) use standalone::{node, server};
+use std::path::Path;
+
+use quorate_cli_common::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
+use quorate_cli_common::args::{ProcessArgs, TlsArgs};
+use quorate_cli_common::connect::{Target, nearest_dir};
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::logging;
+use quorate_cli_common::output::print_message;
+use quorate_client::DEFAULT_PORT;
+use quorate_machine::{Layer, Machine, Mode, Node, NodeOptions, Observer, Options, Server};
+use quorate_protocol::settings::Settings;
+
+use self::addresses::{own_address, own_seat, seats};
+use crate::args;
+
+/// The layers of every machine and observer. This is the only place that plugs them in.
+fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
+    vec![Box::new(args.mqtt.clone()), Box::new(quorate_shards::Recovery)]
+}
+
+pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
+    let cluster = seats(&args.cluster)?;
+    let machine = Machine {
+        address: own_address(args, &cluster)?,
+        listen: args.listen.clone(),
+        cluster,
+        data: args.data.clone(),
+        witness: args.witness,
+        zone: args.zone.clone(),
+        alphanumeric: args.alphanumeric,
+        node: node_options(&args.options),
+        options: options(&args.secure, &args.process),
+    };
+    machine.run(mode(&args.process))?;
+    Ok(Code::Done)
+}
+
+pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
+    let listen = with_port(&args.listen, DEFAULT_PORT);
+    let cluster = seats(&args.cluster)?;
+    let address = own_seat(&args, &listen, &cluster)?;
+    if args.alphanumeric {
+        warn_existing_cluster(&args.data);
+    }
+    let server = Server {
+        listen,
+        address,
+        cluster,
+        rebuild: args.rebuild,
+        data: args.data,
+        alphanumeric: args.alphanumeric,
+        options: options(&args.secure, &args.process),
+    };
+    server.run(mode(&args.process))?;
+    Ok(Code::Done)
+}
+
+pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
+    let node = Node {
+        listen: with_port(&args.listen, 0),
+        address: args.process.advertise.clone(),
+        // `--data` is the directory of this node here, not that of a local `quorate up`.
+        servers: Target::find(&args.cluster, &nearest_dir())?.addresses,
+        data: args.data,
+        node: node_options(&args.options),
+        options: options(&args.cluster.secure, &args.process),
+    };
+    node.run(mode(&args.process))?;
+    Ok(Code::Done)
+}
+
+pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
+    let machines = args.machines.iter().map(|address| server_address(address));
+    let observer = Observer {
+        listen: with_port(&args.listen, OBSERVER_PORT),
+        address: args.process.advertise.clone(),
+        machines: machines.collect::<Result<_, _>>()?,
+        data: args.data,
+        node: node_options(&args.options),
+        options: options(&args.secure, &args.process),
+    };
+    observer.run(mode(&args.process))?;
+    Ok(Code::Done)
+}
+
+fn node_options(args: &args::NodeOptions) -> NodeOptions {
+    NodeOptions {
+        public_address: args.advertise_clients.clone(),
+        http: args.http.as_deref().map(|at| with_port(at, quorate_http::PORT)),
+        etcd: args.etcd.as_deref().map(|at| with_port(at, ETCD_PORT)),
+        log_segment_bytes: args.log_segment_bytes,
+        layers: layers(args),
+    }
+}
+
+fn options(secure: &TlsArgs, process: &ProcessArgs) -> Options {
+    Options { tls: secure.tls.clone(), insecure: process.insecure, ..Options::default() }
+}
+
+fn mode(args: &ProcessArgs) -> Mode {
+    logging::service(&args.log, args.log_format, &args.tracing, args.child)
+}
+
+/// Warns if `--alphanumeric` has no effect, because the cluster in `data` exists already with other patterns.
+pub(crate) fn warn_existing_cluster(data: &Path) {
+    // If it cannot be read, the start of the server reports the error.
+    let Ok(Some(record)) = quorate_server::shell::state_file::read(data) else { return };
+    let Some(accepted) = record.accepted else { return };
+    let wanted = Settings::alphanumeric();
+    let has = &accepted.state.settings;
+    if (&has.key_pattern, &has.value_pattern) != (&wanted.key_pattern, &wanted.value_pattern) {
+        print_message(&format!(
+            "warning: --alphanumeric is for new clusters, and this one keeps its patterns; change \
+             them with `quorate settings set key_pattern '{}'`, and value_pattern likewise",
+            wanted.key_pattern
+        ));
+    }
+}

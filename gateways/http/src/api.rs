@@ -4,7 +4,6 @@
 //! * `leases`: leases, and the locks and elections that rest on them.
 //! * `admin`: users, roles and settings.
 //! * `cursors`: the positions of readers.
-//! * `devices`: MQTT sessions and messages.
 //!
 //! Keys and values that are not UTF-8 travel as `key_base64` and `value_base64`, in both directions.
 
@@ -12,8 +11,8 @@ mod keys;
 mod leases;
 mod admin;
 mod cursors;
-mod devices;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Uri;
@@ -22,12 +21,17 @@ use serde_json::Value as Json;
 
 pub(super) use self::keys::{EDIT_BYTES_MAX, Edit, Outcome};
 use super::CLUSTER_TIMEOUT;
+use crate::extension::Extension;
 
 /// How long all calls for one request may take together.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers a request that changes nothing. `None` if there is no such path.
-pub(super) async fn read(client: &Client, uri: &Uri) -> Result<Option<Json>, Error> {
+pub(super) async fn read(
+    client: &Client,
+    uri: &Uri,
+    extensions: &[Arc<dyn Extension>],
+) -> Result<Option<Json>, Error> {
     let reading = async {
         Ok(Some(match uri.path() {
             "/api/keys" => keys::level(client, &parameter(uri, "prefix")).await?,
@@ -35,11 +39,14 @@ pub(super) async fn read(client: &Client, uri: &Uri) -> Result<Option<Json>, Err
             "/api/history" => keys::history(client, parameter(uri, "key")).await?,
             "/api/leases" => leases::all(client).await?,
             "/api/cursors" => cursors::all(client).await?,
-            "/api/devices" => devices::sessions(client).await?,
-            "/api/messages" => devices::messages(client, &parameters(uri)).await?,
             "/api/users" => admin::users(client).await?,
             "/api/settings" => admin::settings(client).await?,
-            _ => return Ok(None),
+            path => {
+                let parameters = parameters(uri);
+                let reading = extensions.iter().find_map(|it| it.read(client, path, &parameters));
+                let Some(reading) = reading else { return Ok(None) };
+                reading.await?
+            }
         }))
     };
     let late = |_| Err(Error::Unavailable { why: "the cluster took too long".to_owned() });

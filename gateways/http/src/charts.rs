@@ -2,8 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_client::json::to_json;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 /// Five minutes, at one point a second.
 const POINTS_MAX: usize = 300;
@@ -15,7 +17,17 @@ pub(super) type Sample = BTreeMap<String, Metrics>;
 pub(super) struct Charts {
     /// The last sample, and when it was taken.
     last: Option<(u64, Sample)>,
-    points: VecDeque<Json>,
+    points: VecDeque<Point>,
+}
+
+#[derive(Serialize)]
+struct Point {
+    at_ms: u64,
+    serves: bool,
+    reads: u64,
+    changes: u64,
+    p50_us: Option<u64>,
+    p99_us: Option<u64>,
 }
 
 impl Charts {
@@ -36,21 +48,21 @@ impl Charts {
             if self.points.len() == POINTS_MAX {
                 self.points.pop_front();
             }
-            self.points.push_back(json!({
-                "at_ms": at_ms,
-                "serves": serves,
-                "reads": rate(&reads),
-                "changes": rate(&changes),
-                "p50_us": quantile(0.5),
-                "p99_us": quantile(0.99),
-            }));
+            self.points.push_back(Point {
+                at_ms,
+                serves,
+                reads: rate(&reads),
+                changes: rate(&changes),
+                p50_us: quantile(0.5),
+                p99_us: quantile(0.99),
+            });
         }
         self.last = Some((at_ms, sample));
     }
 
     /// Oldest first.
     pub(super) fn json(&self) -> Json {
-        self.points.iter().cloned().collect()
+        to_json(&self.points)
     }
 }
 

@@ -4,10 +4,12 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_admin::health::Health;
+use quorate_client::json::to_json;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::view::{Members, View};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 const EVENTS_MAX: usize = 100;
 
@@ -33,6 +35,7 @@ enum Service {
     },
 }
 
+#[derive(Serialize)]
 struct Event {
     at_ms: u64,
     /// The page's name for its colour: `good`, `info`, `warn` or `bad`.
@@ -115,8 +118,7 @@ impl Events {
 
     /// Newest first.
     pub(super) fn json(&self) -> Json {
-        let entries = self.entries.iter();
-        entries.map(|it| json!({ "at_ms": it.at_ms, "tone": it.tone, "what": it.what })).collect()
+        to_json(&self.entries)
     }
 }
 

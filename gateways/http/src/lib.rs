@@ -6,6 +6,7 @@
 //! * `metrics`: the metrics for Prometheus.
 //! * `page`: the files of the dashboard; `api`: the data of its sections.
 //! * `events`, `charts`: what this machine remembers for the dashboard, also while no page is open.
+//! * `extension`: how a layer adds metrics and a section. This crate knows no particular layer.
 //! * `plain`: metrics and health checks for a process without a dashboard.
 
 mod metrics;
@@ -13,6 +14,7 @@ mod page;
 mod api;
 mod events;
 mod charts;
+mod extension;
 mod plain;
 
 use std::convert::Infallible;
@@ -34,16 +36,17 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_admin::health::{Health, ShardsHealth};
 use quorate_client::ConnectError;
+use quorate_client::json::to_json;
 use quorate_client::{Client, Denial, Error, Level, ReadOptions, Refused};
 use quorate_metrics::Scrape;
-use quorate_mqtt::Monitor;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
 use quorate_transport::sync::Mutex;
 use quorate_transport::{KnownCluster, browser};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
@@ -51,13 +54,14 @@ use tokio::time::timeout;
 use self::api::{EDIT_BYTES_MAX, Edit, Outcome};
 use self::charts::{Charts, Sample};
 use self::events::Events;
+pub use self::extension::{ApiResponse, Extension, Section};
 pub use self::plain::{Gauges, serve_gauges};
 
 /// The default port.
 pub const PORT: u16 = 4_780;
 
 /// How long the cluster may take to answer.
-const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CLUSTER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A further connection takes the place of the one that was idle longest.
 const CONNECTIONS_MAX: usize = 256;
@@ -86,8 +90,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type HttpResponse = Response<Full<Bytes>>;
 
+/// Returns the name of a thread of this process that makes no progress, if there is one.
+pub type StalledThread = Box<dyn Fn() -> Option<&'static str> + Send + Sync>;
+
 /// The machine that this port belongs to.
-#[derive(Clone, Debug)]
 pub struct Config {
     /// The servers of the cluster.
     pub servers: Vec<String>,
@@ -95,8 +101,9 @@ pub struct Config {
     pub node: String,
     /// What that node knows of its cluster.
     pub cluster: KnownCluster,
-    /// This machine's MQTT gateway, if it has one.
-    pub mqtt: Option<Monitor>,
+    /// The metrics and the sections that layers add.
+    pub extensions: Vec<Arc<dyn Extension>>,
+    pub stalled_thread: StalledThread,
 }
 
 /// Serves requests about this machine and its cluster until the process ends.
@@ -104,14 +111,15 @@ pub struct Config {
 /// # Errors
 /// If the address of a server is malformed.
 pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
-    let Config { servers, node, cluster, mqtt } = config;
+    let Config { servers, node, cluster, extensions, stalled_thread } = config;
     // No TLS on a loopback address, so that a local browser needs no certificate.
     let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let tls = cluster.credentials().tls.clone().filter(|_| !is_loopback);
     let state = Arc::new(HttpState {
         client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
         node,
-        mqtt,
+        extensions,
+        stalled_thread,
         is_loopback,
         has_tls: cluster.credentials().tls.is_some(),
         scrapers: Semaphore::new(READERS_MAX),
@@ -161,7 +169,7 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
 pub async fn metrics(
     client: &Client,
     node: &str,
-    mqtt: Option<&Monitor>,
+    extensions: &[Arc<dyn Extension>],
     etcd_version: Option<&str>,
 ) -> Scrape {
     let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
@@ -179,8 +187,8 @@ pub async fn metrics(
     {
         metrics::shard::render(&mut scrape, &shard);
     }
-    if let Some(monitor) = mqtt {
-        metrics::mqtt::render(&mut scrape, monitor);
+    for extension in extensions {
+        extension.render_metrics(&mut scrape);
     }
     if let Some(version) = etcd_version {
         metrics::etcd::render(&mut scrape, version, own, metrics);
@@ -193,7 +201,8 @@ struct HttpState {
     client: Client,
     /// The node of this machine.
     node: String,
-    mqtt: Option<Monitor>,
+    extensions: Vec<Arc<dyn Extension>>,
+    stalled_thread: StalledThread,
     is_loopback: bool,
     /// Whether the cluster uses TLS. On loopback, this port does not.
     has_tls: bool,
@@ -203,6 +212,12 @@ struct HttpState {
     charts: Mutex<Charts>,
     readers: Semaphore,
     editors: Semaphore,
+}
+
+/// The answer to an edit.
+#[derive(Serialize)]
+struct AppliedJson {
+    revision: u64,
 }
 
 /// A browser's connection.
@@ -223,13 +238,14 @@ impl HttpState {
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
                 let _turn = self.scrapers.acquire().await;
-                let scrape = metrics(&self.client, &self.node, self.mqtt.as_ref(), None).await;
+                let scrape = metrics(&self.client, &self.node, &self.extensions, None).await;
                 page(scrape.encode(), quorate_metrics::CONTENT_TYPE)
             }
             path if path.starts_with("/api/") => {
                 self.answer_api(request, connection).await.unwrap_or_else(failure)
             }
-            path => page::file(path).map_or_else(not_found, |(text, kind)| page(text, kind)),
+            path => page::file(path, &self.extensions)
+                .map_or_else(not_found, |(text, kind)| page(text, kind)),
         }
     }
 
@@ -249,7 +265,7 @@ impl HttpState {
                     return Ok(status(StatusCode::BAD_REQUEST, why));
                 }
                 let _turn = self.readers.acquire().await;
-                api::read(&client, request.uri()).await?
+                api::read(&client, request.uri(), &self.extensions).await?
             }
         };
         Ok(found.map_or_else(not_found, |found| page(found.to_string(), "application/json")))
@@ -290,9 +306,10 @@ impl HttpState {
             return refuse(StatusCode::BAD_REQUEST, "an edit needs a key, a value and a revision");
         };
         match edit.apply(client).await? {
-            Outcome::Applied(revision) => {
-                Ok(page(json!({ "revision": revision.0 }).to_string(), "application/json"))
-            }
+            Outcome::Applied(revision) => Ok(page(
+                to_json(AppliedJson { revision: revision.0 }).to_string(),
+                "application/json",
+            )),
             Outcome::Conflict => refuse(StatusCode::CONFLICT, "the key has another revision now"),
         }
     }
@@ -313,8 +330,11 @@ impl HttpState {
         self.client.status_of(&self.node, CLUSTER_TIMEOUT).await.map_err(|why| why.to_string())
     }
 
-    /// Checks that this machine's node is a member that serves, or an observer that does.
+    /// Checks that this machine's node is a member that serves, or an observer that does, and that no thread hangs.
     async fn check_ready(&self) -> Result<(), String> {
+        if let Some(name) = (self.stalled_thread)() {
+            return Err(format!("the {name} thread makes no progress"));
+        }
         let role = self.own_status().await?.role;
         if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
             return Err(format!("the node is not a member of the cluster yet: {role:?}"));
@@ -332,13 +352,13 @@ impl HttpState {
         let nodes = health.found.nodes.iter();
         let mut all = health.json();
         all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
-        all["outage"] = json!(health.outage());
+        all["outage"] = to_json(health.outage());
         if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
             shards.put(&mut all);
         }
         all["events"] = self.events.lock().json();
         // The charts are made of metrics, which not every user may see.
-        all["points"] = json!((!sample.is_empty()).then(|| self.charts.lock().json()));
+        all["points"] = to_json((!sample.is_empty()).then(|| self.charts.lock().json()));
         all
     }
 

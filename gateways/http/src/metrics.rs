@@ -1,23 +1,24 @@
 //! The metrics of one machine, for Prometheus. No label has a key.
 //!
 //! * `process`: what every program reports about its process.
-//! * `cursors`, `mqtt`, `shard`: only where those are used.
+//! * `cursors`, `shard`: only where those are used.
 //! * `observers`: how far each one is.
 //! * `etcd`: some of the same figures under etcd's names.
 
 pub(super) mod cursors;
 pub(super) mod etcd;
-pub(super) mod mqtt;
 pub(super) mod shard;
 mod observers;
 mod process;
 
 use quorate_admin::health::Health;
 use quorate_client::ClusterStatus;
+use quorate_client::json::to_json;
 use quorate_metrics::{Buckets, Labels, Scrape};
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 pub(super) fn render(
     node: Option<&NodeStatus>,
@@ -140,13 +141,22 @@ fn render_histogram(scrape: &mut Scrape, name: &str, help: &str, histogram: &His
     scrape.histograms(name, help, [(Labels::new(), buckets)]);
 }
 
+#[derive(Serialize)]
+struct MetricsJson<'a, Slow> {
+    ends_us: &'a [u64],
+    reads: &'a [u64],
+    changes: &'a [u64],
+    slow: Slow,
+    version: &'a str,
+}
+
 /// What the dashboard shows of one node.
 pub(super) fn as_json(metrics: &Metrics) -> Json {
-    json!({
-        "ends_us": BUCKETS_US,
-        "reads": metrics.reads.counts,
-        "changes": metrics.changes.counts,
-        "slow": metrics.slow,
-        "version": metrics.version,
+    to_json(MetricsJson {
+        ends_us: &BUCKETS_US,
+        reads: &metrics.reads.counts,
+        changes: &metrics.changes.counts,
+        slow: &metrics.slow,
+        version: &metrics.version,
     })
 }

@@ -3,13 +3,15 @@
 use std::net::SocketAddr;
 
 use quorate_client::command::{Get, Range};
+use quorate_client::json::to_json;
 use quorate_client::{Client, Error, ReadOptions};
 use quorate_protocol::access::Name;
 use quorate_protocol::exact;
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_protocol::time::Timestamp;
 use rmqtt_codec::types::QoS;
-use serde_json::{Value as Json, json};
+use serde::Serialize;
+use serde_json::Value as Json;
 
 use crate::core::records::{self, End, Head, NEVER, SessionId, SessionRecord};
 use crate::core::{Mirror, Session};
@@ -91,9 +93,9 @@ impl Devices {
     #[must_use]
     pub fn json(&self) -> Json {
         let Head { cut, gaps, .. } = self.head.unwrap_or_default();
-        json!({
-            "sessions": self.sessions.iter().map(Device::json).collect::<Json>(),
-            "log": { "messages": self.log_messages, "bytes": self.log_bytes, "cut": cut, "gaps": gaps },
+        to_json(DevicesJson {
+            sessions: self.sessions.iter().map(Device::json).collect(),
+            log: LogJson { messages: self.log_messages, bytes: self.log_bytes, cut, gaps },
         })
     }
 }
@@ -152,20 +154,56 @@ impl Device {
     #[must_use]
     pub fn json(&self) -> Json {
         let subscriptions =
-            self.subscriptions.iter().map(|(filter, qos)| json!({ "filter": filter, "qos": qos }));
-        json!({
-            "user": self.id.user(),
-            "client_id": self.client_id(),
-            "online": self.connection.is_some(),
-            "node": self.connection.map(|it| it.node.to_string()),
-            "address": self.connection.map(|it| it.address.to_string()),
-            "since_ms": self.since.map(|time| time.0),
-            "expiry_s": Some(self.expiry_s).filter(|seconds| *seconds != NEVER),
-            "expires_at_ms": self.expires_at.map(|time| time.0),
-            "subscriptions": subscriptions.collect::<Json>(),
-            "waiting_messages": self.waiting_messages,
-            "waiting_bytes": self.waiting_bytes,
-            "may_have_lost": self.may_have_lost,
+            self.subscriptions.iter().map(|(filter, qos)| SubscriptionJson { filter, qos: *qos });
+        to_json(DeviceJson {
+            user: self.id.user(),
+            client_id: self.client_id(),
+            online: self.connection.is_some(),
+            node: self.connection.map(|it| it.node.to_string()),
+            address: self.connection.map(|it| it.address.to_string()),
+            since_ms: self.since.map(|time| time.0),
+            expiry_s: Some(self.expiry_s).filter(|seconds| *seconds != NEVER),
+            expires_at_ms: self.expires_at.map(|time| time.0),
+            subscriptions: subscriptions.collect(),
+            waiting_messages: self.waiting_messages,
+            waiting_bytes: self.waiting_bytes,
+            may_have_lost: self.may_have_lost,
         })
     }
+}
+
+#[derive(Serialize)]
+struct DevicesJson {
+    sessions: Vec<Json>,
+    log: LogJson,
+}
+
+#[derive(Serialize)]
+struct LogJson {
+    messages: usize,
+    bytes: usize,
+    cut: u64,
+    gaps: u64,
+}
+
+#[derive(Serialize)]
+struct DeviceJson<'a> {
+    user: Option<&'a str>,
+    client_id: Option<&'a str>,
+    online: bool,
+    node: Option<String>,
+    address: Option<String>,
+    since_ms: Option<u64>,
+    expiry_s: Option<u32>,
+    expires_at_ms: Option<u64>,
+    subscriptions: Vec<SubscriptionJson<'a>>,
+    waiting_messages: usize,
+    waiting_bytes: usize,
+    may_have_lost: bool,
+}
+
+#[derive(Serialize)]
+struct SubscriptionJson<'a> {
+    filter: &'a str,
+    qos: u8,
 }

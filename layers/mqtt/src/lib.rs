@@ -12,6 +12,7 @@
 //! * [`codec`]: bytes to packets, and back. The core only sees packets of version 5.
 //! * [`devices`]: the sessions, as operators see them.
 //! * `shell`: sockets, logins, the lease, and calls to the store.
+//! * `layer`: plugs the broker into a machine, with its metrics, its section of the dashboard and `quorate device`.
 //!
 //! What is deliberately absent: shared subscriptions, enhanced authentication, and bridges.
 
@@ -19,7 +20,11 @@ pub mod core;
 pub mod codec;
 pub mod devices;
 mod shell;
+#[cfg(feature = "layer")]
+mod layer;
 
+#[cfg(feature = "layer")]
+pub use layer::{DeviceCommand, Mqtt, NewDevice, device};
 pub use shell::{Listener, Monitor, serve};
 
 /// The usual port, and the usual one with TLS.

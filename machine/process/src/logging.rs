@@ -3,7 +3,7 @@
 //! If a trace cannot be written, the process prints one warning and continues without it.
 
 use std::io::IsTerminal;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -18,9 +18,8 @@ use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
-use super::exit::Failure;
-use super::output::print_message;
-use crate::args::{Format, ProcessArgs, Tracing};
+use crate::error::Error;
+use crate::notify::print_message;
 
 /// Traces have only our own spans and events.
 const SPANS: &str = "off,quorate=trace";
@@ -28,6 +27,29 @@ const EVENTS: &str = "off,quorate=debug";
 
 /// Longer names of processes are cut. The recorder appends a number for each start: `node-1.2`.
 const NAME_BYTES_MAX: usize = 48;
+
+/// The log on standard error, and the trace.
+#[derive(Clone, Debug)]
+pub struct Log {
+    /// A level, or a `tracing` filter.
+    pub filter: String,
+    pub format: Format,
+    pub trace: Trace,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Format {
+    Text,
+    Json,
+}
+
+#[derive(Clone, Debug)]
+pub struct Trace {
+    /// Without a directory, no trace is recorded.
+    pub dir: Option<PathBuf>,
+    /// The name of the process in the trace. The default is its role, with its address or a number.
+    pub name: Option<String>,
+}
 
 /// Completes the trace when dropped.
 #[derive(Default)]
@@ -45,25 +67,12 @@ impl Drop for Guard {
     }
 }
 
-/// Starts logging, and the trace if `--trace` is given.
-pub fn start(role: &str, address: &str, process: &ProcessArgs) -> Result<Guard, Failure> {
-    let filter = parse_filter(&process.log)?;
-    let identity = Identity { address: Some(address.to_owned()), ..identity_of(role) };
-    let (layers, guard) = start_trace(&process.tracing, &format!("{role}@{address}"), identity);
-    subscriber(layers, filter, process.log_format).init();
-    Ok(guard)
-}
-
-/// The same for a client that runs as a service.
-pub fn start_client(
-    role: &str,
-    log: &str,
-    format: Format,
-    tracing: &Tracing,
-) -> Result<Guard, Failure> {
-    let filter = parse_filter(log)?;
-    let (layers, guard) = start_trace(tracing, role, identity_of(role));
-    subscriber(layers, filter, format).init();
+/// Starts the log and the trace. A client that runs as a service has no address.
+pub(crate) fn start(role: &str, address: Option<String>, log: &Log) -> Result<Guard, Error> {
+    let filter = parse_filter(&log.filter)?;
+    let name = address.as_ref().map_or(role.to_owned(), |address| format!("{role}@{address}"));
+    let (layers, guard) = start_trace(&log.trace, &name, Identity { address, ..identity_of(role) });
+    subscriber(layers, filter, log.format).init();
     Ok(guard)
 }
 
@@ -91,7 +100,7 @@ where
 }
 
 /// Starts the trace of a process that does not log, if `--trace` is given.
-pub fn trace_only(role: &str, asked: &Tracing) -> Guard {
+pub fn trace_only(role: &str, asked: &Trace) -> Guard {
     let mut number = [0; 4];
     getrandom::fill(&mut number).expect("the system gives out randomness");
     let name = format!("{role}-{:08x}", u32::from_le_bytes(number));
@@ -109,13 +118,13 @@ fn identity_of(role: &str) -> Identity {
 /// The layers that write the trace.
 type Layers = Box<dyn Layer<Registry> + Send + Sync>;
 
-fn start_trace(asked: &Tracing, name: &str, identity: Identity) -> (Option<Layers>, Guard) {
-    let Some(dir) = &asked.trace else { return Default::default() };
+fn start_trace(asked: &Trace, name: &str, identity: Identity) -> (Option<Layers>, Guard) {
+    let Some(dir) = &asked.dir else { return Default::default() };
     if cfg!(not(feature = "trace")) {
         print_message("warning: this quorate was built without traces; there will be none");
         return Default::default();
     }
-    let name = file_name(asked.trace_name.as_deref().unwrap_or(name));
+    let name = file_name(asked.name.as_deref().unwrap_or(name));
     match open_trace(dir, &name, identity) {
         Ok((layers, guard)) => (Some(layers), guard),
         Err(error) => {
@@ -157,7 +166,7 @@ fn file_name(name: &str) -> String {
 }
 
 /// Parses `--log`.
-pub fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
+pub fn parse_filter(level: &str) -> Result<EnvFilter, Error> {
     // tarpc's channels would log every call, and every missed deadline as an error. h2 would log each odd frame of a
     // stranger, and the voting library each lie of a machine.
     let filter = match level {
@@ -167,7 +176,7 @@ pub fn parse_filter(level: &str) -> Result<EnvFilter, Failure> {
         filter => filter.to_owned(),
     };
     EnvFilter::try_new(&filter).map_err(|error| {
-        Failure::usage(format!(
+        Error::Config(format!(
             "--log {level}: {error}; write error, warn, info, debug, trace, or a tracing filter \
              such as info,quorate_node=debug"
         ))

@@ -1,13 +1,16 @@
-//! Messages to systemd, for a unit with `Type=notify`. See `sd_notify(3)`.
+//! Messages to the operator, and to systemd for a unit with `Type=notify`. See `sd_notify(3)`.
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-use crate::output::print_message;
+/// Prints a line on standard error. Unlike `eprintln!`, this does not panic if that is closed.
+pub(crate) fn print_message(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{text}");
+}
 
 /// Sends a line such as `READY=1`, if systemd has started this process.
-pub fn notify(line: &str) {
+pub(crate) fn notify(line: &str) {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     let send = |to| UnixDatagram::unbound()?.send_to_addr(line.as_bytes(), &to);
     if let Err(error) = address(&socket).and_then(send) {

@@ -6,17 +6,17 @@ use std::task::Poll;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
-use super::exit::Failure;
+use crate::error::Error;
 
 /// Catches some signals, so that they no longer end the process.
 pub struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    pub fn listen(to: &[Signal]) -> Result<Self, Failure> {
+    pub fn listen(to: &[Signal]) -> Result<Self, Error> {
         let listen =
             |signal: &Signal| Ok((*signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?));
         let all: io::Result<_> = to.iter().map(listen).collect();
-        all.map(Self).map_err(Failure::cannot("listen for signals"))
+        all.map(Self).map_err(Error::cannot("listen for signals"))
     }
 
     /// Waits for the next signal.

@@ -9,9 +9,12 @@
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 use quorate_transport::sync::panicked_under_lock;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+
+use crate::progress::{Progress, STALL_TIMEOUT_DEFAULT};
 
 /// The error with which a supervised task may end.
 pub type TaskError = Box<dyn std::error::Error + Send + Sync>;
@@ -27,22 +30,38 @@ pub enum Fault {
     PanickedUnderLock,
 }
 
-/// Starts named threads, and reports the first one that ends.
+/// Starts named threads, and reports the first one that ends. Dropping it cancels their tasks.
 #[derive(Debug)]
 pub struct Supervisor {
     /// Each thread sends at most one fault.
     sender: mpsc::UnboundedSender<Fault>,
     faults: mpsc::UnboundedReceiver<Fault>,
+    progress: Progress,
+    /// The threads wait for this channel to close.
+    running: watch::Sender<()>,
 }
 
 impl Default for Supervisor {
     fn default() -> Self {
-        let (sender, faults) = mpsc::unbounded_channel();
-        Self { sender, faults }
+        Self::new(STALL_TIMEOUT_DEFAULT)
     }
 }
 
 impl Supervisor {
+    pub(crate) fn new(stall_timeout: Duration) -> Self {
+        let (sender, faults) = mpsc::unbounded_channel();
+        Self {
+            sender,
+            faults,
+            progress: Progress::new(stall_timeout),
+            running: watch::Sender::new(()),
+        }
+    }
+
+    pub(crate) fn progress(&self) -> Progress {
+        self.progress.clone()
+    }
+
     /// Runs `task` on a new thread with its own runtime. The task is expected to run until the process exits.
     ///
     /// Tasks that it spawns are not supervised, which is right for connections. The task must poll its other
@@ -55,9 +74,15 @@ impl Supervisor {
         name: &'static str,
         task: impl FnOnce() -> Task + Send + 'static,
     ) -> io::Result<()> {
+        let (progress, mut running) = (self.progress(), self.running.subscribe());
         let run = move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            runtime.block_on(task())
+            runtime.block_on(async {
+                tokio::select! {
+                    ended = progress.track(name, task()) => ended,
+                    _ = running.changed() => Ok(()),
+                }
+            })
         };
         let sender = self.sender.clone();
         let thread = std::thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -77,9 +102,14 @@ impl Supervisor {
     /// # Errors
     /// When a supervised thread ends, or any task of the process panics while it holds shared state.
     pub async fn supervise<T>(mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
+        self.watch(role).await
+    }
+
+    /// As [`supervise`](Self::supervise), but the threads continue afterwards.
+    pub(crate) async fn watch<T>(&mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
         tokio::select! {
             biased;
-            ended = role => Ok(ended),
+            ended = self.progress.track("main", role) => Ok(ended),
             Some(fault) = self.faults.recv() => Err(fault),
             () = panicked_under_lock() => Err(Fault::PanickedUnderLock),
         }

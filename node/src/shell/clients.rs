@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_protocol::access::{AUDIT, Author, Denial, Name, Principal, Via};
-use quorate_protocol::command::{Answer, Command};
+use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{ChangeReply, CursorCounts, KvRequest, KvResponse, Refused};
 use quorate_protocol::rpc::source::SourceResponse;
@@ -128,13 +128,14 @@ pub(super) struct Clients {
     cluster: KnownCluster,
     own: OwnNode,
     data: PathBuf,
+    may_be_shard: bool,
 }
 
 impl Clients {
     pub(super) fn new(config: &Config) -> Self {
-        let Config { cluster, own, data, .. } = config.clone();
+        let Config { cluster, own, data, may_be_shard, .. } = config.clone();
         let cursor_counts = (Instant::now(), CursorCounts::default());
-        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data }
+        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data, may_be_shard }
     }
 
     /// Counts a call for its user. `None`: it was refused or dropped.
@@ -158,6 +159,14 @@ impl Clients {
             return None;
         }
         let asked = PendingRequest::new(request);
+        if !self.may_be_shard && makes_shard(request) {
+            let why = "this machine was built without the shards layer, so it cannot be a shard"
+                .to_owned();
+            let refusal = KvResponse::Change(ChangeReply::Refused(Refused::Invalid { why }));
+            meter.answered(asked, &refusal);
+            caller.send(refusal);
+            return None;
+        }
         let mut share = None;
         if author.who.is_limited() {
             let budget: Arc<Budget> =
@@ -236,6 +245,13 @@ impl Clients {
         self.cursor_counts = (Instant::now(), counts);
         counts
     }
+}
+
+/// Whether a request can turn a cluster into a shard.
+fn makes_shard(request: &KvRequest) -> bool {
+    let KvRequest::Change { change, .. } = request else { return false };
+    let Command::Shard(command) = &change.command else { return false };
+    matches!(**command, ShardCommand::Add { .. } | ShardCommand::Sync { .. })
 }
 
 fn may_see_metrics(host: &impl Host, who: &Principal) -> bool {

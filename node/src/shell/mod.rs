@@ -105,6 +105,8 @@ pub struct Config {
     pub log_segment_bytes: u64,
     /// The newest version of the rules that it applies. Only tests have another one than the program.
     pub rules_known: u32,
+    /// Whether this process can run the shard recovery task. If not, it refuses the commands that make a shard.
+    pub may_be_shard: bool,
 }
 
 /// Why a node ended.

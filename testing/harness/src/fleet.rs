@@ -1,7 +1,7 @@
 //! Machines that run `quorate serve` on this host, each at its own ports.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::{Command, ExitStatus, Output};
 
 use rustix::process::Signal;
 use serde_json::Value as Json;
@@ -67,6 +67,11 @@ impl Fleet {
 
     pub fn has_ended(&mut self, machine: usize) -> bool {
         self.machines[machine].has_ended()
+    }
+
+    /// Returns `None` while the machine runs.
+    pub fn exit_status(&mut self, machine: usize) -> Option<ExitStatus> {
+        self.machines[machine].process_mut().exit()
     }
 
     /// Empties the disk of a machine that does not run.

@@ -9,7 +9,7 @@
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.
 //! * [`wrong_turns`]: common mistakes, and the hints for them.
-//! * [`tidy`]: rules about the source text; [`frozen`]: the formats of the releases.
+//! * [`tidy`], [`layers`]: rules about the source text; [`frozen`]: the formats of the releases.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
 
@@ -27,6 +27,7 @@ mod everyday;
 mod frozen;
 mod http;
 mod import;
+mod layers;
 mod locks;
 mod machines;
 mod metrics;

@@ -9,6 +9,14 @@ pub(crate) fn root() -> PathBuf {
 
 /// Every Rust file below `dir`.
 pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
+    let mut found = files(dir);
+    found.retain(|file| file.extension().is_some_and(|it| it == "rs"));
+    assert!(!found.is_empty(), "no source below {}", dir.display());
+    found
+}
+
+/// Every file below `dir`, apart from build output and hidden folders.
+pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![dir.to_owned()];
     while let Some(dir) = left.pop() {
@@ -17,13 +25,12 @@ pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
                 left.push(path);
-            } else if name.ends_with(".rs") {
+            } else if path.is_file() {
                 found.push(path);
             }
         }
     }
     found.sort();
-    assert!(!found.is_empty(), "no source below {}", dir.display());
     found
 }
 

@@ -42,10 +42,13 @@ fn the_death_of_any_long_running_thread_ends_the_process() {
             for port in &ports {
                 drop(TcpStream::connect(port));
             }
-            fleet.has_ended(0)
+            fleet.exit_status(0).is_some()
         });
         strace.wait().unwrap();
         let log = fleet.log(0);
         assert!(log.contains("panicked"), "{name}: {log}");
+        // The main thread and the server's pass their panic on, so the process exits with Rust's code for a panic.
+        let code = if matches!(name, "quorate" | "server") { 101 } else { 5 };
+        assert_eq!(fleet.exit_status(0).unwrap().code(), Some(code), "{name}: {log}");
     }
 }

@@ -42,6 +42,7 @@ const CORES: &[&str] = &[
     "common/store/src",
     "layers/mqtt/src/core",
     "client/src/shards/core",
+    "layers/shards/src/recovery/core",
     "layers/ledger/src/state",
     "layers/ledger/src/core",
     "layers/ledger/src/caller",

@@ -1,4 +1,4 @@
-//! What a client and a steward decide. They are `async` functions over a trait, without a clock, a socket or randomness
+//! The decisions of a client. They are `async` functions over a trait, without a clock, a socket or randomness
 //! of their own, so the simulator runs the real ones.
 //!
 //! * `retry`: what to do about `Moved` and `Locked`.
@@ -6,14 +6,12 @@
 //! * `commit`: changes, with two phases if they span shards.
 //! * `read`: reads, twice if they span shards.
 //! * `watch`: a position for each range.
-//! * [`steward`]: the task beside a shard's coordinator.
 
 mod retry;
 mod split;
 mod commit;
 mod read;
 mod watch;
-pub mod steward;
 
 use std::sync::Arc;
 

@@ -534,7 +534,7 @@ pub struct ObserverReport {
     pub heard_ago: Millis,
 }
 
-/// The state of an MQTT gateway. It names nobody, because a status needs no login.
+/// The state of a gateway for devices. It names nobody, because a status needs no login.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceCounts {
     /// The connections of this gateway.

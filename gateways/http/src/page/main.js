@@ -7,11 +7,11 @@ import { ask, h, sentence } from './ui.js'
 import cluster from './sections/cluster.js'
 import keys from './sections/keys.js'
 import leases from './sections/leases.js'
-import devices from './sections/devices.js'
+import layers from './layers.js'
 import users from './sections/users.js'
 import settings from './sections/settings.js'
 
-const SECTIONS = [cluster, keys, leases, devices, users, settings]
+const SECTIONS = [cluster, keys, leases, ...layers, users, settings]
 const POLL_MS = 700
 const $ = id => document.getElementById(id)
 

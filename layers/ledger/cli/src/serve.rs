@@ -3,25 +3,21 @@
 use std::net::ToSocketAddrs;
 
 use quorate_cli_common::address::with_port;
-use quorate_cli_common::args::ProcessArgs;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::lifecycle::{announce, listen, prepare_child, stop};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::print_message;
-use quorate_cli_common::process::block_on;
 use quorate_http::{Gauges, serve_gauges};
 use quorate_ledger::format::Member;
 use quorate_ledger::shell::{Report, Server};
-use quorate_machine::Supervisor;
+use quorate_process::port::Port;
+use quorate_process::{Error, Options, Process, Role};
 use quorate_protocol::time::Millis;
-use tokio::net::TcpListener;
 
 use crate::args::{LEDGER_PORT, LedgerServe};
 use crate::files::read_file;
 
 pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
     let LedgerServe { log, log_format, tracing, child, .. } = args;
-    prepare_child(child)?;
     let file = read_file(&args.ledger)?;
     let round_timeout = Millis(args.round_timeout.as_millis() as u64);
     let server = Server::open(&args.data, file, round_timeout).map_err(Failure::usage)?;
@@ -33,39 +29,27 @@ pub(crate) fn serve(args: LedgerServe) -> Result<Code, Failure> {
         );
     }
     let address = address(args.listen.as_deref(), member)?;
-    block_on(async {
-        let (port, bound) = listen(&address, "--listen")?;
-        let port = TcpListener::from_std(port).map_err(Failure::cannot("listen"))?;
-        let process =
-            ProcessArgs { advertise: None, log, log_format, insecure: false, tracing, child };
-        let shown = member.map_or_else(|| bound.to_string(), |member| member.address.clone());
-        let _trace = logging::start("ledger", &shown, &process)?;
-        let supervisor = Supervisor::default();
-        if let Some(address) = &args.http {
-            let (listener, _) = listen(&with_port(address, quorate_http::PORT), "--http")?;
-            let report = server.reporter();
-            let task = move || async move {
-                let listener = TcpListener::from_std(listener)?;
-                match serve_gauges(listener, move || gauges(&report())).await {}
-            };
-            supervisor.spawn("http", task).map_err(Failure::cannot("start a thread"))?;
-        }
-        if let Some(lie) = args.lie {
-            tracing::warn!(%lie, "this machine lies on purpose");
-        }
-        let stop = stop(child)?;
-        announce("ledger machine", bound, child)?;
-        let ended = supervisor.supervise(server.run(port, args.lie, stop)).await;
-        let ended = ended.unwrap_or_else(|fault| {
-            // Returning would wait for the machine's thread, which nothing has told to stop.
-            print_message(&format!("quorate: {fault}"));
-            std::process::exit(i32::from(Code::Unavailable as u8))
-        });
-        ended.map_err(|why| {
-            Failure::unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+    let role = Role { name: "ledger", listen: &address, certificate: None };
+    let mode = logging::service(&log, log_format, &tracing, child);
+    let (mut process, port) = Process::start(&role, mode, Options::default(), |bound| {
+        Ok(member.map_or_else(|| bound.to_string(), |member| member.address.clone()))
+    })?;
+    if let Some(address) = &args.http {
+        let port = Port::open(&with_port(address, quorate_http::PORT), "--http")?;
+        let report = server.reporter();
+        process.spawn("http", move || async move {
+            match serve_gauges(port.into_listener()?, move || gauges(&report())).await {}
         })?;
-        Ok(Code::Done)
-    })
+    }
+    if let Some(lie) = args.lie {
+        tracing::warn!(%lie, "this machine lies on purpose");
+    }
+    process.serve("ledger machine", port.bound, |stop| async move {
+        server.run(port.into_listener()?, args.lie, stop).await.map_err(|why| {
+            Error::Unavailable(format!("cannot go on with {}: {why}", args.data.display()))
+        })
+    })?;
+    Ok(Code::Done)
 }
 
 fn address(given: Option<&str>, member: Option<&Member>) -> Result<String, Failure> {

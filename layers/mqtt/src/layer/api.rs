@@ -4,16 +4,15 @@ use std::collections::VecDeque;
 
 use quorate_client::command::{Item, KeyChange, Txn};
 use quorate_client::json::to_json;
-use quorate_client::{Client, Error, Refused, Revision};
-use quorate_mqtt::core::message::Meta;
-use quorate_mqtt::core::topic;
-use quorate_mqtt::devices::{Devices, fixed_prefix};
+use quorate_client::{Client, Error, ReadOptions, Refused, Revision};
+use quorate_http::CLUSTER_TIMEOUT;
 use quorate_protocol::access::{Name, Principal};
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::options;
-use crate::CLUSTER_TIMEOUT;
+use crate::core::message::Meta;
+use crate::core::topic;
+use crate::devices::{Devices, fixed_prefix};
 
 /// How many sessions are shown: those for which most waits.
 const SESSIONS_MAX: usize = 200;
@@ -126,6 +125,10 @@ fn message(topic: &str, change: &KeyChange) -> Json {
         bytes: payload.map(<[u8]>::len),
         text: text.map(beginning),
     })
+}
+
+fn options() -> ReadOptions {
+    ReadOptions::default().timeout(CLUSTER_TIMEOUT)
 }
 
 fn beginning(text: &str) -> String {

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_protocol::access::Name;
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum DeviceCommand {
+pub enum DeviceCommand {
     /// Add a user for a device, with the topics NAME/#. Prints its password, once, and the gateways
     Add(NewDevice),
     /// Show all devices and sessions: which are online, at which machine, since when, and what waits for them
@@ -30,7 +30,7 @@ pub(crate) enum DeviceCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct NewDevice {
+pub struct NewDevice {
     /// The name of its user, and the first level of its topics
     pub(crate) name: Name,
     /// It may also subscribe to the topics that begin with this; '' is every topic. Can be repeated
@@ -45,7 +45,7 @@ pub(crate) struct NewDevice {
 }
 
 fn parse_prefix(text: &str) -> Result<String, &'static str> {
-    if quorate_mqtt::core::topic::has_wildcard(text) {
+    if crate::core::topic::has_wildcard(text) {
         return Err("rights go by prefix, without + and #; for the topics a/#, write a/");
     }
     Ok(text.to_owned())

@@ -3,12 +3,12 @@
 //! A device is a user with the role [`SHARED_ROLE`]. If it has further topics, they are in a role of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::Pin;
 use std::time::Duration;
 
+use quorate_cli_common::data::time::span;
 use quorate_client::command::{Answer, Command, Delete, Get, Operation, Range, Txn};
 use quorate_client::{ChangeOptions, Client, ClusterStatus, ReadOptions, Revision};
-use quorate_mqtt::core::records::{self, Part, SessionId};
-use quorate_mqtt::devices::{Device, Devices};
 use quorate_protocol::access::{
     AccessChange, Grant, NAME_BYTES_MAX, Name, Password, USER_PLACEHOLDER, User,
 };
@@ -18,11 +18,12 @@ use quorate_protocol::time::Timestamp;
 use quorate_transport::password::{self, PasswordKey};
 use serde::Serialize;
 
-use crate::args::{DeviceCommand, NewDevice};
+use super::args::{DeviceCommand, NewDevice};
+use crate::core::records::{self, Part, SessionId};
+use crate::devices::{Device, Devices};
 use quorate_admin::users::change_access;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
-use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, escaped, json_line, print_data, print_message, table};
 
@@ -35,11 +36,16 @@ const OWN_ROLE_PREFIX: &str = "device-";
 const IS_OFF: &str = "warning: access control is off, so this device may use every topic, and so \
     may a client without a password; turn it on with `quorate user add root`";
 
-pub(crate) async fn device(
+/// Runs `quorate device`.
+pub fn device(
     command: DeviceCommand,
     args: &OperatorArgs,
     format: Format,
-) -> Result<Code, Failure> {
+) -> Pin<Box<dyn Future<Output = Result<Code, Failure>> + '_>> {
+    Box::pin(run(command, args, format))
+}
+
+async fn run(command: DeviceCommand, args: &OperatorArgs, format: Format) -> Result<Code, Failure> {
     let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
     let admin = Admin { client, timeout: args.timeout, format };
     match command {
@@ -95,11 +101,10 @@ impl Admin {
             }));
         }
         let is_on = self.client.access_is_on(self.read_options()).await?;
-        let prefix =
-            match quorate_mqtt::devices::fixed_prefix(&self.client, self.read_options()).await? {
-                Some(prefix) => prefix,
-                None => self.client.settings(self.timeout).await?.mqtt_prefix,
-            };
+        let prefix = match crate::devices::fixed_prefix(&self.client, self.read_options()).await? {
+            Some(prefix) => prefix,
+            None => self.client.settings(self.timeout).await?.mqtt_prefix,
+        };
         let status = self.client.status(STATUS_TIMEOUT).await;
         let (text, password) = new_password(&status, name)?;
 

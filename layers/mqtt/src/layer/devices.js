@@ -9,6 +9,7 @@ const MESSAGES_MAX = 200
 function open(root, parameters) {
   const sessions = h('div', { id: 'sessions' }), live = liveMessages(parameters.get('filter') ?? '#')
   let dueAt = 0
+  root.classList.add('wide-tables')
   root.append(card('Devices', sessions), live.element)
   async function showSessions(cluster) {
     const begun = performance.now()

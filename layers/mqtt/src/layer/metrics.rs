@@ -1,10 +1,11 @@
 //! The metrics of this machine's MQTT gateway.
 
 use quorate_metrics::Scrape;
-use quorate_mqtt::Monitor;
-use quorate_mqtt::core::{Dropped, Gauges};
 
-pub(crate) fn render(scrape: &mut Scrape, monitor: &Monitor) {
+use crate::core::{Dropped, Gauges};
+use crate::shell::Monitor;
+
+pub(super) fn render(scrape: &mut Scrape, monitor: &Monitor) {
     let (counts, gauges) = monitor.measure();
     for (name, help, value) in [
         ("connected", "Connections that were accepted.", counts.connected),

@@ -10,6 +10,7 @@
 //! A cluster whose disks were rolled back uses revisions again. So after each pause the sink compares its last changes with
 //! the cluster's, and stops if they differ. An operator may then *adopt* that cluster, or another one, as a new history.
 //!
+//! * `command`: `quorate sink`, with its arguments.
 //! * `sink`: the loop; `report`: what it logs; `metrics`: what it counts.
 //! * `source`: reading the cluster; `cursor`: keeping the cluster from dropping unread changes.
 //! * `sibling`: filling a gap from another database.
@@ -21,6 +22,7 @@
 //! What is deliberately absent: state outside the database, and any write to the cluster besides the cursor and its
 //! lease.
 
+mod command;
 mod sink;
 mod report;
 mod metrics;
@@ -37,6 +39,7 @@ mod patience;
 mod position;
 mod error;
 
+pub use command::{PostgresSink, SinkCommand, run};
 pub use error::Error;
 pub use metrics::{METRICS_PORT, Metrics};
 pub use sink::{Config, Sink};

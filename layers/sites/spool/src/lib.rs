@@ -1,11 +1,16 @@
-//! The storage engine of `quorate spool`: a durable queue of lines on a device's own disk. See `docs/sites.md`.
+//! `quorate spool`: publishes a device's readings exactly once. They wait in a durable queue on its own disk while the
+//! cluster is unreachable. See `docs/sites.md`.
 //!
+//! * `command`: the arguments, the input, and publishing.
 //! * [`queue`]: appends lines, and returns the oldest ones until the caller has published them.
 //! * [`files`]: the directory and its lock.
 //! * [`segment`]: the file format.
 //!
-//! This crate does not connect to a cluster. The command in `cli/src/spool/` reads the input and publishes the lines.
+//! The spool does not interpret the lines. Only `command` connects to a cluster.
 
+mod command;
 pub mod queue;
 pub mod files;
 pub mod segment;
+
+pub use command::{Spool, spool};

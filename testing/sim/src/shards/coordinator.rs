@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::select;
-use quorate_client::shards::core::steward::{self, Office};
 use quorate_client::{Error, Refused};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};
 use quorate_protocol::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
+use quorate_shards::recovery::core::{self as recovery, Host};
 
 use super::caller::{Caller, unavailable};
 use super::cluster::Cluster;
@@ -41,7 +41,7 @@ pub(super) fn start(world: &Rc<World>, shard: ShardId) {
         drop(on_duty);
     });
     world.executor.spawn(async move {
-        select(pin!(steward::run(&*coordinator)), dismissed).await;
+        select(pin!(recovery::run(&*coordinator)), dismissed).await;
     });
 }
 
@@ -75,7 +75,7 @@ impl Coordinator {
     }
 }
 
-impl Office for Coordinator {
+impl Host for Coordinator {
     async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error> {
         let (world, shard) = (&self.caller.world, self.caller.local);
         if let StewardQuery::Chores { seen } = query {

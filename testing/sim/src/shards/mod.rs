@@ -1,4 +1,4 @@
-//! Simulation of shards: real stores, and the real routing, watcher and steward of the client library.
+//! Simulation of shards: real stores, and the client library's real routing and watcher, and the real recovery task.
 //!
 //! Each shard's replication is a model, as the rest of this crate simulates that. Its log is linearizable, but the way to
 //! it is bad: requests and answers are lost or late, so retries arrive twice and out of order.

@@ -1,7 +1,7 @@
-//! The steward: the task beside a shard's coordinator that talks to other shards.
+//! The decisions of the shard recovery task, which runs beside a shard's coordinator and talks to other shards.
 //!
 //! It keeps nothing that matters. Its shard's state says what is to be done, and every command may be sent again, also by
-//! a steward that was deposed long ago.
+//! the task of a coordinator that was deposed long ago.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -10,6 +10,7 @@ use std::pin::pin;
 use futures::StreamExt as _;
 use futures::future::{Either, join_all, select};
 use futures::stream::FuturesUnordered;
+use quorate_client::Error;
 use quorate_protocol::command::{
     Answer, Attempt, CommandError, Plan, ShardAnswer, ShardCommand, ShardError,
 };
@@ -22,7 +23,7 @@ use quorate_protocol::rpc::steward::{
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::{Millis, Moment};
 
-use crate::error::{Error, MISFIT};
+use super::mismatch;
 
 /// A part that has been prepared for so long is resolved.
 const RESOLVE_AFTER: Millis = Millis(1_000);
@@ -39,12 +40,12 @@ const GIVE_TRIES: u32 = 20;
 /// Each shard gets the map at least this often, in case that it has lost data.
 const SYNC_INTERVAL: Millis = Millis(30_000);
 
-/// What a steward can do.
+/// The calls and the clock that the task needs.
 #[expect(
     async_fn_in_trait,
     reason = "each user knows the type, and so whether its futures are Send"
 )]
-pub trait Office {
+pub trait Host {
     /// Asks our own node, which coordinates.
     async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error>;
     /// Sends a command as a machine. An answer that is a failure is returned as [`Error::Failed`].
@@ -86,7 +87,7 @@ enum Done {
 }
 
 #[derive(Default)]
-struct Steward {
+struct Planner {
     running: BTreeSet<JobId>,
     /// The decisions whose parts are all finished.
     finished: BTreeSet<AttemptId>,
@@ -97,12 +98,12 @@ struct Steward {
 }
 
 /// Looks after a shard, until the future is dropped.
-pub async fn run(office: &impl Office) -> Infallible {
-    let mut steward = Steward::default();
+pub async fn run(host: &impl Host) -> Infallible {
+    let mut planner = Planner::default();
     let mut jobs = FuturesUnordered::new();
     let mut seen = 0;
     loop {
-        let mut asking = pin!(office.ask(StewardQuery::Chores { seen }));
+        let mut asking = pin!(host.ask(StewardQuery::Chores { seen }));
         let reply = loop {
             if jobs.is_empty() {
                 break asking.await;
@@ -110,24 +111,24 @@ pub async fn run(office: &impl Office) -> Infallible {
             match select(asking.as_mut(), jobs.next()).await {
                 Either::Left((reply, _)) => break reply,
                 Either::Right((ended, _)) => {
-                    steward.ended(ended.expect("a job runs"), office.now());
+                    planner.ended(ended.expect("a job runs"), host.now());
                 }
             }
         };
         let Ok(StewardReply::Chores(chores)) = reply else {
-            office.sleep(PAUSE).await;
+            host.sleep(PAUSE).await;
             continue;
         };
         seen = chores.version;
-        office.note_status(&chores.status);
+        host.note_status(&chores.status);
         let me = chores.status.id;
-        for (id, job) in steward.plan(*chores, office.now()) {
-            jobs.push(async move { (id, work(office, me, job).await) });
+        for (id, job) in planner.plan(*chores, host.now()) {
+            jobs.push(async move { (id, work(host, me, job).await) });
         }
     }
 }
 
-impl Steward {
+impl Planner {
     fn ended(&mut self, (id, done): (JobId, Done), now: Moment) {
         self.running.remove(&id);
         match done {
@@ -199,47 +200,40 @@ impl Steward {
     }
 }
 
-async fn work(office: &impl Office, me: ShardId, job: Job) -> Done {
+async fn work(host: &impl Host, me: ShardId, job: Job) -> Done {
     let (name, outcome) = match job {
-        Job::Finish(decision) => ("finish a transaction", finish(office, decision).await),
+        Job::Finish(decision) => ("finish a transaction", finish(host, decision).await),
         Job::Resolve(attempt, has_home) => {
-            ("resolve a transaction", resolve(office, me, attempt, has_home).await)
+            ("resolve a transaction", resolve(host, me, attempt, has_home).await)
         }
         Job::Forget(attempts) => {
-            let sent = office.send(me, ShardCommand::Forget { attempts }).await;
+            let sent = host.send(me, ShardCommand::Forget { attempts }).await;
             ("forget transactions", sent.map(|_| Done::Nothing))
         }
-        Job::Move(map) => ("move a range", move_range(office, me, &map).await),
+        Job::Move(map) => ("move a range", move_range(host, me, &map).await),
         Job::Claim(claim) => {
-            let sent = office.send(ShardId::FIRST, claim).await;
-            office.sleep(PAUSE).await;
+            let sent = host.send(ShardId::FIRST, claim).await;
+            host.sleep(PAUSE).await;
             ("change the map", sent.map(|_| Done::Nothing))
         }
         Job::Sync(shard, map, users_after) => {
-            ("copy the map", sync(office, shard, map, users_after).await)
+            ("copy the map", sync(host, shard, map, users_after).await)
         }
     };
     match outcome {
         Ok(done) => done,
         Err(error) => {
-            office.note_failure(name, &error);
-            office.sleep(PAUSE).await;
+            host.note_failure(name, &error);
+            host.sleep(PAUSE).await;
             Done::Nothing
         }
     }
 }
 
-fn misfit() -> Error {
-    Error::Unavailable { why: MISFIT.to_owned() }
-}
-
-async fn finish(
-    office: &impl Office,
-    Decision { attempt, others }: Decision,
-) -> Result<Done, Error> {
+async fn finish(host: &impl Host, Decision { attempt, others }: Decision) -> Result<Done, Error> {
     let sends = others
         .iter()
-        .map(|shard| office.send(*shard, ShardCommand::Finish { attempt, commit: true }));
+        .map(|shard| host.send(*shard, ShardCommand::Finish { attempt, commit: true }));
     for sent in join_all(sends).await {
         match sent {
             // It was applied, and has left no part.
@@ -251,52 +245,52 @@ async fn finish(
 }
 
 async fn resolve(
-    office: &impl Office,
+    host: &impl Host,
     me: ShardId,
     attempt: Attempt,
     has_home: bool,
 ) -> Result<Done, Error> {
     // A home leaves the map only without decisions.
     let commit = has_home
-        && match office.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
+        && match host.send(attempt.home, ShardCommand::Resolve { attempt }).await? {
             Answer::Shard(ShardAnswer::Resolved { commit }) => commit,
-            _ => return Err(misfit()),
+            _ => return Err(mismatch()),
         };
-    office.send(me, ShardCommand::Finish { attempt: attempt.id, commit }).await?;
+    host.send(me, ShardCommand::Finish { attempt: attempt.id, commit }).await?;
     Ok(Done::Nothing)
 }
 
 async fn sync(
-    office: &impl Office,
+    host: &impl Host,
     you: ShardId,
     map: ShardMap,
     users_after: Option<Revision>,
 ) -> Result<Done, Error> {
     let users = match users_after {
         None => None,
-        Some(after) => match office
-            .ask(StewardQuery::Users { after: Some(after).filter(|it| it.0 > 0) })
-            .await?
-        {
-            StewardReply::Users(users) => Some(users),
-            _ => return Err(misfit()),
-        },
+        Some(after) => {
+            match host.ask(StewardQuery::Users { after: Some(after).filter(|it| it.0 > 0) }).await?
+            {
+                StewardReply::Users(users) => Some(users),
+                _ => return Err(mismatch()),
+            }
+        }
     };
-    match office.send(you, ShardCommand::Sync { you, map, users }).await? {
+    match host.send(you, ShardCommand::Sync { you, map, users }).await? {
         Answer::Shard(ShardAnswer::Synced { map, users_at }) => {
             Ok(Done::Synced(you, map, users_at))
         }
-        _ => Err(misfit()),
+        _ => Err(mismatch()),
     }
 }
 
 /// Moves slice after slice, until nothing is left or a step fails.
-async fn move_range(office: &impl Office, me: ShardId, map: &ShardMap) -> Result<Done, Error> {
+async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Done, Error> {
     // Our map may be older than an order, so only a number that it has issued can have been removed.
     let is_removed = |shard: ShardId| shard <= map.last && !map.shards.contains_key(&shard);
     loop {
-        let StewardReply::Next(next) = office.ask(StewardQuery::Plan).await? else {
-            return Err(misfit());
+        let StewardReply::Next(next) = host.ask(StewardQuery::Plan).await? else {
+            return Err(mismatch());
         };
         let cancel =
             |number, why: String| ShardCommand::Cancel { number: Some(number), why: Some(why) };
@@ -307,9 +301,9 @@ async fn move_range(office: &impl Office, me: ShardId, map: &ShardMap) -> Result
                 cancel(plan.number, ShardError::NoShard(plan.to).to_string())
             }
             NextStep::Give(plan) => {
-                match office.send(plan.to, ShardCommand::Reserve(plan.clone())).await {
+                match host.send(plan.to, ShardCommand::Reserve(plan.clone())).await {
                     Ok(_) => {
-                        give(office, plan).await?;
+                        give(host, plan).await?;
                         continue;
                     }
                     Err(error) if is_lasting(&error) => {
@@ -321,7 +315,7 @@ async fn move_range(office: &impl Office, me: ShardId, map: &ShardMap) -> Result
             NextStep::Deliver(slice) => {
                 let (to, number, is_empty) = (slice.to, slice.number, slice.range.is_empty());
                 if !is_removed(to) {
-                    match office.send(to, ShardCommand::Take(slice)).await {
+                    match host.send(to, ShardCommand::Take(slice)).await {
                         Err(Error::Failed(_)) if is_empty => {}
                         sent => drop(sent?),
                     }
@@ -329,7 +323,7 @@ async fn move_range(office: &impl Office, me: ShardId, map: &ShardMap) -> Result
                 ShardCommand::Drop { number }
             }
         };
-        office.send(me, own).await?;
+        host.send(me, own).await?;
     }
 }
 
@@ -345,15 +339,15 @@ fn is_lasting(error: &Error) -> bool {
 }
 
 /// While it meets locks, the shard prepares no new parts there.
-async fn give(office: &impl Office, plan: Plan) -> Result<(), Error> {
+async fn give(host: &impl Host, plan: Plan) -> Result<(), Error> {
     for round in 0..GIVE_TRIES {
-        match office.send(plan.from, ShardCommand::Give(plan.clone())).await {
+        match host.send(plan.from, ShardCommand::Give(plan.clone())).await {
             Err(Error::Failed(CommandError::Locked)) => {
-                office.sleep(GIVE_AGAIN_AFTER.times(1 << round).min(GIVE_WAIT_MAX)).await;
+                host.sleep(GIVE_AGAIN_AFTER.times(1 << round).min(GIVE_WAIT_MAX)).await;
             }
             // The next plan fits, or says why none does.
             Err(Error::Failed(_)) => {
-                office.sleep(GIVE_AGAIN_AFTER).await;
+                host.sleep(GIVE_AGAIN_AFTER).await;
                 return Ok(());
             }
             sent => return sent.map(drop),

@@ -17,7 +17,7 @@ The password comes from PGPASSWORD, else from the file PGPASSFILE or ~/.pgpass. 
 A database on another machine must have TLS and a valid certificate, unless the URL has another sslmode.";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum SinkCommand {
+pub enum SinkCommand {
     /// Keep every change and event of a prefix in PostgreSQL, exactly once
     ///
     /// Creates the tables `changes`, `current`, `gaps` and `sink`, and the view `readings`. Runs until it is stopped,
@@ -27,7 +27,7 @@ pub(crate) enum SinkCommand {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct PostgresSink {
+pub struct PostgresSink {
     // The URLs are parsed later, because an error of clap would repeat a password.
     /// The database, such as postgres://sink@localhost/history
     #[arg(env = "QUORATE_DATABASE", hide_env_values = true)]

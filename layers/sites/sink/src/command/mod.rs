@@ -1,50 +1,71 @@
 //! `quorate sink postgres`.
 
-use quorate_http::{Gauges, serve_gauges};
-use quorate_sink::{Config, Error, METRICS_PORT, Sink};
-use rustix::process::Signal;
-use tokio::net::TcpListener;
+mod args;
 
-use crate::args::PostgresSink;
-use quorate_cli_common::address::with_port;
+use quorate_cli_common::args::Child;
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::lifecycle::listen;
 use quorate_cli_common::logging;
-use quorate_cli_common::process::block_on;
-use quorate_cli_common::signals::Signals;
+use quorate_http::{Gauges, serve_gauges};
+use quorate_process::Process;
+use quorate_process::port::{Port, with_port};
+use quorate_process::signals::Signals;
+use rustix::process::Signal;
 
-pub(crate) fn sink(args: &PostgresSink) -> Result<Code, Failure> {
+pub use self::args::{PostgresSink, SinkCommand};
+use crate::error::Error;
+use crate::metrics::METRICS_PORT;
+use crate::sink::{Config, Sink};
+
+/// Runs a sink until it is stopped.
+pub fn run(SinkCommand::Postgres(args): &SinkCommand) -> Result<Code, Failure> {
     let config = config(args)?;
-    let _trace = logging::start_client("sink", &args.log, args.log_format, &args.connect.tracing)?;
+    let mode =
+        logging::service(&args.log, args.log_format, &args.connect.tracing, Child::default());
+    let mut process = Process::start_client("sink", mode)?;
     let cluster = Target::with_login(&args.connect)?;
-    block_on(async {
-        let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-        let mut sink = Sink::new(cluster.client_of(&cluster.addresses)?, config);
-        if let Some(address) = &args.http {
-            let (listener, _) = listen(&with_port(address, METRICS_PORT), "--http")?;
-            let listener = TcpListener::from_std(listener).map_err(Failure::cannot("listen"))?;
-            let metrics = sink.metrics();
-            tokio::spawn(serve_gauges(listener, move || Gauges {
-                prefix: "quorate_sink",
-                values: metrics.values(),
-                waits: (!metrics.is_up()).then_some("the sink waits; see its log"),
-            }));
-        }
-        let ended = tokio::select! {
-            ended = sink.run() => ended,
-            _ = signals.next() => Ok(()),
-        };
-        tokio::select! {
-            () = sink.close() => {}
-            _ = signals.next() => {}
-        }
-        match ended {
-            Ok(()) => Ok(Code::Done),
-            Err(Error::Config(why)) => Err(Failure::usage(why)),
-            Err(Error::Refused(why)) => Err(Failure::refused(why)),
-        }
-    })
+    let (sink, signals) = process.enter(|| {
+        let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+        Ok::<_, Failure>((Sink::new(cluster.client_of(&cluster.addresses)?, config), signals))
+    })?;
+    if let Some(address) = &args.http {
+        serve_metrics(&process, address, &sink)?;
+    }
+    match process.run(run_until_signal(sink, signals))? {
+        Ok(()) => Ok(Code::Done),
+        Err(Error::Config(why)) => Err(Failure::usage(why)),
+        Err(Error::Refused(why)) => Err(Failure::refused(why)),
+    }
+}
+
+/// The first signal closes the sink, and the second skips that.
+async fn run_until_signal(mut sink: Sink, mut signals: Signals) -> Result<(), Error> {
+    let ended = tokio::select! {
+        ended = sink.run() => ended,
+        _ = signals.next() => Ok(()),
+    };
+    tokio::select! {
+        () = sink.close() => {}
+        _ = signals.next() => {}
+    }
+    ended
+}
+
+/// The port shows no key or value, so it needs no protection.
+fn serve_metrics(process: &Process, address: &str, sink: &Sink) -> Result<(), Failure> {
+    let port = Port::open(&with_port(address, METRICS_PORT), "--http")?;
+    let (metrics, progress) = (sink.metrics(), process.progress());
+    let gauges = move || Gauges {
+        prefix: "quorate_sink",
+        values: metrics.values(),
+        waits: match progress.stalled() {
+            Some(_) => Some("the sink makes no progress"),
+            None => (!metrics.is_up()).then_some("the sink waits; see its log"),
+        },
+    };
+    Ok(process.spawn("http", move || async move {
+        match serve_gauges(port.into_listener()?, gauges).await {}
+    })?)
 }
 
 fn config(args: &PostgresSink) -> Result<Config, Failure> {

@@ -22,7 +22,7 @@ const BYTES_MIN: u64 = 4 << 10;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
-pub(crate) struct Spool {
+pub struct Spool {
     /// The key under which each line is published as an event
     #[arg(required_unless_present = "status")]
     pub(crate) key: Option<String>,
@@ -63,7 +63,7 @@ pub(crate) struct Spool {
     #[command(flatten)]
     pub(crate) output: OutputArgs,
     #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
+    pub connect: ConnectArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -6,10 +6,9 @@ use std::io::{self, Read};
 use std::mem;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use quorate_spool::segment::LINE_BYTES_MAX;
-
+use super::args::WhenFull;
 use super::shared::{Shared, disk_failure};
-use crate::args::WhenFull;
+use crate::segment::LINE_BYTES_MAX;
 use quorate_cli_common::data::time::span;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;

@@ -1,12 +1,13 @@
 //! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
 //! order. See `docs/sites.md`.
 //!
-//! * `input` reads lines into the queue of [`quorate_spool`], and `publisher` takes them out. They meet in `shared`.
+//! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They meet in `shared`.
 //! * `hooks`: the commands for going offline and online.
 //! * `status`: what waits.
 //!
 //! Nothing that the cluster does stops the input: a refusal is waited out like an outage, for as long as lines may come.
 
+mod args;
 mod input;
 mod publisher;
 mod hooks;
@@ -15,19 +16,20 @@ mod shared;
 
 use std::cell::Cell;
 use std::future::pending;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_spool::files::{self, OpenError};
-use quorate_spool::queue::Queue;
 use rustix::process::Signal;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
+pub use self::args::Spool;
 use self::hooks::Hooks;
 use self::publisher::{Publisher, Setback};
 use self::shared::{Shared, disk_failure};
-use crate::args::Spool;
+use crate::files::{self, OpenError};
+use crate::queue::Queue;
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
@@ -43,7 +45,12 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 /// How long it may take, after `--wait`, to find out why nobody answers.
 const REASON_TIMEOUT: Duration = Duration::from_millis(500);
 
-pub(crate) async fn spool(args: Spool) -> Result<Code, Failure> {
+/// Runs `quorate spool`.
+pub fn spool(args: Spool) -> Pin<Box<dyn Future<Output = Result<Code, Failure>>>> {
+    Box::pin(run(args))
+}
+
+async fn run(args: Spool) -> Result<Code, Failure> {
     let Some(key) = args.key.as_deref().filter(|_| !args.status) else {
         return status::status(&args.dir, args.output.format()).map(|()| Code::Done);
     };

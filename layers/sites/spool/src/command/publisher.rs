@@ -13,12 +13,12 @@ use quorate_client::json::{BytesField, to_json};
 use quorate_client::{
     ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time,
 };
-use quorate_spool::files::{self, Identity, REFUSED};
-use quorate_spool::queue::Line;
-use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::Shared;
+use crate::files::{self, Identity, REFUSED};
+use crate::queue::Line;
+use crate::segment::Mark;
 use quorate_cli_common::connect;
 use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use quorate_spool::queue::Queue;
 use tokio::sync::Notify;
 
 use quorate_cli_common::exit::Failure;
+
+use crate::queue::Queue;
 
 const NO_PANIC: &str = "no thread panics while it has the queue";
 

@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
-use quorate_spool::files::{self, Identity, Segment};
-use quorate_spool::segment::Mark;
 use serde::Serialize;
 
 use super::shared::disk_failure;
+use crate::files::{self, Identity, Segment};
+use crate::segment::Mark;
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::time::utc_micros;
 use quorate_cli_common::exit::Failure;

@@ -1,0 +1,29 @@
+//! Turns the arguments for logs and traces into the options of [`quorate_process`].
+
+use quorate_process::Mode;
+pub use quorate_process::logging::parse_filter;
+use quorate_process::logging::{self, Guard, Log, Trace};
+
+use crate::args::{Child, Format, Tracing};
+
+/// Starts the trace of a process that does not log, if `--trace` is given.
+pub fn trace_only(role: &str, asked: &Tracing) -> Guard {
+    logging::trace_only(role, &trace(asked))
+}
+
+/// The mode of a long-running command.
+pub fn service(filter: &str, format: Format, tracing: &Tracing, child: Child) -> Mode {
+    let format = match format {
+        Format::Text => logging::Format::Text,
+        Format::Json => logging::Format::Json,
+    };
+    let Child { parent_pipe, own_session, announce } = child;
+    Mode::Service {
+        log: Log { filter: filter.to_owned(), format, trace: trace(tracing) },
+        child: quorate_process::Child { parent_pipe, own_session, announce },
+    }
+}
+
+fn trace(asked: &Tracing) -> Trace {
+    Trace { dir: asked.trace.clone(), name: asked.trace_name.clone() }
+}

@@ -1,0 +1,129 @@
+//! Plugs the broker into a machine and into the command line.
+//!
+//! * `metrics`: the metrics for Prometheus.
+//! * `api`, `devices.js`, `devices.css`: the section of the dashboard.
+//! * `args`, `command`: `quorate device`.
+
+mod metrics;
+mod api;
+mod args;
+mod command;
+
+use clap::Args;
+use quorate_client::Client;
+use quorate_http::{ApiResponse, Extension, Section};
+use quorate_machine::{Assembly, Error, Layer};
+use quorate_metrics::Scrape;
+use quorate_process::port::{Port, is_loopback, with_port};
+use rustix::process::{Resource, getrlimit};
+use serde_json::Value as Json;
+
+pub use self::args::{DeviceCommand, NewDevice};
+pub use self::command::device;
+use crate::shell::{Listener, Monitor, serve};
+use crate::{PORT, TLS_PORT};
+
+/// The most connections of one port.
+const CONNECTIONS_MAX: usize = 32_768;
+
+/// The MQTT layer. Without an address, it opens no port, and only shows the cluster's devices in the dashboard.
+#[derive(Clone, Debug, Default, Args)]
+pub struct Mqtt {
+    /// Be an MQTT broker here, such as 127.0.0.1:1883, also over WebSocket. With TLS, other machines reach it by TLS
+    #[arg(long, env = "QUORATE_MQTT", value_name = "ADDR")]
+    pub mqtt: Option<String>,
+    /// With TLS: a second MQTT port without it, for devices that have none. They need a password, and send it in the clear
+    #[arg(long, env = "QUORATE_MQTT_PLAIN", value_name = "ADDR", requires = "mqtt")]
+    pub mqtt_plain: Option<String>,
+}
+
+impl Layer for Mqtt {
+    fn start(self: Box<Self>, assembly: &mut Assembly<'_>) -> Result<(), Error> {
+        let monitor = self.start_gateway(assembly)?;
+        if let Some(gateway) = monitor.clone() {
+            // The gateway needs the node to send its devices away.
+            assembly.before_stop(async move { gateway.leave().await });
+        }
+        assembly.extend_http(Dashboard { monitor });
+        Ok(())
+    }
+}
+
+impl Mqtt {
+    /// Opens the ports, and starts the gateway's thread. Returns `None` if there is no port.
+    fn start_gateway(&self, assembly: &Assembly<'_>) -> Result<Option<Monitor>, Error> {
+        let Some(address) = &self.mqtt else { return Ok(None) };
+        let process = assembly.process;
+        // Local clients need no certificate.
+        let tls = process.tls().filter(|_| !is_loopback(&with_port(address, PORT)));
+        let address = with_port(address, if tls.is_some() { TLS_PORT } else { PORT });
+        let Some(first) = process.open_gateway_port(&address, "--mqtt")? else { return Ok(None) };
+        let with_tls = if tls.is_some() { ", with TLS" } else { "" };
+        process.say(&format!("MQTT clients reach it at {address}{with_tls}"));
+        let number = first.bound.port();
+        assembly.node.add_status_hook(move |status| status.mqtt_port = Some(number));
+        let mut ports = vec![(first, tls, false)];
+        if let Some(address) = &self.mqtt_plain {
+            if process.tls().is_none() {
+                return Err(Error::config(
+                    "--mqtt-plain is for a machine with --tls; without that, --mqtt is plain",
+                ));
+            }
+            let address = with_port(address, PORT);
+            ports.push((Port::open(&address, "--mqtt-plain")?, None, true));
+            process.say(&format!(
+                "MQTT clients with a password also reach it at {address}, without TLS"
+            ));
+        }
+        // The node and the other ports need their files, too.
+        let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
+        let spare = files.saturating_sub(4_096).max(files / 4);
+        let connections_max = (spare / ports.len()).min(CONNECTIONS_MAX);
+        let (connect, node) = (assembly.connector(), assembly.node.clone());
+        let monitor = Monitor::default();
+        let shown = monitor.clone();
+        process.spawn("mqtt", move || async move {
+            let mut listeners = Vec::new();
+            for (port, tls, needs_login) in ports {
+                let socket = port.into_listener()?;
+                listeners.push(Listener { socket, tls, needs_login, connections_max });
+            }
+            match serve(listeners, connect()?, node, monitor).await? {}
+        })?;
+        Ok(Some(shown))
+    }
+}
+
+struct Dashboard {
+    /// This machine's gateway, if it has one.
+    monitor: Option<Monitor>,
+}
+
+impl Extension for Dashboard {
+    fn render_metrics(&self, scrape: &mut Scrape) {
+        if let Some(monitor) = &self.monitor {
+            metrics::render(scrape, monitor);
+        }
+    }
+
+    fn section(&self) -> Section {
+        Section {
+            name: "devices",
+            script: include_str!("devices.js"),
+            style: include_str!("devices.css"),
+        }
+    }
+
+    fn read<'a>(
+        &self,
+        client: &'a Client,
+        path: &str,
+        parameters: &'a Json,
+    ) -> Option<ApiResponse<'a>> {
+        match path {
+            "/api/devices" => Some(Box::pin(api::sessions(client))),
+            "/api/messages" => Some(Box::pin(api::messages(client, parameters))),
+            _ => None,
+        }
+    }
+}

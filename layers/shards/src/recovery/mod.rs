@@ -1,0 +1,17 @@
+//! The shard recovery task finishes transactions that span shards, moves ranges, and copies the map and the users.
+//!
+//! * [`core`]: all decisions. It has no clock or socket of its own, so the simulator runs the real code.
+//! * `task`: runs the core while the node of this process coordinates a shard.
+
+pub mod core;
+#[cfg(feature = "layer")]
+mod task;
+
+#[cfg(feature = "layer")]
+pub use task::Recovery;
+
+/// The error for an answer of the wrong kind.
+fn mismatch() -> quorate_client::Error {
+    let why = "the answer does not fit the request; do both ends run the same release?".to_owned();
+    quorate_client::Error::Unavailable { why }
+}

@@ -1,0 +1,40 @@
+//! The reasons why a process does not start, or ends by itself.
+
+use std::fmt::Display;
+
+use crate::supervisor::Fault;
+
+/// The variants differ in what the operator must do.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The configuration or a file must change. A restart does not help.
+    #[error("{0}")]
+    Config(String),
+    /// The cluster does not accept this machine.
+    #[error("{0}")]
+    Refused(String),
+    /// The disk, the network or the operating system has failed. A restart may help.
+    #[error("{0}")]
+    Unavailable(String),
+    /// A supervised thread has ended.
+    #[error("{0}; restart this process, and report the bug with its log")]
+    Fault(#[from] Fault),
+    /// The parent process no longer waits for the listening address.
+    #[error("standard output is closed")]
+    StdoutClosed,
+}
+
+impl Error {
+    pub fn config(why: impl Display) -> Self {
+        Self::Config(why.to_string())
+    }
+
+    pub fn unavailable(why: impl Display) -> Self {
+        Self::Unavailable(why.to_string())
+    }
+
+    /// The operating system refused to do `what`.
+    pub fn cannot(what: &'static str) -> impl FnOnce(std::io::Error) -> Self {
+        move |error| Self::Unavailable(format!("cannot {what}: {error}"))
+    }
+}

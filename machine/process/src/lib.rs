@@ -1,0 +1,32 @@
+//! Starts and supervises a long-running process: a machine, a server, a node, an observer or a sink.
+//!
+//! Every such role needs logging, certificates, ports, signal handlers and a readiness message, and their order matters.
+//! [`Process`] performs these steps in one order for all roles.
+//!
+//! * `process`: the order of the steps; `options`: their configuration; `error`: their failures.
+//! * `supervisor`: ends the process when a long-running thread dies; `progress`: notices a thread that hangs.
+//! * [`port`]: listening sockets; `security`: certificates, and which ports may be open without them.
+//! * [`logging`]: the log and the trace.
+//! * `stop`: planned stops; [`signals`]: Unix signals; `notify`: messages to systemd and to people.
+//!
+//! This crate knows no particular role, so that commands and layers can use it without compiling the node and the
+//! gateways. The crate `quorate-machine` assembles those.
+
+mod process;
+mod options;
+mod error;
+mod supervisor;
+mod progress;
+pub mod port;
+mod security;
+pub mod logging;
+mod stop;
+pub mod signals;
+mod notify;
+
+pub use error::Error;
+pub use options::{Child, Mode, Options};
+pub use process::{Process, Role, raise_open_files};
+pub use progress::Progress;
+pub use stop::Stop;
+pub use supervisor::{Fault, Supervisor, TaskError};

@@ -1,0 +1,78 @@
+//! Listening sockets and their addresses.
+
+use std::io;
+use std::net::{SocketAddr, TcpListener, ToSocketAddrs as _};
+
+use crate::error::Error;
+
+/// How many connections the system holds until they are accepted.
+const BACKLOG: i32 = 1_024;
+
+/// An open port. It belongs to no runtime yet, so it can move to another thread.
+#[derive(Debug)]
+pub struct Port {
+    listener: TcpListener,
+    pub bound: SocketAddr,
+}
+
+impl Port {
+    /// Listens on an address. An error names `flag` as the option that sets it.
+    pub fn open(address: &str, flag: &str) -> Result<Self, Error> {
+        let open = || {
+            let listener = TcpListener::bind(address)?;
+            listener.set_nonblocking(true)?;
+            // The standard library's queue is too short for many clients that reconnect at once.
+            socket2::SockRef::from(&listener).listen(BACKLOG)?;
+            Ok(Self { bound: listener.local_addr()?, listener })
+        };
+        open().map_err(|error: io::Error| {
+            Error::Config(format!(
+                "cannot listen at {address}: {error}; give another address with {flag} HOST:PORT"
+            ))
+        })
+    }
+
+    /// Registers the port with the current runtime.
+    pub fn into_listener(self) -> Result<tokio::net::TcpListener, Error> {
+        tokio::net::TcpListener::from_std(self.listener).map_err(Error::unavailable)
+    }
+}
+
+/// Whether no other machine can reach an address. That includes an invalid one, which [`Port::open`] reports.
+#[must_use]
+pub fn is_loopback(address: &str) -> bool {
+    address.to_socket_addrs().into_iter().flatten().all(|at| at.ip().is_loopback())
+}
+
+/// Adds a port to an address that has none. A port alone is one of this machine only.
+#[must_use]
+pub fn with_port(address: &str, port: u16) -> String {
+    if address.parse::<u16>().is_ok_and(|port| port > 0) {
+        return format!("127.0.0.1:{address}");
+    }
+    if let Ok(ip) = address.trim_matches(['[', ']']).parse::<std::net::Ipv6Addr>() {
+        return format!("[{ip}]:{port}");
+    }
+    if address.contains(':') { address.to_owned() } else { format!("{address}:{port}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missing_port_is_added() {
+        let table = [
+            ("127.0.0.1", "127.0.0.1:9"),
+            ("1883", "127.0.0.1:1883"),
+            ("127.0.0.1:5", "127.0.0.1:5"),
+            ("host", "host:9"),
+            ("::1", "[::1]:9"),
+            ("[::1]", "[::1]:9"),
+            ("[::1]:5", "[::1]:5"),
+        ];
+        for (address, meant) in table {
+            assert_eq!(with_port(address, 9), meant);
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! The steps that start a role, in their order:
+//!
+//! 1. Raise the limit of open files, and leave the parent's session.
+//! 2. Refuse an unprotected address, and load the certificates. Nothing listens until both have succeeded.
+//! 3. Open the main port.
+//! 4. Start the log and the trace. They are named after the address, which may depend on the port.
+//! 5. The role opens its other ports, and starts its supervised threads.
+//! 6. Install the signal handlers.
+//! 7. Report readiness. From then on, a signal causes a planned stop.
+
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_protocol::access::Principal;
+use quorate_transport::Tls;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::error::Error;
+use crate::logging;
+use crate::notify::{notify, print_message};
+use crate::options::{Mode, Options};
+use crate::port::Port;
+use crate::progress::Progress;
+use crate::security::{Exposure, load_tls};
+use crate::stop::{self, Stop};
+use crate::supervisor::{Supervisor, TaskError};
+
+/// A role with a main port.
+#[derive(Debug)]
+pub struct Role<'a> {
+    /// The name in traces, such as `node`.
+    pub name: &'static str,
+    /// The address of the main port.
+    pub listen: &'a str,
+    /// Whose certificate it needs. `None` if it secures its port by other means.
+    pub certificate: Option<Principal>,
+}
+
+/// A started process. Dropping it ends the supervised threads, and completes the trace.
+pub struct Process {
+    mode: Mode,
+    options: Options,
+    tls: Option<Arc<Tls>>,
+    supervisor: Supervisor,
+    /// The runtime of the main role. `None` after that has ended.
+    runtime: Option<Runtime>,
+    trace: logging::Guard,
+}
+
+impl Process {
+    /// Starts a role with a main port: steps 1 to 4. `address` returns the address by which others know the process,
+    /// given the bound one.
+    pub fn start(
+        role: &Role<'_>,
+        mode: Mode,
+        options: Options,
+        address: impl FnOnce(SocketAddr) -> Result<String, Error>,
+    ) -> Result<(Self, Port), Error> {
+        let mut process = Self::new(mode, options)?;
+        let mut exposure = Exposure::Protected;
+        if let Some(owner) = &role.certificate {
+            exposure = Exposure::check(&process.options, role.listen)?;
+            process.tls = load_tls(&process.options, owner)?;
+        }
+        let port = Port::open(role.listen, "--listen")?;
+        process.start_logging(role.name, Some(address(port.bound)?))?;
+        exposure.warn(role.listen);
+        Ok((process, port))
+    }
+
+    /// Starts a role that is only a client of a cluster: steps 1 and 4.
+    pub fn start_client(name: &str, mode: Mode) -> Result<Self, Error> {
+        let mut process = Self::new(mode, Options::default())?;
+        process.start_logging(name, None)?;
+        Ok(process)
+    }
+
+    fn new(mode: Mode, options: Options) -> Result<Self, Error> {
+        if let Mode::Service { child, .. } = &mode {
+            raise_open_files();
+            if child.own_session {
+                let session = rustix::process::setsid().map_err(io::Error::from);
+                session.map_err(Error::cannot("start a session"))?;
+            }
+        }
+        let supervisor = Supervisor::new(options.stall_timeout);
+        let runtime = Builder::new_current_thread().enable_all().build();
+        let runtime = Some(runtime.map_err(Error::cannot("start"))?);
+        Ok(Self { mode, options, tls: None, supervisor, runtime, trace: logging::Guard::default() })
+    }
+
+    fn start_logging(&mut self, role: &str, address: Option<String>) -> Result<(), Error> {
+        if let Mode::Service { log, .. } = &self.mode {
+            self.trace = logging::start(role, address, log)?;
+        }
+        Ok(())
+    }
+
+    #[must_use]
+    pub fn tls(&self) -> Option<Arc<Tls>> {
+        self.tls.clone()
+    }
+
+    #[must_use]
+    pub fn progress(&self) -> Progress {
+        self.supervisor.progress()
+    }
+
+    /// Opens a port that gives access to the data, under the same rule as the main port. Returns `None` in a child of
+    /// `quorate up` if the port is taken, because such a cluster offers only the ports that are free.
+    pub fn open_gateway_port(&self, address: &str, flag: &str) -> Result<Option<Port>, Error> {
+        Exposure::check(&self.options, address)?.warn(address);
+        match (Port::open(address, flag), &self.mode) {
+            (Err(error), Mode::Service { child, .. }) if child.announce => {
+                print_message(&error.to_string());
+                Ok(None)
+            }
+            (opened, _) => opened.map(Some),
+        }
+    }
+
+    /// Starts a supervised thread: see [`Supervisor::spawn`].
+    pub fn spawn<Task: Future<Output = Result<(), TaskError>>>(
+        &self,
+        name: &'static str,
+        task: impl FnOnce() -> Task + Send + 'static,
+    ) -> Result<(), Error> {
+        self.supervisor.spawn(name, task).map_err(Error::cannot("start a thread"))
+    }
+
+    /// Prints a message for the operator. An embedded role logs it instead.
+    pub fn say(&self, text: &str) {
+        self.messenger()(text);
+    }
+
+    /// Returns [`say`](Self::say) as a function, for a task that cannot borrow the process.
+    #[must_use]
+    pub fn messenger(&self) -> fn(&str) {
+        match self.mode {
+            Mode::Service { .. } => print_message,
+            Mode::Embedded { .. } => |text| tracing::info!("{text}"),
+        }
+    }
+
+    /// Sets the text that `systemctl status` shows.
+    pub fn set_status(&self, text: &str) {
+        if matches!(self.mode, Mode::Service { .. }) {
+            notify(&format!("STATUS={text}"));
+        }
+    }
+
+    /// Steps 6 and 7, and then [`run`](Self::run). The future that `role` returns must end soon after the [`Stop`].
+    ///
+    /// Readiness cannot wait for a majority: the first machine of a cluster would never get ready.
+    pub fn serve<Work: Future<Output = Result<(), Error>>>(
+        &mut self,
+        name: &str,
+        bound: SocketAddr,
+        role: impl FnOnce(Stop) -> Work,
+    ) -> Result<(), Error> {
+        let stop = self.enter(|| self.stop())?;
+        self.say(&format!("quorate {name} listens at {bound}"));
+        self.report_ready(bound)?;
+        self.run(async { role(stop).await })?
+    }
+
+    /// Calls `prepare` inside the main runtime, so that it can spawn tasks and install signal handlers.
+    pub fn enter<T>(&self, prepare: impl FnOnce() -> T) -> T {
+        let _entered = self.runtime.as_ref().expect("the role has not run yet").enter();
+        prepare()
+    }
+
+    /// Runs `work` on this thread until it ends, or until a supervised thread does. `work` handles signals itself.
+    pub fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Error> {
+        let runtime = self.runtime.take().expect("a process runs one role");
+        let ended = runtime.block_on(self.supervisor.watch(work));
+        // This closes the role's sockets. After a fault, its blocking tasks may never end, so do not wait for them.
+        runtime.shutdown_background();
+        Ok(ended?)
+    }
+
+    fn stop(&self) -> Result<Stop, Error> {
+        match &self.mode {
+            Mode::Service { child, .. } => stop::on_signal(*child),
+            Mode::Embedded { stop, .. } => {
+                let mut stop = stop.clone();
+                Ok(Box::pin(async move { while stop.changed().await.is_ok() {} }))
+            }
+        }
+    }
+
+    fn report_ready(&self, bound: SocketAddr) -> Result<(), Error> {
+        match &self.mode {
+            Mode::Service { child, .. } => {
+                notify("READY=1");
+                if child.announce {
+                    print_address(bound)?;
+                }
+            }
+            // Without a receiver, the program has requested a stop too.
+            Mode::Embedded { ready, .. } => drop(ready.send(())),
+        }
+        Ok(())
+    }
+}
+
+fn print_address(bound: SocketAddr) -> Result<(), Error> {
+    let mut out = io::stdout().lock();
+    writeln!(out, "{bound}").and_then(|()| out.flush()).map_err(|error| match error.kind() {
+        io::ErrorKind::BrokenPipe => Error::StdoutClosed,
+        _ => Error::cannot("write to standard output")(error),
+    })
+}
+
+/// Raises the soft limit of open files to the hard limit, because each connection needs one.
+pub fn raise_open_files() {
+    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
+    // If this fails, the connections above the limit fail with an error.
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+}

@@ -1,0 +1,60 @@
+//! Certificates, and which ports may be open without them.
+
+use std::sync::Arc;
+
+use quorate_protocol::access::Principal;
+use quorate_transport::Tls;
+
+use crate::error::Error;
+use crate::options::Options;
+use crate::port::is_loopback;
+
+/// Who can use a port.
+#[derive(Clone, Copy)]
+pub(crate) enum Exposure {
+    Protected,
+    /// Anyone who can connect. The operator has allowed that.
+    Insecure,
+}
+
+impl Exposure {
+    /// Without certificates a process may only listen on this machine, unless `insecure` is set.
+    pub(crate) fn check(options: &Options, listen: &str) -> Result<Self, Error> {
+        if options.tls.is_some() || is_loopback(listen) {
+            return Ok(Self::Protected);
+        }
+        if options.insecure {
+            return Ok(Self::Insecure);
+        }
+        Err(Error::Config(format!(
+            "{listen} can be reached from other machines, and nothing protects it: give certificates \
+             with --tls DIR (see `quorate certs`), or add --insecure if the network is private"
+        )))
+    }
+
+    pub(crate) fn warn(self, listen: &str) {
+        if matches!(self, Self::Insecure) {
+            tracing::warn!(
+                listen,
+                "not secure: anyone who can connect may read and change everything"
+            );
+        }
+    }
+}
+
+/// Loads the certificates of a machine or an observer.
+pub(crate) fn load_tls(options: &Options, owner: &Principal) -> Result<Option<Arc<Tls>>, Error> {
+    let Some(directory) = &options.tls else { return Ok(None) };
+    let tls = Tls::open(directory).map_err(Error::config)?;
+    if tls.owner() != *owner {
+        let (kind, flag) = match owner {
+            Principal::Observer => ("observer", " --observer"),
+            _ => ("machine", ""),
+        };
+        return Err(Error::Config(format!(
+            "{} has no {kind} certificate; make one with `quorate certs issue{flag} NAME`",
+            directory.display()
+        )));
+    }
+    Ok(Some(tls))
+}

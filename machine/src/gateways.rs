@@ -1,0 +1,54 @@
+//! Starts the gateways for HTTP and etcd's API. Each has its own thread, so that it never delays the node.
+
+use std::sync::Arc;
+
+use quorate_process::Error;
+use quorate_transport::KnownCluster;
+
+use crate::layer::Assembly;
+
+pub(crate) fn start_http(
+    address: &str,
+    assembly: &Assembly<'_>,
+    cluster: KnownCluster,
+) -> Result<(), Error> {
+    let process = assembly.process;
+    let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
+    process.say(&format!("the dashboard is at {address}"));
+    let progress = process.progress();
+    let config = quorate_http::Config {
+        servers: assembly.servers.clone(),
+        node: assembly.node.address().to_owned(),
+        cluster,
+        extensions: assembly.added.extensions.clone(),
+        stalled_thread: Box::new(move || progress.stalled()),
+    };
+    process.spawn("http", move || async move {
+        Ok(quorate_http::serve(port.into_listener()?, config).await?)
+    })
+}
+
+pub(crate) fn start_etcd(
+    address: &str,
+    assembly: &Assembly<'_>,
+    cluster: KnownCluster,
+) -> Result<(), Error> {
+    let process = assembly.process;
+    let Some(port) = process.open_gateway_port(address, "--etcd")? else { return Ok(()) };
+    process.say(&format!("etcd's clients reach it at {address}"));
+    let (node, number) = (assembly.node.clone(), port.bound.port());
+    node.add_status_hook(move |status| status.etcd_port = Some(number));
+    let (connect, extensions) = (assembly.connector(), assembly.added.extensions.clone());
+    process.spawn("etcd", move || async move {
+        let client = connect()?;
+        let measured = Arc::new((client.clone(), node.address().to_owned(), extensions));
+        let metrics: quorate_etcd::Metrics = Box::new(move || {
+            let measured = measured.clone();
+            Box::pin(async move {
+                let (client, node, extensions) = &*measured;
+                quorate_http::metrics(client, node, extensions, Some(quorate_etcd::VERSION)).await
+            })
+        });
+        quorate_etcd::serve(port.into_listener()?, cluster, client, node, metrics).await
+    })
+}

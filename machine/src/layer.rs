@@ -1,0 +1,66 @@
+//! The interface between a machine and its optional layers.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use quorate_client::{Client, ConnectError};
+use quorate_http::Extension;
+use quorate_process::{Error, Process};
+use quorate_transport::{Credentials, OwnNode};
+
+/// An optional part of a machine, which runs beside its node or observer and uses the store as a client.
+pub trait Layer: Send {
+    /// Opens the layer's ports and starts its threads. The node starts after all layers.
+    ///
+    /// # Errors
+    /// An error prevents the machine from starting.
+    fn start(self: Box<Self>, assembly: &mut Assembly<'_>) -> Result<(), Error>;
+}
+
+/// A machine that is starting.
+pub struct Assembly<'a> {
+    /// Opens ports, and starts supervised threads.
+    pub process: &'a Process,
+    /// The node or observer of this process.
+    pub node: OwnNode,
+    /// The addresses that a client in this process starts from.
+    pub servers: Vec<String>,
+    /// The credentials of this machine.
+    pub credentials: Credentials,
+    pub is_observer: bool,
+    pub(crate) added: Additions,
+}
+
+/// Everything that the layers have added to a machine.
+#[derive(Default)]
+pub(crate) struct Additions {
+    pub(crate) extensions: Vec<Arc<dyn Extension>>,
+    pub(crate) before_stop: Vec<Pin<Box<dyn Future<Output = ()> + Send>>>,
+    pub(crate) may_be_shard: bool,
+}
+
+impl Assembly<'_> {
+    /// Returns a function that makes a client with the machine's permissions, which reaches the node without a socket.
+    /// Call it on the thread that uses the client.
+    pub fn connector(&self) -> impl Fn() -> Result<Client, ConnectError> + Send + use<> {
+        let (servers, credentials) = (self.servers.clone(), self.credentials.clone());
+        let node = self.node.clone();
+        move || Client::for_gateway(&servers, credentials.clone(), &node)
+    }
+
+    /// Adds metrics and a section of the dashboard.
+    pub fn extend_http(&mut self, extension: impl Extension + 'static) {
+        self.added.extensions.push(Arc::new(extension));
+    }
+
+    /// Runs `work` at the start of a planned stop, while the node still runs.
+    pub fn before_stop(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.added.before_stop.push(Box::pin(work));
+    }
+
+    /// Declares that this layer runs the shard recovery task. Without it, the locks of an interrupted transaction would
+    /// stay permanently, so the machine refuses to be a shard.
+    pub fn allow_shards(&mut self) {
+        self.added.may_be_shard = true;
+    }
+}

@@ -1,0 +1,29 @@
+//! Assembles a machine from a server, a node, gateways and layers, as a process of its own or inside another program.
+//!
+//! To embed a machine, start at [`Machine::start`], `examples/embed.rs` and `docs/embedding.md`.
+//!
+//! The `quorate` program only turns its arguments into one of the configurations here. Each of them starts through
+//! [`quorate_process::Process`], so all roles order logging, TLS, ports, signals and readiness in the same way.
+//!
+//! * `machine`: a server and a node in one process; `embedded`: the same on a thread of another program.
+//! * `standalone`: a server, a node or an observer alone.
+//! * `node`, `server`: run those two roles.
+//! * `layer`: how an optional layer plugs in; `gateways`: the ports for HTTP and etcd's API.
+//!
+//! This crate parses no arguments, and depends on no layer. It never restarts a thread: if one dies, the machine ends
+//! with an error, and if one hangs, `/readyz` fails.
+
+mod machine;
+mod embedded;
+mod standalone;
+mod node;
+mod server;
+mod layer;
+mod gateways;
+
+pub use embedded::RunningMachine;
+pub use layer::{Assembly, Layer};
+pub use machine::Machine;
+pub use node::NodeOptions;
+pub use quorate_process::{Error, Fault, Mode, Options, Supervisor, TaskError};
+pub use standalone::{Node, Observer, Server};

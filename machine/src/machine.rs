@@ -1,0 +1,169 @@
+//! A machine of a cluster: a server and a node in one process.
+//!
+//! Every machine gets the same list of addresses. The server listens at its address in the list, the node at the next
+//! port. A machine that is not in the list also runs a server, which is idle until `quorate machine add` makes it a
+//! registry member. A *witness* runs only the server.
+
+use std::path::{Path, PathBuf};
+
+use quorate_client::DEFAULT_PORT;
+use quorate_process::port::{Port, with_port};
+use quorate_process::{Error, Mode, Options, Process, Role, Stop};
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::ClusterId;
+use quorate_protocol::view::node_beside;
+
+use crate::embedded::RunningMachine;
+use crate::node::{self, NodeOptions, Placement, advertised};
+use crate::server::{self, ServerThread};
+
+/// The configuration of a machine.
+pub struct Machine {
+    /// The address at which others reach its server, as `HOST:PORT`.
+    pub address: String,
+    /// Where the server listens, if not at `address`.
+    pub listen: Option<String>,
+    /// The machines that keep the registry of a new cluster. Later the list only helps to find the others.
+    pub cluster: Vec<String>,
+    pub data: PathBuf,
+    /// Vote in the registry, and keep no data.
+    pub witness: bool,
+    /// The zone of this machine. It is only reported.
+    pub zone: Option<String>,
+    /// Let a new cluster accept only letters and digits, in keys and in values.
+    pub alphanumeric: bool,
+    pub node: NodeOptions,
+    pub options: Options,
+}
+
+impl Machine {
+    /// The only machine of a cluster, without gateways and layers. It uses the port of `address` and the next one.
+    pub fn new(address: &str, data: impl Into<PathBuf>) -> Self {
+        let address = with_port(address, DEFAULT_PORT);
+        Self {
+            cluster: vec![address.clone()],
+            address,
+            listen: None,
+            data: data.into(),
+            witness: false,
+            zone: None,
+            alphanumeric: false,
+            node: NodeOptions::default(),
+            options: Options::default(),
+        }
+    }
+
+    /// Starts the machine on threads of its own, and returns when its ports are open. It installs no logger and no
+    /// signal handler.
+    ///
+    /// # Errors
+    /// When the configuration is invalid, a port is taken, or the server cannot use its directory. The node opens its
+    /// files later: [`RunningMachine::wait`] and [`RunningMachine::stop`] return its errors.
+    pub fn start(self) -> Result<RunningMachine, Error> {
+        RunningMachine::start(self.address.clone(), Box::new(|mode| self.run(mode)))
+    }
+
+    /// Runs the machine on this thread until it stops.
+    pub fn run(self, mode: Mode) -> Result<(), Error> {
+        let Self { ref address, ref cluster, ref data, .. } = self;
+        check_ports(cluster)?;
+        let number = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+        let number = number.unwrap_or(DEFAULT_PORT);
+        let listen = self.listen.as_deref().map_or(address.clone(), |at| with_port(at, number));
+        let (node_address, node_listen) = (next_port(address)?, next_port(&listen)?);
+        let role = Role { name: "machine", listen: &listen, certificate: Some(Principal::Machine) };
+        let (mut process, port) =
+            Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;
+        let config = quorate_server::Config {
+            data: data.join("server"),
+            tls: process.tls(),
+            alphanumeric: self.alphanumeric,
+            address: address.clone(),
+            servers: cluster.clone(),
+            node_cluster: cluster_of_node(&data.join("node")),
+            has_node: !self.witness,
+            zone: self.zone,
+        };
+        // `deploy/systemd/quorate-restart` reads the address from this text.
+        process.set_status(&format!("at {address}"));
+        if self.witness {
+            if self.node.http.is_some() || self.node.etcd.is_some() {
+                process.say("warning: a witness has no node, so --http and --etcd have no effect");
+            }
+            check_witness(&config, data)?;
+            return server::run_alone(process, &config, port);
+        }
+        // Its own server first: that one knows the leader even if the list is outdated.
+        let mut servers = vec![address.clone()];
+        servers.extend(cluster.iter().filter(|at| *at != address).cloned());
+        let placement = Placement {
+            is_observer: false,
+            address: node_address,
+            public_address: advertised(
+                self.node.public_address.as_deref(),
+                number.saturating_add(1),
+            )?,
+            servers,
+            data: data.join("node"),
+        };
+        // Open both ports before the server may create a cluster.
+        let node_port = Port::open(&node_listen, "--listen")?;
+        let (server, server_ended) = ServerThread::start(&process, &config, port)?;
+        process
+            .say(&format!("quorate serves at {address}, with the node at {}", placement.address));
+        let say = process.messenger();
+        let stop_with_server = Box::new(move |stop| -> Stop {
+            // Spawned, so that it still handles signals if the server ends first.
+            let stop = tokio::spawn(stop);
+            Box::pin(async move {
+                tokio::select! {
+                    _ = stop => {}
+                    _ = server_ended => say("stopping: the server ended"),
+                }
+            })
+        });
+        let served = node::run(&mut process, node_port, placement, self.node, stop_with_server);
+        // Stop the server last: the node needs the registry to hand over its role.
+        server.stop()?;
+        served
+    }
+}
+
+/// The address of the node that belongs to a server.
+fn next_port(address: &str) -> Result<String, Error> {
+    node_beside(address).ok_or_else(|| {
+        Error::Config(format!("{address}: the node needs the port after it; take a lower one"))
+    })
+}
+
+/// Refuses to leave a node's data unused: the cluster would continue to count on it.
+fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Error> {
+    if config.node_cluster.is_none() {
+        return Ok(());
+    }
+    Err(Error::Config(format!(
+        "{} has the data of a node, and a witness keeps none; start it without --witness, or run \
+         `quorate machine remove {}` and empty the directory first",
+        data.display(),
+        config.address
+    )))
+}
+
+/// A node takes the port after that of its server. Refuses a list that gives this port to another server.
+fn check_ports(servers: &[String]) -> Result<(), Error> {
+    for server in servers {
+        if let Some(node) = node_beside(server).filter(|node| servers.contains(node)) {
+            return Err(Error::Config(format!(
+                "the node of {server} needs {node}, which is also in the list; leave a gap"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// The cluster that a node's directory belongs to. If it cannot be read, the start of the node reports the error.
+fn cluster_of_node(node: &Path) -> Option<ClusterId> {
+    let text = std::fs::read_to_string(node.join("node")).ok()?;
+    let (_, identity) = quorate_node::shell::identity::parse(&text).ok()?;
+    identity.map(|(cluster, _)| cluster)
+}

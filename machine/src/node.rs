@@ -1,0 +1,145 @@
+//! Runs a node or an observer, with its layers and gateways.
+
+use std::path::PathBuf;
+
+use quorate_client::parse_address;
+use quorate_node::{LOG_SEGMENT_BYTES_DEFAULT, OpenFailed};
+use quorate_process::port::{Port, with_port};
+use quorate_process::{Error, Process, Stop};
+use quorate_protocol::command::RULES;
+use quorate_transport::{Credentials, KnownCluster, OwnNode};
+
+use crate::gateways;
+use crate::layer::{Additions, Assembly, Layer};
+
+/// The options of a node or an observer.
+pub struct NodeOptions {
+    /// The address for clients outside the network that the machines share. The port defaults to the node's.
+    pub public_address: Option<String>,
+    /// Where to serve health checks, metrics and the dashboard, as `HOST:PORT`.
+    pub http: Option<String>,
+    /// Where to serve etcd's API, as `HOST:PORT`.
+    pub etcd: Option<String>,
+    /// The size of a log segment. Tests make it small.
+    pub log_segment_bytes: u64,
+    /// They start in this order.
+    pub layers: Vec<Box<dyn Layer>>,
+}
+
+impl Default for NodeOptions {
+    fn default() -> Self {
+        Self {
+            public_address: None,
+            http: None,
+            etcd: None,
+            log_segment_bytes: LOG_SEGMENT_BYTES_DEFAULT,
+            layers: Vec::new(),
+        }
+    }
+}
+
+/// Parses an address that this process gives to others, and adds `port` if it has none.
+pub(crate) fn advertised(address: Option<&str>, port: u16) -> Result<Option<String>, Error> {
+    address.map(|it| parse_address(&with_port(it, port))).transpose().map_err(Error::config)
+}
+
+/// The place of a node or an observer in its cluster.
+pub(crate) struct Placement {
+    pub(crate) is_observer: bool,
+    pub(crate) address: String,
+    pub(crate) public_address: Option<String>,
+    pub(crate) servers: Vec<String>,
+    pub(crate) data: PathBuf,
+}
+
+/// Starts the layers and the gateways, and runs the node until it ends. `adapt_stop` may add other reasons for a
+/// planned stop; it is called inside the runtime.
+pub(crate) fn run(
+    process: &mut Process,
+    port: Port,
+    placement: Placement,
+    options: NodeOptions,
+    adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
+) -> Result<(), Error> {
+    let Placement { is_observer, address, public_address, servers, data } = placement;
+    let credentials = Credentials::machine(process.tls());
+    let cluster = KnownCluster::with_credentials(credentials.clone());
+    let mut assembly = Assembly {
+        process,
+        // The gateways of an observer know only the observer itself.
+        servers: if is_observer { vec![address.clone()] } else { servers.clone() },
+        node: OwnNode::new(address),
+        credentials,
+        is_observer,
+        added: Additions::default(),
+    };
+    for layer in options.layers {
+        layer.start(&mut assembly)?;
+    }
+    if let Some(address) = &options.http {
+        gateways::start_http(address, &assembly, cluster.clone())?;
+    }
+    if let Some(address) = &options.etcd {
+        gateways::start_etcd(address, &assembly, cluster.clone())?;
+    }
+    let Assembly { node: own, added, .. } = assembly;
+    let config = quorate_node::Config {
+        servers,
+        own,
+        public_address,
+        data,
+        cluster,
+        log_segment_bytes: options.log_segment_bytes,
+        rules_known: RULES,
+        // An observer never coordinates, so it needs no shard recovery task.
+        may_be_shard: added.may_be_shard || is_observer,
+    };
+    process.serve(if is_observer { "observer" } else { "node" }, port.bound, |stop| {
+        let stop = adapt_stop(stop);
+        let stop = Box::pin(async move {
+            stop.await;
+            for work in added.before_stop {
+                work.await;
+            }
+        });
+        run_until(config, is_observer, port, stop)
+    })
+}
+
+async fn run_until(
+    config: quorate_node::Config,
+    is_observer: bool,
+    port: Port,
+    stop: Stop,
+) -> Result<(), Error> {
+    let listener = port.into_listener()?;
+    let (mut standing, may_be_shard) = (config.own.standing(), config.may_be_shard);
+    // Spawned, because tokio polls the sockets whenever the future of `block_on` itself wakes up. That costs a system
+    // call each time.
+    let role = match is_observer {
+        true => tokio::spawn(quorate_node::shell::observer::run(config, listener, stop)),
+        false => tokio::spawn(quorate_node::run(config, listener, stop)),
+    };
+    // The node refuses the commands that make a shard. But it may have the state of a shard on its disk, or get it from
+    // other nodes, and could then be elected.
+    let is_shard = async { standing.wait_for(|it| it.shard.is_some()).await.is_ok() };
+    tokio::select! {
+        ended = role => match ended {
+            Ok(ended) => ended.map_err(node_error),
+            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+        },
+        true = is_shard, if !may_be_shard => Err(Error::config(
+            "this cluster is a shard, and this machine was built without the shards layer; add that layer",
+        )),
+    }
+}
+
+fn node_error(error: quorate_node::Error) -> Error {
+    match error {
+        // Not a configuration error: a running node reopens damaged files, and the disk may be full by then.
+        quorate_node::Error::Open(error @ OpenFailed::Write { .. }) => Error::unavailable(error),
+        quorate_node::Error::Open(error) => Error::config(error),
+        quorate_node::Error::Register(error) => Error::Refused(error.to_string()),
+        error => Error::unavailable(error),
+    }
+}

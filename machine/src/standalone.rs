@@ -1,0 +1,123 @@
+//! A server, a node or an observer as a process of its own.
+
+use std::net::{SocketAddr, ToSocketAddrs as _};
+use std::path::PathBuf;
+
+use quorate_process::{Error, Mode, Options, Process, Role};
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::ClusterId;
+
+use crate::node::{self, NodeOptions, Placement, advertised};
+use crate::server;
+
+/// The configuration of a server without a node.
+#[derive(Debug)]
+pub struct Server {
+    pub listen: String,
+    /// The address for others. The default is the listening address.
+    pub address: Option<String>,
+    /// The servers of a new cluster, including this one. Empty if this is the only one.
+    pub cluster: Vec<String>,
+    /// Create no cluster, but wait for `quorate rebuild`.
+    pub rebuild: bool,
+    pub data: PathBuf,
+    /// Let a new cluster accept only letters and digits, in keys and in values.
+    pub alphanumeric: bool,
+    pub options: Options,
+}
+
+impl Server {
+    /// Runs the server on this thread until it stops.
+    pub fn run(self, mode: Mode) -> Result<(), Error> {
+        let Self { listen, address, mut cluster, rebuild, data, alphanumeric, options } = self;
+        let known_as = address.clone().unwrap_or_else(|| listen.clone());
+        if rebuild && cluster.is_empty() {
+            cluster.push(known_as.clone());
+        }
+        let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
+        let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
+        let config = quorate_server::Config {
+            data,
+            tls: process.tls(),
+            alphanumeric,
+            address: address.unwrap_or_else(|| port.bound.to_string()),
+            servers: cluster,
+            // Any id here prevents the server from creating a new cluster.
+            node_cluster: rebuild.then(ClusterId::default),
+            has_node: false,
+            zone: None,
+        };
+        server::run_alone(process, &config, port)
+    }
+}
+
+/// The configuration of a node without a server.
+pub struct Node {
+    /// Port 0 takes any free one.
+    pub listen: String,
+    /// The address for others. The default is the listening address.
+    pub address: Option<String>,
+    pub servers: Vec<String>,
+    pub data: PathBuf,
+    pub node: NodeOptions,
+    pub options: Options,
+}
+
+impl Node {
+    /// Runs the node on this thread until it stops.
+    pub fn run(self, mode: Mode) -> Result<(), Error> {
+        let Self { listen, address, servers, data, node, options } = self;
+        let mut resolved = listen.to_socket_addrs().into_iter().flatten();
+        if address.is_none() && resolved.any(|at| at.ip().is_unspecified()) {
+            return Err(Error::Config(format!(
+                "others cannot connect to {listen}; give their address for it with --advertise HOST:PORT"
+            )));
+        }
+        let address_of = |bound: SocketAddr| {
+            Ok(advertised(address.as_deref(), bound.port())?.unwrap_or_else(|| bound.to_string()))
+        };
+        let role = Role { name: "node", listen: &listen, certificate: Some(Principal::Machine) };
+        let (mut process, port) = Process::start(&role, mode, options, address_of)?;
+        let placement = Placement {
+            is_observer: false,
+            address: address_of(port.bound)?,
+            public_address: advertised(node.public_address.as_deref(), port.bound.port())?,
+            servers,
+            data,
+        };
+        node::run(&mut process, port, placement, node, Box::new(|stop| stop))
+    }
+}
+
+/// The configuration of an observer: a copy of the data that has no vote.
+pub struct Observer {
+    pub listen: String,
+    /// The address for clients, unless `node` has a public address. The default is the listening address.
+    pub address: Option<String>,
+    /// Machines of the cluster. One that answers is enough.
+    pub machines: Vec<String>,
+    pub data: PathBuf,
+    pub node: NodeOptions,
+    pub options: Options,
+}
+
+impl Observer {
+    /// Runs the observer on this thread until it stops.
+    pub fn run(self, mode: Mode) -> Result<(), Error> {
+        let Self { listen, address, machines, data, node, options } = self;
+        let public = node.public_address.clone().or(address);
+        let role =
+            Role { name: "observer", listen: &listen, certificate: Some(Principal::Observer) };
+        let (mut process, port) = Process::start(&role, mode, options, |bound| {
+            Ok(advertised(public.as_deref(), bound.port())?.unwrap_or_else(|| bound.to_string()))
+        })?;
+        let placement = Placement {
+            is_observer: true,
+            address: port.bound.to_string(),
+            public_address: advertised(public.as_deref(), port.bound.port())?,
+            servers: machines,
+            data,
+        };
+        node::run(&mut process, port, placement, node, Box::new(|stop| stop))
+    }
+}

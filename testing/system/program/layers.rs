@@ -1,0 +1,79 @@
+//! The core can be read and built without the layers.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use regex::Regex;
+
+use crate::source::{files, root};
+
+/// The folders whose crates may depend on a layer.
+const MAY_USE_LAYERS: &[&str] = &["cli", "layers", "testing"];
+
+const CORE_FOLDERS: &[&str] = &["server", "coordinator", "node", "common"];
+
+/// The names of settings and fields that 1.0 froze. Their doc comments may explain them.
+const FROZEN_NAMES: &[&str] =
+    &["mqtt_port", "mqtt_prefix", "mqtt_log_bytes", "mqtt_log_keep_ms", "mqtt_log_keep"];
+
+fn manifests(dir: &Path) -> Vec<PathBuf> {
+    files(dir).into_iter().filter(|file| file.ends_with("Cargo.toml")).collect()
+}
+
+fn package_name(manifest: &Path) -> String {
+    let text = fs::read_to_string(manifest).unwrap();
+    let name = text.lines().find_map(|line| line.strip_prefix("name = "));
+    name.unwrap().trim_matches('"').to_owned()
+}
+
+#[test]
+fn only_the_command_line_and_the_tests_depend_on_layers() {
+    let layers: Vec<_> =
+        manifests(&root().join("layers")).iter().map(|it| package_name(it)).collect();
+    assert!(layers.len() >= 5, "only these layers were found: {layers:?}");
+    let mut wrong = Vec::new();
+    for manifest in manifests(&root()) {
+        let may_use = MAY_USE_LAYERS.iter().any(|folder| manifest.starts_with(root().join(folder)));
+        if may_use || manifest == root().join("Cargo.toml") {
+            continue;
+        }
+        let text = fs::read_to_string(&manifest).unwrap();
+        let used = layers.iter().filter(|layer| text.contains(*layer));
+        wrong.extend(used.map(|layer| format!("{} depends on {layer}", manifest.display())));
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+/// The numbers of the lines that mention a layer.
+fn mentions(text: &str) -> Vec<usize> {
+    static MENTION: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"(?i)\w*(mqtt|postgres|ledger)\w*").unwrap());
+    let lines: Vec<_> = text.lines().map(str::trim).collect();
+    let is_allowed = |at: usize| {
+        let item = lines[at..].iter().position(|line| !line.starts_with("///")).unwrap_or(0);
+        match item {
+            0 => MENTION.find_iter(lines[at]).all(|word| FROZEN_NAMES.contains(&word.as_str())),
+            _ => {
+                !MENTION.is_match(lines[at])
+                    || FROZEN_NAMES.iter().any(|name| lines[at + item].contains(name))
+            }
+        }
+    };
+    (0..lines.len()).filter(|at| !is_allowed(*at)).map(|at| at + 1).collect()
+}
+
+#[test]
+fn the_core_does_not_mention_layers() {
+    assert_eq!(mentions("/// MQTT\nmqtt_port: u16,\n/// MQTT\nport: u16,\nLedger,"), [3, 5]);
+    let mut wrong = Vec::new();
+    for file in CORE_FOLDERS.iter().flat_map(|folder| files(&root().join(folder))) {
+        let lines = mentions(&String::from_utf8_lossy(&fs::read(&file).unwrap()));
+        wrong.extend(lines.iter().map(|line| format!("{}:{line}", file.display())));
+    }
+    assert!(
+        wrong.is_empty(),
+        "MQTT, PostgreSQL or the ledger is mentioned at:\n{}",
+        wrong.join("\n")
+    );
+}
