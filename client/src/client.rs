@@ -16,6 +16,7 @@ use quorate_transport::budget::PerKey;
 use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::until;
 use quorate_transport::sync::Mutex;
+use quorate_transport::sync::essential;
 use quorate_transport::{Credentials, OwnNode};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -143,7 +144,7 @@ impl Client {
         }
         let finder = Arc::new(Finder::new(given, links));
         let mut finder_task = JoinSet::new();
-        finder_task.spawn(finder.clone().run());
+        finder_task.spawn(essential("the search for the coordinator", finder.clone().run()));
         Ok(Self {
             shared: Arc::new(Shared {
                 finder,

@@ -9,6 +9,7 @@ use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_protocol::time::Millis;
 use quorate_transport::stub::until;
+use quorate_transport::sync::essential;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
@@ -67,7 +68,9 @@ impl Client {
         let (client, key) = (self.clone(), key_of(id));
         let named = key.clone();
         let mut keepalives = JoinSet::new();
-        keepalives.spawn(async move { client.run_keepalives(id, named, ttl, renewed).await });
+        keepalives.spawn(essential("the renewal of a lease", async move {
+            client.run_keepalives(id, named, ttl, renewed).await
+        }));
         Ok(Lease { id, key, client: self.clone(), alive_until, _keepalives: Arc::new(keepalives) })
     }
 

@@ -25,5 +25,5 @@ pub use embedded::RunningMachine;
 pub use layer::{Assembly, Layer};
 pub use machine::Machine;
 pub use node::NodeOptions;
-pub use quorate_process::{Error, Fault, Mode, Options, Supervisor, TaskError};
+pub use quorate_process::{Error, Fault, Mode, Options, TaskError};
 pub use standalone::{Node, Observer, Server};

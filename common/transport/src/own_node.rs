@@ -25,6 +25,7 @@ use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use crate::dial::ConnectError;
 use crate::link::CallError;
 use crate::serve::{QueuedReply, ReplyQueue, Responder};
+use crate::sync::essential;
 
 /// The most calls, and the most answers, that are passed on at once.
 const BATCH_MAX: usize = 1_024;
@@ -129,7 +130,10 @@ impl OwnNode {
     #[must_use]
     pub fn link(&self) -> OwnLink {
         let (queue, queued) = mpsc::unbounded_channel();
-        tokio::spawn(forward(self.clone(), queued));
+        tokio::spawn(essential(
+            "the link from a gateway to its node",
+            forward(self.clone(), queued),
+        ));
         OwnLink { node: self.clone(), queue }
     }
 }

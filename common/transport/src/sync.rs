@@ -1,21 +1,55 @@
-//! A mutex for state that several connections share.
+//! Reports the panics that a machine must not survive.
 //!
-//! A panic in the task of one connection closes only that connection. That is safe only if the task was not changing
-//! shared state at the time, because the state may be left half changed. This mutex reports such a panic through
-//! [`panicked_under_lock`], and the machine's supervisor then stops the process.
+//! The runtime ends only the task that panics. That is right for the task of one connection, with two exceptions:
+//!
+//! * The task held shared state, which may be left half changed. Such state belongs in a [`Mutex`].
+//! * Others wait for the task, and would hang without it. Such a task is wrapped in [`essential`].
+//!
+//! Both are reported through [`FatalPanics`], and the machine's supervisor then stops the process.
 
 use std::ops::{Deref, DerefMut};
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::LazyLock;
 use std::thread;
 
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 
-static PANICKED: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
+/// Describes the task of the last fatal panic.
+static PANICKED: LazyLock<watch::Sender<&'static str>> = LazyLock::new(watch::Sender::default);
 
-/// Completes once any thread of the process has panicked while it held a [`Mutex`].
-pub async fn panicked_under_lock() {
-    // The sender is static, so the channel never closes.
-    let _ = PANICKED.subscribe().wait_for(|panicked| *panicked).await;
+/// Receives the fatal panics of all threads of the process.
+#[derive(Debug)]
+pub struct FatalPanics(watch::Receiver<&'static str>);
+
+impl FatalPanics {
+    /// Earlier panics do not count, so a program can embed a new machine after one has failed.
+    #[must_use]
+    pub fn from_now_on() -> Self {
+        Self(PANICKED.subscribe())
+    }
+
+    /// Waits for a fatal panic, and returns a description of its task.
+    pub async fn next(&mut self) -> &'static str {
+        self.0.changed().await.expect("the sender is static");
+        *self.0.borrow_and_update()
+    }
+}
+
+/// Makes a panic in `work` fatal. `task` describes it in the error, for example "a call to a node".
+pub fn essential(
+    task: &'static str,
+    work: impl Future<Output = ()> + Send + 'static,
+) -> BoxFuture<'static, ()> {
+    Box::pin(report_panic(task, Box::pin(work)))
+}
+
+async fn report_panic(task: &'static str, work: BoxFuture<'static, ()>) {
+    if let Err(panic) = AssertUnwindSafe(work).catch_unwind().await {
+        PANICKED.send_replace(task);
+        resume_unwind(panic);
+    }
 }
 
 /// A [`parking_lot::Mutex`] that reports a panic of its holder.
@@ -60,7 +94,7 @@ impl<T> DerefMut for MutexGuard<'_, T> {
 impl<T> Drop for MutexGuard<'_, T> {
     fn drop(&mut self) {
         if thread::panicking() && !self.was_panicking {
-            PANICKED.send_replace(true);
+            PANICKED.send_replace("a task that held shared state");
         }
     }
 }

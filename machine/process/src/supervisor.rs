@@ -11,10 +11,10 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use quorate_transport::sync::panicked_under_lock;
+use quorate_transport::sync::FatalPanics;
 use tokio::sync::{mpsc, watch};
 
-use crate::progress::{Progress, STALL_TIMEOUT_DEFAULT};
+use crate::progress::Progress;
 
 /// The error with which a supervised task may end.
 pub type TaskError = Box<dyn std::error::Error + Send + Sync>;
@@ -26,8 +26,8 @@ pub enum Fault {
     Failed { name: &'static str, error: TaskError },
     #[error("the {name} thread panicked")]
     Panicked { name: &'static str },
-    #[error("a task panicked while it held shared state")]
-    PanickedUnderLock,
+    #[error("{task} panicked")]
+    TaskPanicked { task: &'static str },
 }
 
 /// Starts named threads, and reports the first one that ends. Dropping it cancels their tasks.
@@ -36,15 +36,10 @@ pub struct Supervisor {
     /// Each thread sends at most one fault.
     sender: mpsc::UnboundedSender<Fault>,
     faults: mpsc::UnboundedReceiver<Fault>,
+    panics: FatalPanics,
     progress: Progress,
     /// The threads wait for this channel to close.
     running: watch::Sender<()>,
-}
-
-impl Default for Supervisor {
-    fn default() -> Self {
-        Self::new(STALL_TIMEOUT_DEFAULT)
-    }
 }
 
 impl Supervisor {
@@ -53,6 +48,7 @@ impl Supervisor {
         Self {
             sender,
             faults,
+            panics: FatalPanics::from_now_on(),
             progress: Progress::new(stall_timeout),
             running: watch::Sender::new(()),
         }
@@ -64,8 +60,8 @@ impl Supervisor {
 
     /// Runs `task` on a new thread with its own runtime. The task is expected to run until the process exits.
     ///
-    /// Tasks that it spawns are not supervised, which is right for connections. The task must poll its other
-    /// long-running futures itself.
+    /// Tasks that it spawns are not supervised, which is right for connections. It must poll its other long-running
+    /// futures itself, or make them [`essential`](quorate_transport::sync::essential).
     ///
     /// # Errors
     /// When the operating system cannot start a thread.
@@ -100,18 +96,13 @@ impl Supervisor {
     /// Runs the main role of the process until it ends, or until the first fault.
     ///
     /// # Errors
-    /// When a supervised thread ends, or any task of the process panics while it holds shared state.
-    pub async fn supervise<T>(mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
-        self.watch(role).await
-    }
-
-    /// As [`supervise`](Self::supervise), but the threads continue afterwards.
+    /// When a supervised thread ends, or any task of the process has a fatal panic.
     pub(crate) async fn watch<T>(&mut self, role: impl Future<Output = T>) -> Result<T, Fault> {
         tokio::select! {
             biased;
             ended = self.progress.track("main", role) => Ok(ended),
             Some(fault) = self.faults.recv() => Err(fault),
-            () = panicked_under_lock() => Err(Fault::PanickedUnderLock),
+            task = self.panics.next() => Err(Fault::TaskPanicked { task }),
         }
     }
 }
@@ -120,33 +111,43 @@ impl Supervisor {
 mod tests {
     use std::future::pending;
 
-    use quorate_transport::sync::Mutex;
+    use quorate_transport::sync::{Mutex, essential};
 
     use super::*;
 
-    /// These cases share one test, because a panic under a lock affects the whole process.
+    fn new() -> Supervisor {
+        Supervisor::new(Duration::from_secs(30))
+    }
+
+    /// These cases share one test, because a fatal panic affects the whole process.
     #[tokio::test]
     async fn every_fault_ends_the_role_but_the_panic_of_a_connection_does_not() {
-        let supervisor = Supervisor::default();
+        let mut supervisor = new();
         supervisor.spawn("http", || async { Err("no socket".into()) }).unwrap();
-        let fault = supervisor.supervise(pending::<()>()).await.unwrap_err();
+        let fault = supervisor.watch(pending::<()>()).await.unwrap_err();
         assert_eq!(fault.to_string(), "the http thread failed: no socket");
 
-        let supervisor = Supervisor::default();
+        let mut supervisor = new();
         supervisor.spawn("etcd", || async { panic!("a bug") }).unwrap();
-        let fault = supervisor.supervise(pending::<()>()).await.unwrap_err();
+        let fault = supervisor.watch(pending::<()>()).await.unwrap_err();
         assert_eq!(fault.to_string(), "the etcd thread panicked");
 
+        let mut supervisor = new();
         tokio::spawn(async { panic!("a bug") }).await.unwrap_err();
-        Supervisor::default().supervise(tokio::task::yield_now()).await.unwrap();
+        supervisor.watch(tokio::task::yield_now()).await.unwrap();
 
-        let holding = tokio::spawn(async {
+        tokio::spawn(essential("a call", async { panic!("a bug") }));
+        let fault = supervisor.watch(pending::<()>()).await.unwrap_err();
+        assert_eq!(fault.to_string(), "a call panicked");
+
+        let mut supervisor = new();
+        supervisor.watch(tokio::task::yield_now()).await.unwrap();
+        tokio::spawn(async {
             static SHARED: Mutex<()> = Mutex::new(());
             let _guard = SHARED.lock();
             panic!("a bug")
         });
-        holding.await.unwrap_err();
-        let ended = Supervisor::default().supervise(tokio::task::yield_now()).await;
-        assert!(matches!(ended, Err(Fault::PanickedUnderLock)), "{ended:?}");
+        let fault = supervisor.watch(pending::<()>()).await.unwrap_err();
+        assert_eq!(fault.to_string(), "a task that held shared state panicked");
     }
 }

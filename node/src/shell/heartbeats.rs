@@ -17,6 +17,7 @@ use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Directory;
+use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{
     Accepted, CallError, ConnectError, KnownCluster, Link, Responder, Service, serve_channel,
@@ -188,12 +189,7 @@ impl HeartbeatThread {
                 let link =
                     Link::to_disk(disk_id, address, Service::Heartbeat, self.cluster.clone());
                 let calls = call(node, link, Arc::clone(&self.beats), self.inbox.clone());
-                let sentinel = self.inbox.sentinel("a task that sends heartbeats");
-                let caller = self.runtime.spawn(async move {
-                    let _sentinel = sentinel;
-                    calls.await;
-                });
-                (place, caller)
+                (place, self.runtime.spawn(essential("a task that sends heartbeats", calls)))
             });
         }
     }
@@ -225,8 +221,6 @@ async fn call(
     beats: Arc<SharedBeats>,
     inbox: Inbox,
 ) {
-    // Ends the process if this task panics; the runtime would only end the task.
-    let _sentinel = inbox.sentinel("a heartbeat task");
     let (mut answered, mut hurried) = (true, false);
     loop {
         let (begun, time_of_day) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed());

@@ -64,13 +64,13 @@ impl<D> Inbox<D> {
         Box::new(move |name, found| inbox.put(Input::Login(name, found)))
     }
 
-    /// A [`Sentinel`] for a thread or a task, to be kept as long as it runs.
+    /// A [`Sentinel`] for a thread, to be kept as long as it runs.
     pub(crate) fn sentinel(&self, of: impl Into<String>) -> Sentinel<D> {
         Sentinel { inbox: self.clone(), of: of.into() }
     }
 }
 
-/// Ends the process if its thread or task panics. Otherwise the node would look alive to others but do nothing.
+/// Ends the process if its thread panics. Otherwise the node would look alive to others but do nothing.
 pub(crate) struct Sentinel<D = driver::Input> {
     inbox: Inbox<D>,
     of: String,

@@ -59,6 +59,7 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
+use quorate_transport::sync::essential;
 use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, trace_context};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -406,10 +407,10 @@ impl Node {
             }
             Output::AskServer(request) => {
                 let (server, inbox) = (self.server.clone(), self.shell.inbox.clone());
-                tokio::spawn(async move {
+                tokio::spawn(essential("a call to the server", async move {
                     let answer = server.send(&request).await.map(Box::new);
                     inbox.drive(driver::Input::ServerAnswered(request, answer));
-                });
+                }));
             }
             Output::Log(job) => {
                 if let LogJob::Write { ticket, .. } = &job {
@@ -470,11 +471,11 @@ impl Node {
         let answer = link.call(request, timeout);
         // The runtime has one thread, and polls new tasks in the order in which they were spawned. So the requests
         // leave in order. An append that overtook another would be answered with a gap, and sent again.
-        tokio::spawn(async move {
+        tokio::spawn(essential("a call to a node", async move {
             let answer = answer.await.ok().map(Response::Replica);
             drop(span);
             inbox.drive(driver::Input::Answered { then, answer });
-        });
+        }));
     }
 
     fn call_bulk(
@@ -491,12 +492,12 @@ impl Node {
         });
         self.source = Some(link.clone());
         let inbox = self.shell.inbox.clone();
-        tokio::spawn(async move {
+        tokio::spawn(essential("a call for a state copy", async move {
             let answer = link.call(request, LONG_CALL_TIMEOUT).await;
             let answer = answer.inspect_err(|error| tracing::warn!(%error, "a copy call failed"));
             let answer = answer.ok().map(Response::Bulk);
             inbox.drive(driver::Input::Answered { then, answer });
-        });
+        }));
     }
 
     /// Gives the driver each new heartbeat with the time at which it came, so that a rest delays no suspicion.

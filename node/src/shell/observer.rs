@@ -24,6 +24,7 @@ use quorate_protocol::time::{Millis, Moment};
 use quorate_protocol::view::{Directory as Nodes, Registration, View};
 use quorate_store::Store;
 use quorate_transport::leader::RegistryLink;
+use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
 use quorate_transport::{
     Accepted, CallError, ConnectError, Link, Responder, Service, trace_context,
@@ -326,7 +327,7 @@ impl Observer {
             Link::new(address, Service::Source, self.shell.config.cluster.clone())
         });
         let (answer, inbox) = (link.call(request, timeout.into()), self.shell.inbox.clone());
-        tokio::spawn(async move {
+        tokio::spawn(essential("a call to the source", async move {
             let answer = answer.await;
             // No source tells us the list any more, so we would never learn of other revocations either.
             if matches!(answer, Err(CallError::Rejected(ConnectError::Revoked))) {
@@ -334,7 +335,7 @@ impl Observer {
             }
             let answer = answer.map_err(|error| failure(&error));
             inbox.drive(observer::Input::Answered(purpose, answer));
-        });
+        }));
     }
 
     /// A given address may be that of a server, which names the nodes, or of a node.
@@ -357,14 +358,14 @@ impl Observer {
             }
         };
         let asks = join_all(self.shell.config.servers.iter().map(ask));
-        tokio::spawn(async move {
+        tokio::spawn(essential("the search for a source", async move {
             let answers: Vec<Result<Vec<String>, _>> = asks.await;
             let found: Vec<_> = answers.iter().flatten().flatten().cloned().collect();
             let failed = answers.into_iter().filter_map(Result::err);
             let worst = failed.max_by_key(|failed| matches!(failed, CallFailed::Rejected(_)));
             let found = worst.filter(|_| found.is_empty()).map_or(Ok(found), Err);
             inbox.drive(observer::Input::Found(found));
-        });
+        }));
     }
 }
 

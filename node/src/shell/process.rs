@@ -14,6 +14,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::time::Moment;
 use quorate_transport::own_node::FromGateway;
+use quorate_transport::sync::essential;
 use quorate_transport::{Accepted, Listener, Service};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -100,12 +101,8 @@ async fn run_once<P: Process>(
     let disk_id = process.shell().directory.disk_id;
     let listener = Listener::from_tcp(listener, P::SERVICES, config.cluster.clone(), disk_id)
         .with_users(inbox.users());
-    let sentinel = inbox.sentinel("the task that accepts connections");
     let accepting = serve::accept(listener, inbox.clone(), process.heartbeat_handler());
-    let connections = tokio::spawn(async move {
-        let _sentinel = sentinel;
-        accepting.await;
-    });
+    let connections = tokio::spawn(essential("the task that accepts connections", accepting));
     let committed: fn(EntryId) -> Option<P::Input> = P::committed;
     config.own.open(move |message| match message {
         FromGateway::Call(request, responder) => {

@@ -14,6 +14,7 @@ use quorate_protocol::rpc::appoint::{
 use quorate_transport::stub::{
     Context, RpcError, Stub, time_left, unwrap_error, within, wrap_error,
 };
+use quorate_transport::sync::essential;
 use quorate_transport::{CallError, ConnectError, KnownCluster, Link, Service};
 use tokio::sync::mpsc;
 
@@ -72,10 +73,10 @@ impl NodeCalls {
     /// Runs a call in its own task, and passes its result to the core.
     fn report(&self, call: impl Future<Output = Event> + Send + 'static) {
         let answers = self.answers.clone();
-        tokio::spawn(async move {
+        tokio::spawn(essential("a call to a node", async move {
             // Fails only when the server stops.
             let _ = answers.send(seat::Event::Core(call.await));
-        });
+        }));
     }
 }
 

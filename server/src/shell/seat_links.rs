@@ -6,6 +6,7 @@ use std::time::Duration;
 use quorate_protocol::ids::DiskId;
 use quorate_traces::Level;
 use quorate_transport::stub::{unwrap_error, within};
+use quorate_transport::sync::essential;
 use quorate_transport::{KnownCluster, Link, Service, Traced};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc;
@@ -71,11 +72,11 @@ impl SeatLinks {
         let link = self.links.entry(address.clone());
         let link = link.or_insert_with(|| Link::new(address, Service::Seat, cluster)).clone();
         let answers = self.answers.clone();
-        tokio::spawn(async move {
+        tokio::spawn(essential("a call to another server", async move {
             let answer = SeatClient::from(link).ask(within(timeout), to, question).await;
             let answer = answer.map_err(|error| silence(&unwrap_error(error)));
             // Fails only when the server stops.
             let _ = answers.send(Event::PeerResponse(ask, answer));
-        });
+        }));
     }
 }

@@ -2,11 +2,41 @@
 //!
 //! `strace` makes one thread's wait for its sockets fail, and the runtime of that thread then panics.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use quorate_harness::{Fleet, free_pairs, skip, wait_until};
+
+/// The threads that wait for sockets.
+const KILLED_HERE: [&str; 7] =
+    ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt"];
+
+/// These threads wait on a lock, which cannot be made to fail. Their panics are tested in `node/src/shell/job_thread.rs`
+/// and `server/src/shell/tests.rs`.
+const KILLED_IN_UNIT_TESTS: [&str; 3] = ["log", "checkpoint", "disk"];
+
+/// Starts a machine with all gateways, and returns their addresses too.
+fn machine() -> (Fleet, [String; 3]) {
+    let mut fleet = Fleet::new(1);
+    let ports = free_pairs().map(|port| format!("127.0.0.1:{port}"));
+    let [http, etcd, mqtt] = &ports;
+    fleet.start(0, 1, &["--http", http, "--etcd", etcd, "--mqtt", mqtt]);
+    fleet.wait_whole(1);
+    (fleet, ports)
+}
+
+#[test]
+fn every_long_running_thread_is_killed_by_a_test() {
+    let (fleet, _) = machine();
+    let threads = fs::read_dir(format!("/proc/{}/task", fleet.pid(0))).unwrap();
+    let names = threads.filter_map(|it| fs::read_to_string(it.ok()?.path().join("comm")).ok());
+    // The runtime's workers for blocking calls end when they are idle.
+    let names: BTreeSet<_> = names.filter(|name| !name.starts_with("tokio-")).collect();
+    let tested = KILLED_HERE.iter().chain(&KILLED_IN_UNIT_TESTS).map(|name| format!("{name}\n"));
+    assert_eq!(names, tested.collect());
+}
 
 /// The id of the thread with this name.
 fn thread_id(pid: u32, name: &str) -> String {
@@ -26,13 +56,8 @@ fn the_death_of_any_long_running_thread_ends_the_process() {
     if !has_strace || !rustix::process::geteuid().is_root() {
         return skip("killing a thread needs strace and root");
     }
-    for name in ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt"] {
-        let mut fleet = Fleet::new(1);
-        let ports = free_pairs().map(|port| format!("127.0.0.1:{port}"));
-        let [http, etcd, mqtt] = &ports;
-        fleet.start(0, 1, &["--http", http, "--etcd", etcd, "--mqtt", mqtt]);
-        fleet.wait_whole(1);
-
+    for name in KILLED_HERE {
+        let (mut fleet, ports) = machine();
         let mut strace = Command::new("strace");
         strace.args(["-qq", "-o", "/dev/null", "-e", "inject=/^epoll_p?wait:error=EBADF", "-p"]);
         strace.arg(thread_id(fleet.pid(0), name)).stdin(Stdio::null());

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 use quorate_protocol::time::Moment;
 use quorate_transport::Responder;
 use quorate_transport::sync::Mutex;
+use quorate_transport::sync::essential;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tracing::{debug, error, info, warn};
@@ -274,11 +275,11 @@ impl Runner {
         let Some(member) = members(machine).find(|it| it.key == from) else { return };
         let call = self.links.call(member, Ask::Blocks(height), CALL_TIMEOUT);
         let shared = Arc::clone(&self.shared);
-        self.runtime.spawn(async move {
+        self.runtime.spawn(essential("a call for blocks", async move {
             let blocks =
                 if let Ok(Reply::Blocks(blocks)) = call.await { blocks } else { Vec::new() };
             shared.inbox.push(Queue::Machine(from), Arrival::Fetched(from, blocks));
-        });
+        }));
     }
 }
 

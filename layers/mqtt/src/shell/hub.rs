@@ -14,6 +14,7 @@ use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
@@ -178,7 +179,10 @@ impl Gateway {
         for effect in broker.advance(self.clock()) {
             let (id, effect) = match effect {
                 Effect::Call(call) => {
-                    tokio::spawn(self.clone().call(call, *run));
+                    tokio::spawn(essential(
+                        "a call of the broker to the store",
+                        self.clone().call(call, *run),
+                    ));
                     continue;
                 }
                 Effect::Send(id, _)
