@@ -18,8 +18,8 @@ pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json"
 
 /// The types of all messages.
 static MESSAGES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    let files = &include_bytes!(concat!(env!("OUT_DIR"), "/messages.bin"))[..];
-    DescriptorPool::decode(files).expect("the build has compiled them")
+    let files = &include_bytes!("../generated/messages.bin")[..];
+    DescriptorPool::decode(files).expect("a test checks that they are current")
 });
 
 /// The descriptor of the method with this path in gRPC.

@@ -39,22 +39,22 @@ mod status;
 mod authority;
 pub mod source;
 
-/// The messages, generated from `proto`. Public for tests only.
+/// The messages, generated from `proto/` by `tests/generated.rs`. Public for tests only.
 #[doc(hidden)]
 pub mod pb {
     #![allow(unreachable_pub, clippy::all, reason = "generated")]
     pub use etcdserverpb::*;
 
     pub mod etcdserverpb {
-        include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
+        include!("../generated/etcdserverpb.rs");
     }
 
     pub mod v3lockpb {
-        include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
+        include!("../generated/v3lockpb.rs");
     }
 
     pub mod v3electionpb {
-        include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+        include!("../generated/v3electionpb.rs");
     }
 }
 
