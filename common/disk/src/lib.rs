@@ -3,12 +3,17 @@
 //! Syncing a file makes its contents durable, but not its name: that takes a sync of the directory. The
 //! same holds for a directory and its parent.
 //!
-//! A process [claims](claim) its data directory before it uses it.
+//! A process [claims](claim) its data directory before it uses it. Small files are [replaced](replace) as a whole, and a
+//! [`RecordFile`] grows at its end.
+
+mod record_file;
 
 use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+
+pub use record_file::RecordFile;
 
 /// The mode of a directory that only its owner can enter.
 const PRIVATE: u32 = 0o700;

@@ -16,11 +16,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use quorate_disk::{DirError, Owner};
+use quorate_disk::{DirError, Owner, RecordFile};
 use quorate_protocol::exact;
 use tracing::{info, warn};
 
-use super::records::{Read, Records};
+use super::records::{self, Read};
 use crate::core::{Effect, Recovered};
 use crate::format::{
     BLOCKS_AT_ONCE_BYTES, BLOCKS_AT_ONCE_MAX, Decided, Hash, Height, LedgerFile, PublicKey,
@@ -94,11 +94,11 @@ fn read_key(dir: &Path) -> Result<(SecretKey, String), DiskError> {
 pub(super) struct Disk {
     dir: PathBuf,
     _lock: File,
-    blocks: Records,
-    votes: Records,
+    blocks: RecordFile,
+    votes: RecordFile,
     /// Before this, `votes` names its ledger and its key. So it is never empty.
     votes_start: u64,
-    evidence: Records,
+    evidence: RecordFile,
     index: Vec<u64>,
     /// The last block.
     height: Height,
@@ -122,12 +122,13 @@ impl Disk {
             }
             _ => return Err(DiskError::BadKey(dir.join(KEY))),
         }
-        let open = |name| Records::open(&dir.join(name)).map_err(DirError::at(&dir.join(name)));
+        let open =
+            |name| RecordFile::recover(&dir.join(name)).map_err(DirError::at(&dir.join(name)));
         let (blocks, mut votes, evidence) = (open(BLOCKS)?, open(VOTES)?, open(EVIDENCE)?);
         if bound_to.is_empty() {
             let mut bind = || {
                 votes.truncate(0)?;
-                votes.append(&binding);
+                records::append(&mut votes, &binding);
                 votes.sync()?;
                 quorate_disk::sync(dir)?;
                 quorate_disk::replace(dir, KEY, (key.to_text() + &binding).as_bytes())
@@ -135,7 +136,7 @@ impl Disk {
             bind().map_err(DirError::at(dir))?;
         }
         quorate_disk::sync(dir).map_err(DirError::at(dir))?;
-        let votes_start = match votes.read::<String>(0).map_err(DirError::at(dir))? {
+        let votes_start = match records::read::<String>(&votes, 0).map_err(DirError::at(dir))? {
             Read::Record(first, next) if first == binding => next,
             _ => return Err(DiskError::VotesLost(dir.join(VOTES))),
         };
@@ -174,7 +175,7 @@ impl Disk {
         });
         self.checkpoint_at = at + CHECKPOINT_AFTER_BYTES;
         self.height = state.tip().height;
-        while let Read::Record(decided, next) = self.blocks.read::<Decided>(at)? {
+        while let Read::Record(decided, next) = records::read::<Decided>(&self.blocks, at)? {
             if state.check_decided(&decided).is_err() {
                 break;
             }
@@ -190,14 +191,14 @@ impl Disk {
             self.blocks.truncate(at)?;
         }
         let length = self.votes.end();
-        let log: Vec<(Height, _)> = self.votes.read_all(self.votes_start)?;
+        let log: Vec<(Height, _)> = records::read_all(&mut self.votes, self.votes_start)?;
         if self.votes.end() < length {
             warn!(
                 "the end of its votes is incomplete or damaged; after a crash that is harmless, otherwise replace this machine"
             );
         }
         self.voted = log.iter().map(|(height, _)| *height).max().unwrap_or_default();
-        Ok(Recovered { state, log, evidence: self.evidence.read_all(0)? })
+        Ok(Recovered { state, log, evidence: records::read_all(&mut self.evidence, 0)? })
     }
 
     /// The state, and where the next block begins. `None` if there is none that fits the blocks.
@@ -210,7 +211,7 @@ impl Disk {
             let state = State::load(state).filter(|it| it.file().id() == file.id())?;
             self.index = index;
             let at = self.offset_of(state.tip().height).ok()??;
-            let Read::Record(last, next) = self.blocks.read::<Decided>(at).ok()? else {
+            let Read::Record(last, next) = records::read::<Decided>(&self.blocks, at).ok()? else {
                 return None;
             };
             (*last.block.hash() == state.tip().hash).then_some((state, next))
@@ -236,7 +237,7 @@ impl Disk {
             return Ok(None);
         };
         for _ in 0..before % INDEX_STEP {
-            let Read::Record(_, next) = self.blocks.header(at)? else { return Ok(None) };
+            let Read::Record(_, next) = records::header(&self.blocks, at)? else { return Ok(None) };
             at = next;
         }
         Ok(Some(at))
@@ -253,7 +254,7 @@ impl Disk {
             && blocks.len() < BLOCKS_AT_ONCE_MAX
             && bytes < BLOCKS_AT_ONCE_BYTES
         {
-            let Read::Record(decided, next) = self.blocks.read::<Decided>(at)? else {
+            let Read::Record(decided, next) = records::read::<Decided>(&self.blocks, at)? else {
                 return Ok(None);
             };
             bytes += decided.block.bytes();
@@ -270,9 +271,9 @@ impl Disk {
                 Effect::Keep(decided) => {
                     assert_eq!(decided.block.height, self.height.next(), "blocks come in order");
                     self.note_block(self.blocks.end());
-                    self.blocks.append(decided);
+                    records::append(&mut self.blocks, decided);
                 }
-                Effect::Accuse(evidence) => self.evidence.append(evidence),
+                Effect::Accuse(evidence) => records::append(&mut self.evidence, evidence),
                 _ => {}
             }
         }
@@ -286,7 +287,7 @@ impl Disk {
             match effect {
                 Effect::Log(height, input) if *height > self.height => {
                     self.voted = *height;
-                    self.votes.append(&(height, input));
+                    records::append(&mut self.votes, &(height, input));
                 }
                 // After a restart, the inputs of this height are in the file already.
                 Effect::Sync => has_signed = self.voted > self.height,

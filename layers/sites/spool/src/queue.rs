@@ -9,6 +9,8 @@ use std::io;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use quorate_disk::RecordFile;
+
 use crate::files::{self, DAMAGED, DONE, Segment};
 use crate::segment::{LINE_BYTES_MAX, Mark, Place, RECORD_HEAD_BYTES, records};
 
@@ -123,13 +125,11 @@ impl Queue {
                 break;
             }
         }
-        let file = File::options().write(true).open(&self.newest().path)?;
-        if let Err(error) = file.write_all_at(&bytes, offset).and_then(|()| file.sync_data()) {
-            // The next start must not find these lines in the page cache, and take them for durable.
-            let _ = file.set_len(offset);
-            return Err(error);
-        }
-        self.newest().bytes += bytes.len() as u64;
+        // Opened each time, so that a deleted segment causes an error instead of taking lines that nobody can read.
+        let mut file = RecordFile::reopen(&self.newest().path, offset)?;
+        file.append(&bytes);
+        file.sync()?;
+        self.newest().bytes = file.end();
         let count = last.number - self.last.number;
         self.last = last;
         Ok(count as usize)
@@ -223,7 +223,8 @@ impl Queue {
 /// Cuts an incomplete write off the newest segment. Returns its last line.
 fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark> {
     let end = newest.seek(u64::MAX)?;
-    let file = File::options().write(true).open(&newest.path)?;
+    // This syncs: a line that was published and then lost in a power cut would give its number to another one.
+    let mut file = RecordFile::recover(&newest.path)?;
     if end.offset < newest.bytes {
         keep_damaged(dir, newest, end.offset);
         warn(&format!(
@@ -231,11 +232,9 @@ fn recover(dir: &Path, newest: &mut Segment, warn: fn(&str)) -> io::Result<Mark>
             newest.bytes - end.offset,
             end.mark.number
         ));
-        file.set_len(end.offset)?;
+        file.truncate(end.offset)?;
         newest.bytes = end.offset;
     }
-    // A line that was published and then lost in a power cut would give its number to another one.
-    file.sync_all()?;
     Ok(end.mark)
 }
 
