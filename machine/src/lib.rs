@@ -23,7 +23,7 @@ mod gateways;
 
 pub use embedded::RunningMachine;
 pub use layer::{Assembly, Layer};
-pub use machine::Machine;
+pub use machine::{Machine, check_ports};
 pub use node::NodeOptions;
 pub use quorate_process::{Error, Fault, Mode, Options, TaskError};
 pub use standalone::{Node, Observer, Server};

@@ -150,7 +150,7 @@ fn check_witness(config: &quorate_server::Config, data: &Path) -> Result<(), Err
 }
 
 /// A node takes the port after that of its server. Refuses a list that gives this port to another server.
-fn check_ports(servers: &[String]) -> Result<(), Error> {
+pub fn check_ports(servers: &[String]) -> Result<(), Error> {
     for server in servers {
         if let Some(node) = node_beside(server).filter(|node| servers.contains(node)) {
             return Err(Error::Config(format!(

@@ -26,6 +26,8 @@ fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
 
 pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
     let cluster = seats(&args.cluster)?;
+    // Before looking for this machine in the list, so that a wrong list is reported as such.
+    quorate_machine::check_ports(&cluster)?;
     let machine = Machine {
         address: own_address(args, &cluster)?,
         listen: args.listen.clone(),
