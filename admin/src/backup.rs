@@ -25,6 +25,7 @@ use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_protocol::settings::Settings;
+use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -177,6 +178,7 @@ impl Backup {
     }
 
     /// The next lines; `None` once the backup is complete.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, Error> {
         match self.stage {
             Stage::Keys => self.next_keys().await?,

@@ -10,6 +10,7 @@ use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
+use quorate_transport::boxed;
 
 use crate::health::Health;
 use crate::{AdminError, Progress, users};
@@ -167,6 +168,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Makes the running machine at this address a registry member.
+    #[boxed(?Send)]
     pub async fn add(&self, address: &String) -> Result<(), AdminError> {
         self.command(AdminCommand::AddServer { address: address.clone() }).await?;
         if !self.wait_until(|status| votes(status, address)).await {
@@ -187,6 +189,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Removes machines permanently, one after the other. Refuses to remove all registry members.
+    #[boxed(?Send)]
     pub async fn remove(&self, machines: &[Machine]) -> Result<(), AdminError> {
         let status = self.status().await?;
         // All are looked up first, so that a typing error removes none.
@@ -262,6 +265,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Gives the place of a permanently lost machine to the one at the address `new`.
+    #[boxed(?Send)]
     pub async fn replace(&self, old: Machine, new: String) -> Result<(), AdminError> {
         let old = match old {
             // Either port names the machine. If the command is repeated, it may have neither any more.
@@ -290,6 +294,7 @@ impl<'a> Registry<'a> {
     }
 
     /// Moves the coordinator away from a machine, so that it can be stopped. Refuses if the others would not be enough.
+    #[boxed(?Send)]
     pub async fn drain(&self, machine: &Machine) -> Result<(), AdminError> {
         let parts = Parts::of(machine, &self.status().await?)?;
         let (name, node) = (parts.name(), parts.nodes.iter().last());

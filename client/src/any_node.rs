@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse, ReadReply, Refused};
 use quorate_protocol::view::node_beside;
+use quorate_transport::boxed;
 use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Backoff;
@@ -20,6 +21,7 @@ const AGE_MS_MAX: u64 = 1_000;
 
 /// Asks one node after the other, each for at most `timeout`, until one answers or the deadline has passed. If all
 /// answers are older than `max_age`, it returns the freshest.
+#[boxed]
 pub(crate) async fn ask_any(
     finder: &Finder,
     request: KvRequest,
@@ -91,6 +93,7 @@ pub(crate) async fn ask_any(
 }
 
 /// Asks one node until it answers or the deadline has passed. The address of a server stands for the node beside it.
+#[boxed]
 pub(crate) async fn ask_one(
     links: &Links,
     address: &str,

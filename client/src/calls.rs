@@ -12,7 +12,7 @@ use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::{Context, RpcError, Stub, time_left, wrap_error};
 use quorate_transport::sync::Mutex;
 use quorate_transport::{
-    CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, connect,
+    CallError, ConnectError, Credentials, Hello, KnownCluster, Link, Service, boxed, connect,
     trace_context,
 };
 
@@ -181,6 +181,7 @@ impl Links {
 
     /// Learns the cluster, unless it is known, from the process at `address`, which answers for `service`. From then on
     /// processes of other clusters refuse this client, even at an address that belonged to this cluster before.
+    #[boxed]
     pub(crate) async fn learn_cluster(&self, address: &str, service: Service) {
         if self.cluster.id() != ClusterId::default() {
             return;

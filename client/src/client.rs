@@ -17,7 +17,7 @@ use quorate_transport::own_node::OwnLink;
 use quorate_transport::stub::until;
 use quorate_transport::sync::Mutex;
 use quorate_transport::sync::essential;
-use quorate_transport::{Credentials, OwnNode};
+use quorate_transport::{Credentials, OwnNode, boxed};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -218,6 +218,7 @@ impl Client {
         self.user.clone()
     }
 
+    #[boxed]
     async fn wait_for_answer(&self) -> Result<(), ConnectError> {
         let deadline = Instant::now() + CONNECT_TIMEOUT;
         let mut round = self.finder().next_round().await;
@@ -348,23 +349,23 @@ impl Client {
 // Changes.
 impl Client {
     /// Sends a command. Returns the id of its entry, its answer, and the node that replied.
+    #[boxed]
     pub async fn command(
         &self,
         command: Command,
         options: ChangeOptions,
     ) -> Result<(EntryId, Answer, NodeId), Error> {
-        // In boxes: a cluster that is not sharded needs none of these futures.
         if let Some(token) = options.token {
-            let shard = Box::pin(self.shard_of_token(token, options.timeout)).await?;
+            let shard = self.shard_of_token(token, options.timeout).await?;
             return Box::pin(shard.change_here(&command, options)).await;
         }
         if !self.is_sharded() {
             match self.change_here(&command, options).await {
-                Err(error) => Box::pin(self.expect_shards(error, options.timeout)).await?,
+                Err(error) => self.expect_shards(error, options.timeout).await?,
                 applied => return applied,
             }
         }
-        Box::pin(self.change_in_shards(&command, options.timeout)).await
+        self.change_in_shards(&command, options.timeout).await
     }
 
     /// Sends a command to the cluster of our addresses. One that meets a lock is sent again, unless it holds locks itself.
@@ -394,8 +395,7 @@ impl Client {
                 },
             };
             let mut unanswered = options.sent_before;
-            // In a box: the callers' futures contain this one, and are copied when they begin.
-            let error = match Box::pin(call.run(&mut unanswered)).await {
+            let error = match call.run(&mut unanswered).await {
                 Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
                     self.note_answer(entry_id, &answer);
                     if let Some(own) = &self.finder().links.own {
@@ -450,13 +450,13 @@ impl Client {
     async fn mint(&self, deadline: Instant) -> Result<Token, Error> {
         let newest = self.shared.newest.load(Ordering::Relaxed);
         let born = match newest {
-            // In a box: it is rare, and would make the future of every change three times as large.
-            0 => Box::pin(self.ask_committed(deadline)).await?,
+            0 => self.ask_committed(deadline).await?,
             index => Index(index),
         };
         Ok(self.shared.tokens.mint(born))
     }
 
+    #[boxed]
     async fn ask_committed(&self, deadline: Instant) -> Result<Index, Error> {
         let index = self.coordinator().committed(until(deadline)).await?.map_err(Error::Refused)?;
         self.note_committed(index);

@@ -17,6 +17,7 @@ use futures::future::select_all;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse, Refused};
 use quorate_transport::CallError;
+use quorate_transport::boxed;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::backoff::Backoff;
@@ -46,6 +47,7 @@ impl CoordinatorCall<'_> {
     ///
     /// `unanswered` becomes true once an attempt was sent and got no definite answer. An error is about the last
     /// attempt only: `Refused` if another one would be refused, too, otherwise `Unavailable`.
+    #[boxed]
     pub(crate) async fn run(&self, unanswered: &mut bool) -> Result<(NodeId, KvResponse), Error> {
         let mut backoff = Backoff::new();
         let mut newest = Epoch::default();

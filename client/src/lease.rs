@@ -8,6 +8,7 @@ use quorate_protocol::ids::LeaseId;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{KeepAliveReply, LeaseInfo, LeasesReply};
 use quorate_protocol::time::Millis;
+use quorate_transport::boxed;
 use quorate_transport::stub::until;
 use quorate_transport::sync::essential;
 use tokio::sync::watch;
@@ -142,6 +143,7 @@ impl Client {
         }
     }
 
+    #[boxed]
     async fn ask_lease(
         &self,
         lease: LeaseId,

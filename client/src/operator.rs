@@ -15,6 +15,7 @@ use quorate_protocol::rpc::registry::{
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Registration;
 use quorate_transport::CallError;
+use quorate_transport::boxed;
 use quorate_transport::leader::ask_leader;
 use quorate_transport::stub::{
     Context, RpcError, Stub, time_left, until, unwrap_error, within, wrap_error,
@@ -63,6 +64,7 @@ enum Probed {
 impl Client {
     /// Asks all servers and nodes for their status, at the same time. A process that does not answer
     /// within `timeout` is reported as silent.
+    #[boxed]
     pub async fn status(&self, timeout: Duration) -> ClusterStatus {
         let mut named = BTreeMap::new();
         add_named(&mut named, self.finder().nodes());
@@ -142,6 +144,7 @@ impl Client {
     }
 
     /// The status of the node at this address.
+    #[boxed]
     pub async fn status_of(
         &self,
         address: &str,

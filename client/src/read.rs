@@ -13,6 +13,7 @@ use quorate_protocol::rpc::kv::{
 };
 use quorate_protocol::shard::is_in_no_map;
 use quorate_protocol::time::Timestamp;
+use quorate_transport::boxed;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 use tracing::debug_span;
@@ -36,15 +37,16 @@ const PAGE_BYTES: u32 = 1 << 20;
 
 impl Client {
     /// Runs a transaction that only reads. It reads everything at one moment, unless it is a weak read of several shards.
+    #[boxed]
     pub async fn query(&self, txn: Txn, options: ReadOptions) -> Result<QueryResult, Error> {
         if !self.is_sharded() {
             match self.query_here(&txn, options).await {
-                Err(error) => Box::pin(self.expect_shards(error, options.timeout)).await?,
+                Err(error) => self.expect_shards(error, options.timeout).await?,
                 found => return found,
             }
         }
         check_limits(&txn)?;
-        Ok(Box::pin(self.read_in_shards(&txn, options)).await?.0)
+        Ok(self.read_in_shards(&txn, options).await?.0)
     }
 
     /// Reads at the cluster of our addresses, and again if it meets a lock.
@@ -228,18 +230,19 @@ impl Listing {
         if self.first.is_none() && !self.client.is_sharded() {
             match self.next_page().await {
                 Err(error) => {
-                    Box::pin(self.client.expect_shards(error, self.options.timeout)).await?;
+                    self.client.expect_shards(error, self.options.timeout).await?;
                 }
                 page => return page,
             }
         }
         if self.first.is_none() {
-            Box::pin(self.take_cut()).await?;
+            self.take_cut().await?;
         }
         self.next_page().await
     }
 
     /// Finds one moment of all shards that have a part of the range.
+    #[boxed]
     async fn take_cut(&mut self) -> Result<(), Error> {
         let Some(get) = self.get.clone() else { return Ok(()) };
         if let Some(cut) = &self.cut {
@@ -276,6 +279,7 @@ impl Listing {
         Ok(Some(Get { range, at: Some(at), ..get.clone() }))
     }
 
+    #[boxed]
     async fn next_page(&mut self) -> Result<Option<Vec<Item>>, Error> {
         let Some(get) = self.get.clone() else { return Ok(None) };
         let asked = Get { bytes_max: Some(get.bytes_max.unwrap_or(PAGE_BYTES)), ..get.clone() };

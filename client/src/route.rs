@@ -39,17 +39,12 @@ impl Stub for Route<'_> {
         let response = match *self {
             Self::Coordinator(finder) => {
                 let call = CoordinatorCall { finder, deadline, request };
-                // In a box: the callers' futures contain this one, and are copied when they begin.
-                Box::pin(call.run(&mut false)).await.map(|(_, response)| response)
+                call.run(&mut false).await.map(|(_, response)| response)
             }
-            Self::Via(finder, address) => {
-                Box::pin(ask_one(&finder.links, address, request, deadline)).await
-            }
+            Self::Via(finder, address) => ask_one(&finder.links, address, request, deadline).await,
             Self::AnyNode { finder, timeout, max_age } => match &finder.links.own {
-                Some(own) => {
-                    Box::pin(ask_one(&finder.links, own.node().address(), request, deadline)).await
-                }
-                None => Box::pin(ask_any(finder, request, deadline, timeout, max_age)).await,
+                Some(own) => ask_one(&finder.links, own.node().address(), request, deadline).await,
+                None => ask_any(finder, request, deadline, timeout, max_age).await,
             },
         };
         response.map_err(wrap_error)

@@ -7,6 +7,7 @@ use quorate_protocol::command::{ShardError, TxnResult};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
+use quorate_transport::boxed;
 use quorate_transport::stub::until;
 use tokio::time::Instant;
 
@@ -66,6 +67,7 @@ impl Client {
     }
 
     /// Polls the nodes until one answers, perhaps without changes.
+    #[boxed]
     pub(crate) async fn poll_until_answered(
         &self,
         watch: &Watch,
@@ -291,10 +293,8 @@ impl Changes {
         }
         let polls = match &mut self.polls {
             Some(polls) => polls,
-            none => {
-                none.insert(Box::pin(Polls::after(&self.client, &self.watch, self.is_local)).await?)
-            }
+            none => none.insert(Polls::after(&self.client, &self.watch, self.is_local).await?),
         };
-        Box::pin(polls.poll(&self.client, &self.watch, None, timeout)).await
+        polls.poll(&self.client, &self.watch, None, timeout).await
     }
 }

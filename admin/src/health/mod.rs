@@ -22,6 +22,7 @@ use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::View;
+use quorate_transport::boxed;
 
 use quorate_client::Client;
 use quorate_client::{ClusterStatus, NodeReport};
@@ -50,6 +51,7 @@ impl Health {
     ///
     /// A coordinator that adds or removes a member does not serve for some milliseconds. That is not an outage, so
     /// ask again.
+    #[boxed]
     pub async fn take(client: &Client, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         loop {

@@ -7,6 +7,7 @@ use quorate_protocol::command::Range;
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::ShardMap;
+use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -43,6 +44,7 @@ pub struct ShardHealth {
 impl ShardsHealth {
     /// Asks every process of every shard. `own` is the health of the client's cluster. Returns `None`, without a call, if
     /// that is not a shard.
+    #[boxed]
     pub async fn take(client: &Client, own: &Health, timeout: Duration) -> Option<Self> {
         let id = own.newest_state()?.shard?;
         let map = match client.shard_status(timeout).await {

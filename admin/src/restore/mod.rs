@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use quorate_client::command::{Command, Compare, Get, Operation, Put, Range, Txn};
 use quorate_client::{ChangeOptions, Client, Error, ReadOptions, Refused, Revision};
+use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, left_out};
 use crate::{AdminError, ErrorKind, Progress, shards};
@@ -48,6 +49,7 @@ pub struct Restore<'a> {
 
 impl Restore<'_> {
     /// Checks the whole file, and then writes it to the cluster. Messages call it `file`.
+    #[boxed(?Send)]
     pub async fn run(&self, opened: &File, file: &Path) -> Result<(), AdminError> {
         let (mut checked, mut all) = (Source::new(opened, file)?, 0);
         while checked.next_key(file)?.is_some() {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_client::{Client, ConnectError, Credentials, DEFAULT_PORT, Login, Tls};
+use quorate_transport::boxed;
 use rustix::process::getuid;
 
 use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
@@ -118,6 +119,7 @@ impl Target {
     }
 
     /// Connects. If that fails, the error says what to do.
+    #[boxed]
     pub async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
         let connecting = Client::connect_as(&self.addresses, self.credentials.clone());
         let connected = tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {

@@ -10,6 +10,7 @@ use quorate_admin::health::Health;
 use quorate_client::{Client, Credentials, Error, Refused};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
+use quorate_transport::boxed;
 
 use super::child::{self, ChildProcess};
 use super::ports;
@@ -67,6 +68,7 @@ impl Cluster {
     ///
     /// If an existing machine fails to start, for example because of damaged files, the others may be enough, so it is
     /// only reported. If a new one fails, the start fails.
+    #[boxed(?Send)]
     pub async fn start(&mut self, nodes: u32, alphanumeric: bool) -> Result<Client, Failure> {
         let before = RuntimeFile::read(&self.dir).ok().flatten();
         if let Some(scratch) = before.as_ref().and_then(|before| before.scratch.as_deref()) {
@@ -145,6 +147,7 @@ impl Cluster {
     }
 
     /// Waits until the cluster serves and every node is a member.
+    #[boxed(?Send)]
     pub async fn wait_serving(&mut self, client: &Client) -> Result<(), Failure> {
         let deadline = Instant::now() + SERVE_TIMEOUT;
         let mut members_deadline = None;
@@ -293,6 +296,7 @@ impl Cluster {
     }
 
     /// Waits until the node has registered, and returns its id.
+    #[boxed(?Send)]
     pub async fn wait_registered(&mut self, client: &Client, slot: u32) -> Result<NodeId, Failure> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {

@@ -11,6 +11,7 @@ use quorate_protocol::command::{CommandError, KeyChange, WatchPosition};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 use quorate_protocol::shard::Moved;
+use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;
 use tokio::time::sleep;
 
@@ -51,6 +52,7 @@ impl Polls {
     }
 
     /// Goes on with a watch that has only a position. `is_local`: it has been polling our own cluster.
+    #[boxed]
     pub(crate) async fn after(
         client: &Client,
         watch: &Watch,
@@ -83,6 +85,7 @@ impl Polls {
     }
 
     /// Waits for the next answer of any shard, or of `only` one. `watch` has the range, and what to return. Cancel safe.
+    #[boxed]
     pub(crate) async fn poll(
         &mut self,
         client: &Client,

@@ -7,6 +7,7 @@ use quorate_protocol::access::AccessChange;
 use quorate_protocol::command::{Answer, Command, Get, Range};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::rpc::kv::Refused;
+use quorate_transport::boxed;
 use quorate_transport::stub::within;
 use tokio::time::{sleep, timeout};
 
@@ -29,6 +30,7 @@ pub struct Part {
 
 impl Client {
     /// A client for each shard. Empty if the cluster is not sharded, or this client serves one shard only.
+    #[boxed]
     pub async fn shards(&self, timeout: Duration) -> Result<Vec<(ShardId, Self)>, Error> {
         let Some(router) = self.router() else { return Ok(Vec::new()) };
         if self.shard_status(timeout).await?.is_none() {
@@ -39,6 +41,7 @@ impl Client {
 
     /// A range at one moment, cut where its owner changes. A cluster that is not sharded has one part. This needs the
     /// right to read the range.
+    #[boxed]
     pub async fn parts(&self, range: Range, options: ReadOptions) -> Result<Vec<Part>, Error> {
         let mut listing = self.list(Get { limit: Some(0), ..Get::of(range.clone()) }, options);
         listing.next().await?;

@@ -12,6 +12,7 @@ use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
+use quorate_transport::boxed;
 use quorate_transport::stub::within;
 use tokio::time::{Instant, sleep};
 
@@ -70,6 +71,7 @@ impl Client {
     }
 
     /// The client for the shard at which a request with this token must be sent, and repeated.
+    #[boxed]
     pub(crate) async fn shard_of_token(
         &self,
         token: Token,
@@ -86,6 +88,7 @@ impl Client {
     }
 
     /// Finds out whether an error of our own cluster means that the request belongs to another shard. Returns it otherwise.
+    #[boxed]
     pub(crate) async fn expect_shards(&self, error: Error, timeout: Duration) -> Result<(), Error> {
         let is_elsewhere = match &error {
             Error::Failed(CommandError::Moved(_)) => true,
@@ -119,6 +122,7 @@ impl Client {
         request
     }
 
+    #[boxed]
     pub(crate) async fn change_in_shards(
         &self,
         command: &Command,
@@ -127,6 +131,7 @@ impl Client {
         core::change(&self.request(ReadOptions::default().timeout(timeout)).await, command).await
     }
 
+    #[boxed]
     pub(crate) async fn read_in_shards(
         &self,
         txn: &Txn,
@@ -135,6 +140,7 @@ impl Client {
         core::read(&self.request(options).await, txn, options.level).await
     }
 
+    #[boxed]
     pub(crate) async fn cut(
         &self,
         range: &Range,
@@ -156,7 +162,7 @@ impl Client {
         let Some(key) = key else { return call(self.pinned()).await };
         if !self.is_sharded() {
             match call(self.pinned()).await {
-                Err(error) => Box::pin(self.expect_shards(error, timeout)).await?,
+                Err(error) => self.expect_shards(error, timeout).await?,
                 done => return done,
             }
         }

@@ -140,6 +140,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use accept::{Accepted, Listener, Users};
+/// Makes an `async fn` return a boxed `dyn Future`. Write `#[boxed(?Send)]` if the future stays on its thread.
+///
+/// The body of an ordinary `async fn` is compiled again in every crate that awaits it, with all that it awaits in turn.
+/// A boxed one is compiled once, for one allocation per call. Use it for large functions that other crates reach.
+pub use async_recursion::async_recursion as boxed;
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};
 pub use dial::{ConnectError, connect};

@@ -71,6 +71,7 @@ use quorate_gateway::Feed;
 use quorate_metrics::Scrape;
 use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
+use quorate_transport::boxed;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::port::serve_each;
 use quorate_transport::sync::Mutex;
@@ -126,6 +127,7 @@ pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> 
 ///
 /// # Errors
 /// When the port cannot be used.
+#[boxed(?Send)]
 pub async fn serve(
     listener: TcpListener,
     cluster: KnownCluster,

@@ -44,7 +44,7 @@ use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
 use quorate_transport::sync::Mutex;
-use quorate_transport::{KnownCluster, browser};
+use quorate_transport::{KnownCluster, boxed, browser};
 use serde::Serialize;
 use serde_json::Value as Json;
 use tokio::net::TcpListener;
@@ -110,6 +110,7 @@ pub struct Config {
 ///
 /// # Errors
 /// If the address of a server is malformed.
+#[boxed(?Send)]
 pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
     let Config { servers, node, cluster, extensions, stalled_thread } = config;
     // No TLS on a loopback address, so that a local browser needs no certificate.
@@ -166,6 +167,7 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
 
 /// The metrics of this machine, for Prometheus. For the etcd port, give the version of etcd that it
 /// reports: then some figures are there under etcd's names too.
+#[boxed]
 pub async fn metrics(
     client: &Client,
     node: &str,

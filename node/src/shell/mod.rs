@@ -45,6 +45,7 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::time::{Duration, Instant};
 
+use futures::future::BoxFuture;
 use quorate_disk::Owner;
 use quorate_protocol::access::Author;
 use quorate_protocol::entry_id::EntryId;
@@ -60,7 +61,9 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
 use quorate_transport::sync::essential;
-use quorate_transport::{Accepted, KnownCluster, Link, OwnNode, Responder, Service, trace_context};
+use quorate_transport::{
+    Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed, trace_context,
+};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::sleep_until;
@@ -136,10 +139,11 @@ pub enum Error {
 /// If its log or its memory is damaged, the node begins again with what is on disk, and gets the rest from its peers.
 ///
 /// Must be called on a current-thread runtime: the driver shares its thread with the sockets.
+#[boxed]
 pub async fn run(
     config: Config,
     listener: TcpListener,
-    stop: impl Future<Output = ()>,
+    stop: BoxFuture<'static, ()>,
 ) -> Result<(), Error> {
     process::run::<Node>(config, listener, stop).await
 }

@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::future::join_all;
 use quorate_disk::Owner;
 use quorate_protocol::access::{Author, Principal};
@@ -27,7 +28,7 @@ use quorate_transport::leader::RegistryLink;
 use quorate_transport::sync::essential;
 use quorate_transport::tls::OURS_IS_REVOKED;
 use quorate_transport::{
-    Accepted, CallError, ConnectError, Link, Responder, Service, trace_context,
+    Accepted, CallError, ConnectError, Link, Responder, Service, boxed, trace_context,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -53,10 +54,11 @@ const LINKS_MAX: usize = 64;
 /// Runs an observer until `stop` completes, then saves its state. It follows the cluster of `config.servers`.
 ///
 /// Must be called on a current-thread runtime.
+#[boxed]
 pub async fn run(
     config: Config,
     listener: TcpListener,
-    stop: impl Future<Output = ()>,
+    stop: BoxFuture<'static, ()>,
 ) -> Result<(), Error> {
     process::run::<Observer>(config, listener, stop).await
 }

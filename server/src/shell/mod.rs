@@ -20,6 +20,7 @@ mod seat_links;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::PathBuf;
+use std::pin::Pin;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,7 +35,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_transport::{
-    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit,
+    Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit, boxed,
     serve_channel,
 };
 use tokio::net::TcpListener;
@@ -158,7 +159,12 @@ impl Server {
     ///
     /// # Errors
     /// When the state cannot be written, or the core finds that it was lost.
-    pub async fn run(self, port: TcpListener, stop: impl Future<Output = ()>) -> Result<(), Error> {
+    #[boxed]
+    pub async fn run(
+        self,
+        port: TcpListener,
+        stop: Pin<Box<dyn Future<Output = ()> + Send>>,
+    ) -> Result<(), Error> {
         let Self { state_file, start, known, zone } = self;
         run(start, known, zone, move |record| state_file.save(record), port, stop).await
     }

@@ -40,7 +40,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
 async fn a_server_with_lost_state_says_so_and_stops() {
     let dir = tempfile::tempdir().unwrap();
     let (server, port, address) = open(dir.path()).await;
-    let running = tokio::spawn(server.run(port, std::future::pending()));
+    let running = tokio::spawn(server.run(port, Box::pin(std::future::pending())));
     let link = Link::new(address, Service::Registry, KnownCluster::default());
     let view = Promise { epoch: Epoch(9), coordinator: NodeId(1) };
     let answer: RegistryResponse =

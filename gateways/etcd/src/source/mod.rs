@@ -13,6 +13,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_client::command::Range;
 use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;
 
 pub use self::endpoint::{Certificates, Endpoint};
@@ -53,6 +54,7 @@ pub struct Source {
 impl Source {
     /// Connects, and logs in with a name and a password if there are any. Nothing waits longer than `timeout` for etcd
     /// to go on.
+    #[boxed]
     pub async fn connect(
         endpoint: &Endpoint,
         login: Option<(String, String)>,
@@ -84,6 +86,7 @@ impl Source {
     }
 
     /// The time that a lease was granted for. `None` if it has ended.
+    #[boxed]
     pub async fn lease_ttl(&self, lease: LeaseId) -> Result<Option<Duration>, SourceError> {
         let request = pb::LeaseTimeToLiveRequest { id: lease.0.cast_signed(), keys: false };
         let found: pb::LeaseTimeToLiveResponse =
@@ -137,6 +140,7 @@ pub struct Pages<'a> {
 
 impl Pages<'_> {
     /// The next keys, in order; `None` at the end.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Vec<SourceKey>>, SourceError> {
         let Some(from) = self.from.clone() else { return Ok(None) };
         let page = loop {

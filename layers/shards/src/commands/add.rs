@@ -7,6 +7,7 @@ use quorate_client::{Client, Credentials, ShardId};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
+use quorate_transport::boxed;
 use serde::Serialize;
 
 use super::shards::{Report, Shard, Shards};
@@ -61,6 +62,7 @@ pub(super) async fn add(
 }
 
 /// Adds the cluster at these addresses to the shards of `target`, or updates its addresses.
+#[boxed(?Send)]
 pub async fn enter(
     target: &Target,
     addresses: &[String],

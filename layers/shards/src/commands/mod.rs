@@ -21,6 +21,7 @@ mod shards;
 mod ranges;
 
 use quorate_client::ShardId;
+use quorate_transport::boxed;
 
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::Target;
@@ -32,6 +33,7 @@ pub use add::{Entered, enter};
 pub use args::{EXAMPLES, Measure, MovedKeys, ShardCommand, parse_id};
 
 /// Runs a subcommand of `quorate shard`.
+#[boxed(?Send)]
 pub async fn run(
     command: ShardCommand,
     args: &OperatorArgs,
