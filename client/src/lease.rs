@@ -70,7 +70,7 @@ impl Client {
         let named = key.clone();
         let mut keepalives = JoinSet::new();
         keepalives.spawn(essential("the renewal of a lease", async move {
-            client.run_keepalives(id, named, ttl, renewed).await
+            client.run_keepalives(id, named, ttl, renewed).await;
         }));
         Ok(Lease { id, key, client: self.clone(), alive_until, _keepalives: Arc::new(keepalives) })
     }

@@ -15,13 +15,12 @@ pub(crate) fn start_http(
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
     process.say(&format!("the dashboard is at {address}"));
-    let progress = process.progress();
     let config = quorate_http::Config {
         servers: assembly.servers.clone(),
         node: assembly.node.address().to_owned(),
         cluster,
         extensions: assembly.added.extensions.clone(),
-        stalled_thread: Box::new(move || progress.stalled()),
+        progress: process.progress(),
     };
     process.spawn("http", move || async move {
         Ok(quorate_http::serve(port.into_listener()?, config).await?)

@@ -77,6 +77,7 @@ impl Machine {
         let config = quorate_server::Config {
             data: data.join("server"),
             tls: process.tls(),
+            progress: process.progress(),
             alphanumeric: self.alphanumeric,
             address: address.clone(),
             servers: cluster.clone(),

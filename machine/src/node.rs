@@ -68,7 +68,7 @@ pub(crate) fn run(
         process,
         // The gateways of an observer know only the observer itself.
         servers: if is_observer { vec![address.clone()] } else { servers.clone() },
-        node: OwnNode::new(address),
+        node: OwnNode::new(address, process.progress()),
         credentials,
         is_observer,
         added: Additions::default(),

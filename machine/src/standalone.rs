@@ -39,6 +39,7 @@ impl Server {
         let config = quorate_server::Config {
             data,
             tls: process.tls(),
+            progress: process.progress(),
             alphanumeric,
             address: address.unwrap_or_else(|| port.bound.to_string()),
             servers: cluster,

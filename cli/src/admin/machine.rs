@@ -28,7 +28,7 @@ pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Res
         }
         MachineCommand::Remove { machines } => registry.remove(&machines).await?,
         MachineCommand::Replace { old, new } => {
-            registry.replace(old, server_address(&new)?).await?
+            registry.replace(old, server_address(&new)?).await?;
         }
     }
     let health = registry.health().await;

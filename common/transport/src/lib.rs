@@ -135,6 +135,7 @@ pub mod stub;
 pub mod leader;
 pub mod own_node;
 pub mod sync;
+pub mod progress;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;

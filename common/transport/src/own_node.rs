@@ -24,6 +24,7 @@ use crate::budget::Budget;
 use crate::connection_limit::QUEUED_ANSWER_BYTES_MAX;
 use crate::dial::ConnectError;
 use crate::link::CallError;
+use crate::progress::Progress;
 use crate::serve::{QueuedReply, ReplyQueue, Responder};
 use crate::sync::essential;
 
@@ -42,6 +43,7 @@ struct Shared {
     standing: watch::Sender<Standing>,
     revision: AtomicU64,
     status_hooks: RwLock<Vec<StatusHook>>,
+    progress: Progress,
 }
 
 type Inbox = Box<dyn Fn(FromGateway) + Send + Sync>;
@@ -76,13 +78,14 @@ pub struct Standing {
 impl OwnNode {
     /// A node that does not run yet.
     #[must_use]
-    pub fn new(address: String) -> Self {
+    pub fn new(address: String, progress: Progress) -> Self {
         Self(Arc::new(Shared {
             address,
             inbox: RwLock::default(),
             standing: watch::Sender::default(),
             revision: AtomicU64::new(0),
             status_hooks: RwLock::default(),
+            progress,
         }))
     }
 
@@ -90,6 +93,12 @@ impl OwnNode {
     #[must_use]
     pub fn address(&self) -> &str {
         &self.0.address
+    }
+
+    /// The heartbeats of all threads of its machine.
+    #[must_use]
+    pub fn progress(&self) -> &Progress {
+        &self.0.progress
     }
 
     /// The node's standing, and its changes.

@@ -27,8 +27,12 @@ pub(crate) async fn probe(gateway: &Caller, uri: &Uri) -> HttpResponse {
             gateway.own_status().await.map(drop).map_err(|status| status.message)
         }
         path => {
-            read(gateway, path.ends_with("/serializable_read") || has("exclude=linearizable_read"))
-                .await
+            let serializable =
+                path.ends_with("/serializable_read") || has("exclude=linearizable_read");
+            match gateway.machine.node.progress().check() {
+                Ok(()) => read(gateway, serializable).await,
+                stalled => stalled,
+            }
         }
     };
     let code = if checked.is_ok() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };

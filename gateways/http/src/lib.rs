@@ -43,6 +43,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
+use quorate_transport::progress::Progress;
 use quorate_transport::sync::Mutex;
 use quorate_transport::{KnownCluster, boxed, browser};
 use serde::Serialize;
@@ -90,9 +91,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 type HttpResponse = Response<Full<Bytes>>;
 
-/// Returns the name of a thread of this process that makes no progress, if there is one.
-pub type StalledThread = Box<dyn Fn() -> Option<&'static str> + Send + Sync>;
-
 /// The machine that this port belongs to.
 pub struct Config {
     /// The servers of the cluster.
@@ -103,7 +101,7 @@ pub struct Config {
     pub cluster: KnownCluster,
     /// The metrics and the sections that layers add.
     pub extensions: Vec<Arc<dyn Extension>>,
-    pub stalled_thread: StalledThread,
+    pub progress: Progress,
 }
 
 /// Serves requests about this machine and its cluster until the process ends.
@@ -112,7 +110,7 @@ pub struct Config {
 /// If the address of a server is malformed.
 #[boxed(?Send)]
 pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectError> {
-    let Config { servers, node, cluster, extensions, stalled_thread } = config;
+    let Config { servers, node, cluster, extensions, progress } = config;
     // No TLS on a loopback address, so that a local browser needs no certificate.
     let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let tls = cluster.credentials().tls.clone().filter(|_| !is_loopback);
@@ -120,7 +118,7 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
         client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
         node,
         extensions,
-        stalled_thread,
+        progress,
         is_loopback,
         has_tls: cluster.credentials().tls.is_some(),
         scrapers: Semaphore::new(READERS_MAX),
@@ -204,7 +202,7 @@ struct HttpState {
     /// The node of this machine.
     node: String,
     extensions: Vec<Arc<dyn Extension>>,
-    stalled_thread: StalledThread,
+    progress: Progress,
     is_loopback: bool,
     /// Whether the cluster uses TLS. On loopback, this port does not.
     has_tls: bool,
@@ -334,9 +332,7 @@ impl HttpState {
 
     /// Checks that this machine's node is a member that serves, or an observer that does, and that no thread hangs.
     async fn check_ready(&self) -> Result<(), String> {
-        if let Some(name) = (self.stalled_thread)() {
-            return Err(format!("the {name} thread makes no progress"));
-        }
+        self.progress.check()?;
         let role = self.own_status().await?.role;
         if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
             return Err(format!("the node is not a member of the cluster yet: {role:?}"));

@@ -4,7 +4,7 @@
 //! [`Process`] performs these steps in one order for all roles.
 //!
 //! * `process`: the order of the steps; `options`: their configuration; `error`: their failures.
-//! * `supervisor`: ends the process when a long-running thread dies; `progress`: notices a thread that hangs.
+//! * `supervisor`: ends the process when a long-running thread dies.
 //! * [`port`]: listening sockets; `security`: certificates, and which ports may be open without them.
 //! * [`logging`]: the log and the trace.
 //! * `stop`: planned stops; [`signals`]: Unix signals; `notify`: messages to systemd and to people.
@@ -16,7 +16,6 @@ mod process;
 mod options;
 mod error;
 mod supervisor;
-mod progress;
 pub mod port;
 mod security;
 pub mod logging;
@@ -27,6 +26,5 @@ mod notify;
 pub use error::Error;
 pub use options::{Child, Mode, Options};
 pub use process::{Process, Role, raise_open_files};
-pub use progress::Progress;
 pub use stop::Stop;
 pub use supervisor::{Fault, Supervisor, TaskError};

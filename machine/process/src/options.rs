@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use crate::logging::Log;
-use crate::progress::STALL_TIMEOUT_DEFAULT;
+use quorate_transport::progress::STALL_TIMEOUT_DEFAULT;
 
 #[derive(Clone, Debug)]
 pub struct Options {

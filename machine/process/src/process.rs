@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use quorate_protocol::access::Principal;
 use quorate_transport::Tls;
+use quorate_transport::progress::Progress;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
@@ -22,7 +23,6 @@ use crate::logging;
 use crate::notify::{notify, print_message};
 use crate::options::{Mode, Options};
 use crate::port::Port;
-use crate::progress::Progress;
 use crate::security::{Exposure, load_tls};
 use crate::stop::{self, Stop};
 use crate::supervisor::{Supervisor, TaskError};

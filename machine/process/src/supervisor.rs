@@ -11,10 +11,9 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use quorate_transport::progress::Progress;
 use quorate_transport::sync::FatalPanics;
 use tokio::sync::{mpsc, watch};
-
-use crate::progress::Progress;
 
 /// The error with which a supervised task may end.
 pub type TaskError = Box<dyn std::error::Error + Send + Sync>;

@@ -1,7 +1,7 @@
 //! What the checkpoint thread does: it writes checkpoints, and loads those that are copied from another node.
 
 use std::path::Path;
-use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::mpsc::RecvTimeoutError;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,6 +9,7 @@ use quorate_protocol::ids::DiskId;
 
 use super::Error;
 use super::inbox::{Inbox, Input};
+use super::job_thread::Jobs;
 use crate::checkpoint::{self, Replaced, Writer};
 use crate::driver::{CheckpointReply, CheckpointStep};
 
@@ -21,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Does the steps until there are no more. An unfinished checkpoint is given up.
 pub(super) fn run<D>(
-    steps: &Receiver<(u64, CheckpointStep)>,
+    steps: &Jobs<(u64, CheckpointStep)>,
     dir: &Path,
     disk_id: DiskId,
     inbox: &Inbox<D>,
@@ -85,7 +86,7 @@ pub(super) fn run<D>(
 }
 
 /// Waits for a step, and meanwhile frees the old checkpoint. A step frees the rest at once, as it may need the room.
-fn next_step<T>(steps: &Receiver<T>, mut replaced: Option<Replaced>) -> Option<T> {
+fn next_step<T>(steps: &Jobs<T>, mut replaced: Option<Replaced>) -> Option<T> {
     while let Some(rest) = replaced {
         let begun = Instant::now();
         replaced = rest.shrink();

@@ -17,6 +17,7 @@ use quorate_protocol::ids::{DiskId, NodeId};
 use quorate_protocol::rpc::heartbeat::{Beat, HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::Directory;
+use quorate_transport::progress::Progress;
 use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{
@@ -158,14 +159,18 @@ pub(crate) struct HeartbeatThread {
 
 impl HeartbeatThread {
     /// Starts the thread.
-    pub(crate) fn start(inbox: Inbox, cluster: KnownCluster) -> io::Result<Self> {
+    pub(crate) fn start(
+        inbox: Inbox,
+        cluster: KnownCluster,
+        progress: Progress,
+    ) -> io::Result<Self> {
         let local = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (runtime, callers) = (local.handle().clone(), BTreeMap::new());
         let (running, ended) = oneshot::channel();
         let sentinel = inbox.sentinel("the heartbeat thread");
         thread::Builder::new().name("heartbeats".to_owned()).spawn(move || {
             let _sentinel = sentinel;
-            let _ = local.block_on(ended);
+            let _ = local.block_on(progress.track("heartbeats", ended));
         })?;
         let beats = SharedBeats::new();
         Ok(Self { beats, inbox, cluster, runtime, callers, _running: running })

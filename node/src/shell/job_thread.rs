@@ -1,7 +1,10 @@
 //! A thread that does one kind of job, in order, so that the core thread does not wait for it.
 
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, RecvError, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::time::Duration;
 use std::{io, thread};
+
+use quorate_transport::progress::{Progress, WatchedThread};
 
 use super::inbox::Inbox;
 
@@ -17,9 +20,11 @@ impl<Job: Send + 'static> JobThread<Job> {
     pub(crate) fn start<D: Send + 'static>(
         name: &'static str,
         inbox: Inbox<D>,
-        work: impl FnOnce(&Receiver<Job>, &Inbox<D>) + Send + 'static,
+        progress: &Progress,
+        work: impl FnOnce(&Jobs<Job>, &Inbox<D>) + Send + 'static,
     ) -> io::Result<Self> {
         let (jobs, receiver) = channel();
+        let receiver = Jobs { receiver, thread: progress.watch(name) };
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             let _sentinel = inbox.sentinel(format!("the {name} thread"));
             work(&receiver, &inbox);
@@ -39,6 +44,34 @@ impl<Job: Send + 'static> JobThread<Job> {
     }
 }
 
+/// The thread's end of the queue. Waiting for a job counts as progress.
+pub(crate) struct Jobs<Job> {
+    receiver: Receiver<Job>,
+    thread: WatchedThread,
+}
+
+impl<Job> Jobs<Job> {
+    pub(crate) fn recv(&self) -> Result<Job, RecvError> {
+        loop {
+            match self.recv_timeout(self.thread.interval()) {
+                Ok(job) => return Ok(job),
+                Err(RecvTimeoutError::Timeout) => {}
+                Err(RecvTimeoutError::Disconnected) => return Err(RecvError),
+            }
+        }
+    }
+
+    pub(crate) fn recv_timeout(&self, timeout: Duration) -> Result<Job, RecvTimeoutError> {
+        let job = self.receiver.recv_timeout(timeout);
+        self.thread.beat();
+        job
+    }
+
+    pub(crate) fn try_recv(&self) -> Result<Job, TryRecvError> {
+        self.receiver.try_recv()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::inbox::Input;
@@ -47,7 +80,10 @@ mod tests {
     #[test]
     fn a_thread_that_panics_ends_the_node() {
         let (inbox, mut inputs) = <Inbox>::new();
-        let thread = JobThread::start("log", inbox, |jobs, _| panic!("{:?}", jobs.recv())).unwrap();
+        let thread = JobThread::start("log", inbox, &Progress::default(), |jobs, _| {
+            panic!("{:?}", jobs.recv())
+        })
+        .unwrap();
         thread.take(1);
         let input = inputs.blocking_recv().unwrap();
         let Input::Failed(error) = input else { panic!("the node goes on") };
@@ -57,8 +93,10 @@ mod tests {
     #[test]
     fn a_closed_thread_reports_nothing() {
         let (inbox, mut inputs) = <Inbox>::new();
-        let work = |jobs: &Receiver<u8>, _: &Inbox| assert_eq!(jobs.iter().count(), 1);
-        let thread = JobThread::start("log", inbox, work).unwrap();
+        let work = |jobs: &Jobs<u8>, _: &Inbox| {
+            assert_eq!([jobs.recv(), jobs.recv()], [Ok(1), Err(RecvError)]);
+        };
+        let thread = JobThread::start("log", inbox, &Progress::default(), work).unwrap();
         thread.take(1);
         thread.close();
         assert!(inputs.blocking_recv().is_none());

@@ -4,12 +4,12 @@
 
 use std::io;
 use std::mem;
-use std::sync::mpsc::Receiver;
 
 use quorate_protocol::settings::LOG_BYTES_MAX_MIN;
 
 use super::Error;
 use super::inbox::{Inbox, Input};
+use super::job_thread::Jobs;
 use crate::core::event::Ticket;
 use crate::driver::{self, LogJob};
 use crate::log::disk::DiskLog;
@@ -25,7 +25,7 @@ const _: () = assert!(
 );
 
 /// Does the jobs until there are no more, or the log fails.
-pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Receiver<LogJob>, inbox: &Inbox) {
+pub(super) fn run(mut log: DiskLog<impl Files>, jobs: &Jobs<LogJob>, inbox: &Inbox) {
     let mut base = log.epochs().base();
     let mut held_back = None;
     while let Some(job) = held_back.take().or_else(|| jobs.recv().ok()) {
@@ -83,7 +83,7 @@ fn write(log: &mut DiskLog<impl Files>, ops: &[LogOp]) -> io::Result<()> {
 fn merge_writes(
     mut ticket: Ticket,
     mut ops: Vec<LogOp>,
-    jobs: &Receiver<LogJob>,
+    jobs: &Jobs<LogJob>,
     held_back: &mut Option<LogJob>,
 ) -> (Ticket, Vec<LogOp>) {
     let mut bytes = size(&ops);

@@ -214,10 +214,19 @@ impl Process for Node {
             ticked_at: Instant::now(),
             stirred_at: Instant::now(),
             driver: Driver::new(Moment::default(), initial),
-            log_thread: JobThread::start("log", inbox.clone(), move |jobs, inbox| {
-                log_thread::run(log, jobs, inbox);
-            })?,
-            heartbeats: HeartbeatThread::start(inbox, cluster.clone())?,
+            log_thread: JobThread::start(
+                "log",
+                inbox.clone(),
+                config.own.progress(),
+                move |jobs, inbox| {
+                    log_thread::run(log, jobs, inbox);
+                },
+            )?,
+            heartbeats: HeartbeatThread::start(
+                inbox,
+                cluster.clone(),
+                config.own.progress().clone(),
+            )?,
             server,
             links: BTreeMap::new(),
             source: None,

@@ -155,6 +155,7 @@ impl<P: Process> Shell<P> {
             checkpoint_thread: JobThread::start(
                 "checkpoint",
                 inbox.clone(),
+                config.own.progress(),
                 move |steps, inbox| {
                     checkpoint_thread::run(steps, &dir, disk_id, inbox, checkpoint_reply);
                 },

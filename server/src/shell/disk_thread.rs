@@ -1,8 +1,8 @@
 //! The thread that writes the state, so a slow disk never delays replies that do not depend on it.
 
+use quorate_transport::progress::Progress;
 use std::thread::JoinHandle;
 
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 
 use super::state_file::StateFileError;
@@ -25,11 +25,11 @@ impl Disk {
     pub(crate) fn start(
         save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
         done: mpsc::UnboundedSender<Result<Ticket, StateFileError>>,
+        progress: Progress,
     ) -> std::io::Result<Self> {
         let (next, mut queued) = watch::channel(Next::None);
-        let runtime = Handle::current();
-        let thread = std::thread::Builder::new().name("disk".to_owned()).spawn(move || {
-            while runtime.block_on(queued.changed()).is_ok() {
+        let writing = async move {
+            while queued.changed().await.is_ok() {
                 let Some((ticket, state)) = queued.borrow_and_update().clone() else { continue };
                 let outcome = save(&state).map(|()| ticket);
                 let failed = outcome.is_err();
@@ -37,7 +37,10 @@ impl Disk {
                     break;
                 }
             }
-        })?;
+        };
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+        let thread = std::thread::Builder::new().name("disk".to_owned());
+        let thread = thread.spawn(move || runtime.block_on(progress.track("disk", writing)))?;
         Ok(Self { thread: Some((next, thread)) })
     }
 

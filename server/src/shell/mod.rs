@@ -34,6 +34,7 @@ use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
+use quorate_transport::progress::Progress;
 use quorate_transport::{
     Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit, boxed,
     serve_channel,
@@ -71,6 +72,8 @@ pub struct Config {
     pub data: PathBuf,
     /// Its certificates. Without them nothing is encrypted.
     pub tls: Option<Arc<Tls>>,
+    /// The disk thread records its heartbeats here.
+    pub progress: Progress,
     /// Limit keys and values of a new cluster to letters and digits. Ignored if there is a cluster.
     pub alphanumeric: bool,
     /// The address for others.
@@ -110,6 +113,7 @@ pub struct Server {
     start: Start,
     known: KnownCluster,
     zone: Option<String>,
+    progress: Progress,
 }
 
 impl Server {
@@ -146,7 +150,13 @@ impl Server {
         servers.sort();
         let Config { node_cluster, has_node, .. } = *config;
         let start = Start { record, address, servers, new, node_cluster, has_node };
-        Ok(Self { state_file, start, known, zone: config.zone.clone() })
+        Ok(Self {
+            state_file,
+            start,
+            known,
+            zone: config.zone.clone(),
+            progress: config.progress.clone(),
+        })
     }
 
     /// The cluster it serves; none before there is one.
@@ -165,8 +175,8 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, zone } = self;
-        run(start, known, zone, move |record| state_file.save(record), port, stop).await
+        let Self { state_file, start, known, zone, progress } = self;
+        run(start, known, zone, progress, move |record| state_file.save(record), port, stop).await
     }
 }
 
@@ -175,6 +185,7 @@ async fn run(
     start: Start,
     known: KnownCluster,
     zone: Option<String>,
+    progress: Progress,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
     port: TcpListener,
     stop: impl Future<Output = ()>,
@@ -185,7 +196,7 @@ async fn run(
     let (done, mut written) = mpsc::unbounded_channel();
     let (asked, mut questions) = mpsc::unbounded_channel();
     let (answers, mut answered) = mpsc::unbounded_channel();
-    let disk = Disk::start(save, done).map_err(Error::Thread)?;
+    let disk = Disk::start(save, done, progress).map_err(Error::Thread)?;
     let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
     let mut shell = Shell {
         seat: Seat::new(start, rng, Moment(0)),

@@ -18,6 +18,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         address: address.clone(),
         servers: Vec::new(),
         tls: None,
+        progress: Progress::default(),
         node_cluster: None,
         has_node: false,
         zone: None,
@@ -28,10 +29,17 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
 #[tokio::test]
 async fn a_server_whose_disk_thread_dies_stops() {
     let dir = tempfile::tempdir().unwrap();
-    let (Server { start, known, .. }, port, _) = open(dir.path()).await;
+    let (Server { start, known, progress, .. }, port, _) = open(dir.path()).await;
     // It writes as soon as it takes the lead.
-    let running =
-        run(start, known, None, |_| panic!("the disk thread dies"), port, std::future::pending());
+    let running = run(
+        start,
+        known,
+        None,
+        progress,
+        |_| panic!("the disk thread dies"),
+        port,
+        std::future::pending(),
+    );
     let error = tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap_err();
     assert!(matches!(error, Error::DiskThread), "{error}");
 }

@@ -1,13 +1,15 @@
-//! A machine exits when one of its long-running threads dies.
+//! A machine exits when one of its long-running threads dies, and is not ready while one hangs.
 //!
 //! `strace` makes one thread's wait for its sockets fail, and the runtime of that thread then panics.
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{self, Write as _};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use quorate_harness::{Fleet, free_pairs, skip, wait_until};
+use quorate_harness::{Fleet, Process, free_pairs, skip, wait_until, within};
 
 /// The threads that wait for sockets.
 const KILLED_HERE: [&str; 7] =
@@ -51,9 +53,7 @@ fn thread_id(pid: u32, name: &str) -> String {
 
 #[test]
 fn the_death_of_any_long_running_thread_ends_the_process() {
-    // Where ptrace is restricted, only root may attach to a process that is not its child.
-    let has_strace = Command::new("strace").arg("-V").output().is_ok();
-    if !has_strace || !rustix::process::geteuid().is_root() {
+    if !can_strace() {
         return skip("killing a thread needs strace and root");
     }
     for name in KILLED_HERE {
@@ -76,4 +76,39 @@ fn the_death_of_any_long_running_thread_ends_the_process() {
         let code = if matches!(name, "quorate" | "server") { 101 } else { 5 };
         assert_eq!(fleet.exit_status(0).unwrap().code(), Some(code), "{name}: {log}");
     }
+}
+
+#[tokio::test]
+async fn readiness_fails_on_both_ports_while_a_thread_of_the_node_or_the_server_hangs() {
+    if !can_strace() {
+        return skip("pausing a thread needs strace and root");
+    }
+    // The machines wait for the timeout of 30 seconds together.
+    let hung = ["heartbeats", "log", "checkpoint", "disk"].map(|name| {
+        let (fleet, ports) = machine();
+        let mut strace = Command::new("strace");
+        strace.args(["-qq", "-o", "/dev/null", "-e", "inject=all:delay_enter=600s", "-p"]);
+        (name, Process::spawn(strace.arg(thread_id(fleet.pid(0), name))), fleet, ports)
+    });
+    for (name, _, _, [http, etcd, _]) in &hung {
+        for port in [http, etcd] {
+            let expected = format!("the {name} thread makes no progress");
+            let look = async || match readyz(port) {
+                answer if answer.contains(&expected) => Ok(()),
+                answer => Err(answer),
+            };
+            within(Duration::from_secs(90), &expected, look).await;
+        }
+    }
+}
+
+fn readyz(address: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
+    write!(stream, "GET /readyz HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
+    io::read_to_string(stream).unwrap()
+}
+
+/// Where ptrace is restricted, only root may attach to a process that is not its child.
+fn can_strace() -> bool {
+    Command::new("strace").arg("-V").output().is_ok() && rustix::process::geteuid().is_root()
 }

@@ -58,9 +58,9 @@ fn serve_metrics(process: &Process, address: &str, sink: &Sink) -> Result<(), Fa
     let gauges = move || Gauges {
         prefix: "quorate_sink",
         values: metrics.values(),
-        waits: match progress.stalled() {
-            Some(_) => Some("the sink makes no progress"),
-            None => (!metrics.is_up()).then_some("the sink waits; see its log"),
+        waits: match progress.check() {
+            Err(_) => Some("the sink makes no progress"),
+            Ok(()) => (!metrics.is_up()).then_some("the sink waits; see its log"),
         },
     };
     Ok(process.spawn("http", move || async move {

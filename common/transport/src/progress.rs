@@ -1,0 +1,94 @@
+//! Notices a thread that is alive but makes no progress, for example after a deadlock.
+//!
+//! A thread with a runtime records a heartbeat from a timer on it. A task that blocks the thread also stops that timer.
+//! A busy thread still gets to its timers, so load alone raises no alarm. Other threads record one between their jobs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+/// Far longer than an overloaded machine keeps a runnable thread waiting.
+pub const STALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+const HEARTBEATS_PER_TIMEOUT: u32 = 6;
+
+/// The time of each thread's last heartbeat. Clones share their state.
+#[derive(Clone, Debug)]
+pub struct Progress {
+    stall_timeout: Duration,
+    heartbeats: Arc<Mutex<BTreeMap<&'static str, Instant>>>,
+}
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self::new(STALL_TIMEOUT_DEFAULT)
+    }
+}
+
+impl Progress {
+    #[must_use]
+    pub fn new(stall_timeout: Duration) -> Self {
+        Self { stall_timeout, heartbeats: Arc::default() }
+    }
+
+    /// Watches a thread until the result is dropped. Each thread needs a name of its own.
+    #[must_use]
+    pub fn watch(&self, name: &'static str) -> WatchedThread {
+        let thread = WatchedThread { progress: self.clone(), name };
+        thread.beat();
+        thread
+    }
+
+    /// Runs `work`, and records heartbeats for the current thread meanwhile.
+    pub async fn track<T>(&self, name: &'static str, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        let thread = self.watch(name);
+        loop {
+            // The timer comes first, because busy work can use up the task's budget in every poll.
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(thread.interval()) => thread.beat(),
+                ended = &mut work => return ended,
+            }
+        }
+    }
+
+    /// Fails, and names the thread, if a heartbeat is overdue.
+    pub fn check(&self) -> Result<(), String> {
+        let heartbeats = self.heartbeats.lock();
+        // The oldest comes first: other threads may only be waiting for that one.
+        match heartbeats.iter().min_by_key(|(_, at)| **at) {
+            Some((name, at)) if at.elapsed() > self.stall_timeout => {
+                Err(format!("the {name} thread makes no progress"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+/// A thread's entry in a [`Progress`].
+#[derive(Debug)]
+pub struct WatchedThread {
+    progress: Progress,
+    name: &'static str,
+}
+
+impl WatchedThread {
+    pub fn beat(&self) {
+        self.progress.heartbeats.lock().insert(self.name, Instant::now());
+    }
+
+    /// The time between the heartbeats of an idle thread.
+    #[must_use]
+    pub fn interval(&self) -> Duration {
+        self.progress.stall_timeout / HEARTBEATS_PER_TIMEOUT
+    }
+}
+
+impl Drop for WatchedThread {
+    fn drop(&mut self) {
+        self.progress.heartbeats.lock().remove(self.name);
+    }
+}
