@@ -45,9 +45,10 @@ fn run(command: Command) -> Result<Code, Failure> {
     match command {
         Command::Demo => demo::demo(),
         Command::Up(args) => up::up(args),
-        Command::Down { data } => {
-            block_on(quorate_local::control::down(&data.unwrap_or_else(connect::data_dir)))
-        }
+        Command::Down { data } => block_on(quorate_local::control::down(
+            &data.unwrap_or_else(connect::data_dir),
+            "quorate up",
+        )),
         Command::Ledger { arguments } => Err(ledger::exec(&arguments)),
         Command::Serve(args) => daemon::serve(&args),
         Command::Server(args) => daemon::server(args),

@@ -166,7 +166,8 @@ pub async fn kill_process(process: Process) -> Result<(), Failure> {
 }
 
 /// Stops the cluster in `dir`, even if a `quorate up` runs it in the foreground.
-pub async fn down(dir: &Path) -> Result<Code, Failure> {
+/// `up` is the command that starts it, for messages.
+pub async fn down(dir: &Path, up: &str) -> Result<Code, Failure> {
     if !dir.exists() && dir != Path::new(DATA_DEFAULT) {
         return Err(Failure::unavailable(format!(
             "nothing runs in {}: there is no such directory",
@@ -174,14 +175,14 @@ pub async fn down(dir: &Path) -> Result<Code, Failure> {
         )));
     }
     let runtime = RuntimeFile::read(dir)?;
-    if let Some(up) = runtime.as_ref().and_then(|it| it.supervisor).filter(Process::is_alive) {
-        up.signal(Signal::TERM);
-        if !wait_gone(&[up], SUPERVISOR_TIMEOUT).await {
+    if let Some(parent) = runtime.as_ref().and_then(|it| it.supervisor).filter(Process::is_alive) {
+        parent.signal(Signal::TERM);
+        if !wait_gone(&[parent], SUPERVISOR_TIMEOUT).await {
             print_message(&format!(
-                "`quorate up` (process {}) does not stop; stopping its processes",
-                up.pid
+                "`{up}` (process {}) does not stop; stopping its processes",
+                parent.pid
             ));
-            up.signal(Signal::KILL);
+            parent.signal(Signal::KILL);
         }
     }
     stop(dir).await?;
@@ -202,7 +203,7 @@ pub async fn down(dir: &Path) -> Result<Code, Failure> {
     stop_processes(&orphans).await;
     print_message(&match runtime.is_none() && orphans.is_empty() {
         true => format!(
-            "nothing runs in {}; run it where you ran `quorate up`, or name its directory with \
+            "nothing runs in {}; run it where you ran `{up}`, or name its directory with \
              --data",
             dir.display()
         ),

@@ -170,6 +170,13 @@ pub(crate) struct Holding {
     pub(crate) holding: Option<String>,
 }
 
+/// In 1.0, changes accepted `--level` for a ledger, and a cluster ignored it. Scripts may still pass it.
+#[derive(Debug, Default, Args)]
+pub(crate) struct IgnoredLevel {
+    #[arg(long = "level", hide = true, value_parser = quorate_cli_common::args::level_parser())]
+    _level: Option<quorate_client::Level>,
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct Write {
     /// The key. In bash, `$'a\nb'` is one with a newline
@@ -192,6 +199,8 @@ pub(crate) struct Write {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -217,6 +226,8 @@ pub(crate) struct Delete {
     pub(crate) if_value: Option<String>,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -348,6 +359,8 @@ pub(crate) struct Txn {
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]
+    pub(crate) _level: IgnoredLevel,
+    #[command(flatten)]
     pub(crate) common: Common,
 }
 
@@ -363,6 +376,8 @@ pub(crate) struct Add {
     pub(crate) ttl: Option<Duration>,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -419,6 +434,8 @@ pub(crate) struct Publish {
     pub(crate) value: String,
     #[command(flatten)]
     pub(crate) holding: Holding,
+    #[command(flatten)]
+    pub(crate) _level: IgnoredLevel,
     #[command(flatten)]
     pub(crate) common: Common,
 }

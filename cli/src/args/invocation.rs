@@ -11,6 +11,14 @@ use quorate_cli_common::invocation::{format_of, options_after_command};
 
 /// Parses all words, including the name of the program. Also returns the format for errors.
 pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error> {
+    // Only the ledger's program knows its commands.
+    if let [_, help, ledger, rest @ ..] = words
+        && help == "help"
+        && ledger == "ledger"
+    {
+        let arguments = [std::slice::from_ref(help), rest].concat();
+        return Ok((Command::Ledger { arguments }, Format::Text));
+    }
     let root = Cli::command();
     let words = options_after_command(&root, words);
     let matches = root.try_get_matches_from(&words).map_err(|error| match error.kind() {
@@ -51,6 +59,21 @@ mod tests {
 
     fn words(line: &str) -> Vec<OsString> {
         format!("quorate {line}").split_whitespace().map(OsString::from).collect()
+    }
+
+    #[test]
+    fn changes_still_accept_the_level_of_the_first_release() {
+        for change in ["write k v", "delete k", "add k 1", "publish k v", "txn -"] {
+            parse(&words(&format!("--level weak {change}"))).expect(change);
+        }
+    }
+
+    #[test]
+    fn the_ledger_prints_its_own_help() {
+        let (command, _) = parse(&words("help ledger verify")).unwrap();
+        assert!(
+            matches!(command, Command::Ledger { arguments } if arguments == ["help", "verify"])
+        );
     }
 
     #[test]

@@ -47,7 +47,9 @@ fn parse(words: &[OsString]) -> Parsed<Command> {
 fn run(command: Command) -> Result<Code, Failure> {
     match command {
         Command::Up(args) => up::up(&args),
-        Command::Down(dir) => block_on(control::down(&local::ledger_dir(dir)?)),
+        Command::Down(dir) => {
+            block_on(control::down(&local::ledger_dir(dir)?, "quorate ledger up"))
+        }
         Command::Kill { seat, dir } => block_on(local::kill(&local::ledger_dir(dir)?, seat)),
         Command::Restart { seat, dir } => block_on(local::restart(&local::ledger_dir(dir)?, seat)),
         Command::Serve(args) => serve::serve(args),
