@@ -15,7 +15,7 @@ pub(crate) fn sources(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Every file below `dir`, apart from build output and hidden folders.
+/// Every file below `dir`, apart from build output, generated code and hidden folders.
 pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![dir.to_owned()];
@@ -23,7 +23,8 @@ pub(crate) fn files(dir: &Path) -> Vec<PathBuf> {
         for entry in fs::read_dir(&dir).unwrap() {
             let path = entry.unwrap().path();
             let name = path.file_name().unwrap().to_string_lossy().into_owned();
-            if path.is_dir() && name != "target" && !name.starts_with('.') {
+            let is_left_out = name == "target" || name == "generated" || name.starts_with('.');
+            if path.is_dir() && !is_left_out {
                 left.push(path);
             } else if path.is_file() {
                 found.push(path);
