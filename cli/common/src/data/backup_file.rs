@@ -1,4 +1,4 @@
-//! The file that a backup is written to. It gets its name when it is complete, so there is never half a backup.
+//! Creates and opens backup files. A new file gets its name only when it is complete, so there is never half a backup.
 
 use std::fs::File;
 use std::io::{self, Write as _};
