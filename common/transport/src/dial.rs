@@ -10,12 +10,12 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Message;
-use crate::cluster::KnownCluster;
+use crate::cluster::{Credentials, KnownCluster};
 use crate::connection::{ClientConnection, prepare};
 use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
 use crate::service::Service;
 use crate::tls::{self, Socket};
-use quorate_protocol::ids::DiskId;
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
 
 /// Why a connection failed.
@@ -170,17 +170,47 @@ impl ConnectError {
     }
 }
 
-/// Dials `address` (`HOST:PORT`) and exchanges hellos. If a name has several addresses, it tries each.
-///
-/// # Errors
-/// Why not, and what to do about it. If several addresses fail, a rejection has priority.
-/// [`NoListener`](ConnectError::NoListener) means that all of them refused.
+/// The parameters of one connection attempt.
+#[derive(Clone, Copy, Debug)]
+pub struct Dial<'a> {
+    /// The address of the process, as `HOST:PORT`.
+    pub address: &'a str,
+    pub hello: Hello,
+    pub credentials: &'a Credentials,
+    /// Refuse a process that belongs to no cluster yet, before it gets a login or a request. A process of another
+    /// cluster than that of `hello` is always refused.
+    pub requires_cluster: bool,
+    pub timeout: Duration,
+}
+
+impl Dial<'_> {
+    /// Connects, and exchanges hellos. If a name has several addresses, it tries each.
+    ///
+    /// # Errors
+    /// If several addresses fail, a rejection has priority. [`NoListener`](ConnectError::NoListener) means that all of
+    /// them refused.
+    pub async fn direct<Req: Message, Resp: Message>(
+        self,
+    ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+        dial_directly(self).await
+    }
+}
+
+/// Dials `address` with the credentials of this process: see [`Dial::direct`].
 pub async fn connect<Req: Message, Resp: Message>(
     address: &str,
     hello: Hello,
     cluster: &KnownCluster,
     timeout: Duration,
 ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+    let credentials = cluster.credentials();
+    Dial { address, hello, credentials, requires_cluster: false, timeout }.direct().await
+}
+
+async fn dial_directly<Req: Message, Resp: Message>(
+    dial: Dial<'_>,
+) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+    let Dial { address, hello, timeout, .. } = dial;
     let deadline = Instant::now() + timeout;
     let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
     let bad = |why: String| ConnectError::BadAddress { address: address.to_owned(), why };
@@ -193,10 +223,10 @@ pub async fn connect<Req: Message, Resp: Message>(
         let share = deadline.saturating_duration_since(Instant::now())
             / u32::try_from(targets.len() - tried).unwrap_or(u32::MAX);
         let trying = async {
-            match try_target(address, target, hello, cluster).await {
+            match try_target(dial, target).await {
                 Err(ConnectError::OtherVersion { theirs, .. }) if supports(theirs) => {
                     let hello = Hello { version: theirs, ..hello };
-                    try_target(address, target, hello, cluster).await
+                    try_target(Dial { hello, ..dial }, target).await
                 }
                 outcome => outcome,
             }
@@ -212,15 +242,13 @@ pub async fn connect<Req: Message, Resp: Message>(
 }
 
 async fn try_target<Req: Message, Resp: Message>(
-    address: &str,
+    dial: Dial<'_>,
     target: SocketAddr,
-    mut hello: Hello,
-    cluster: &KnownCluster,
 ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+    let Dial { address, mut hello, credentials, requires_cluster, .. } = dial;
     let failed = |error: io::Error| ConnectError::io(address, &error);
     let stream = TcpStream::connect(target).await.map_err(failed)?;
     prepare(&stream).map_err(failed)?;
-    let credentials = cluster.credentials();
     let mut stream = match &credentials.tls {
         None => Socket::Left(stream),
         Some(tls) => {
@@ -252,6 +280,9 @@ async fn try_target<Req: Message, Resp: Message>(
             tls.revoke(tls.serial().as_slice());
         }
     })?;
+    if requires_cluster && peer.cluster == ClusterId::default() {
+        return Err(ConnectError::NotRegistered { address: address.to_owned() });
+    }
     if let Some(login) = login {
         let status = hello::log_in(&mut stream, login).await.map_err(failed)?;
         match Status::from_byte(status) {
@@ -345,7 +376,6 @@ mod tests {
 
     use super::hello::HELLO_BYTES;
     use super::*;
-    use quorate_protocol::ids::ClusterId;
 
     fn ours() -> Hello {
         Hello::new(Service::Kv, ClusterId(1)).with_disk(DiskId(3))

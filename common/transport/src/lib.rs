@@ -148,7 +148,7 @@ pub use accept::{Accepted, Listener, Users};
 pub use async_recursion::async_recursion as boxed;
 pub use cluster::{Credentials, KnownCluster, Login};
 pub use connection::{ClientConnection, Connection, ServerConnection};
-pub use dial::{ConnectError, connect};
+pub use dial::{ConnectError, Dial, connect};
 pub use frame::{FRAME_BYTES_MAX, FrameError, IN_FLIGHT_MAX};
 pub use hello::Hello;
 pub use link::{CallError, Link};

@@ -26,6 +26,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::{Sink, Stream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
@@ -110,6 +111,11 @@ impl From<ConnectError> for CallError {
     }
 }
 
+/// Opens the connections of a link, for callers that have several routes to a process.
+pub type Dialer<Req, Resp> = Box<
+    dyn Fn() -> BoxFuture<'static, Result<ClientConnection<Req, Resp>, ConnectError>> + Send + Sync,
+>;
+
 /// A client for one service at one address. Clones share the connection.
 pub struct Link<Req, Resp> {
     shared: Arc<Shared<Req, Resp>>,
@@ -119,7 +125,7 @@ pub struct Link<Req, Resp> {
 struct Shared<Req, Resp> {
     address: String,
     service: Service,
-    cluster: KnownCluster,
+    dialer: Dialer<Req, Resp>,
     /// The disk that must answer; zero for any.
     disk_id: DiskId,
     /// Notified when a connection ends.
@@ -139,6 +145,8 @@ struct State<Req, Resp> {
     failed: Option<ConnectError>,
     /// Whether there is a connection, and its peer not silent.
     is_usable: bool,
+    /// The next call takes a new connection: see [`Link::reconnect`].
+    wants_new_connection: bool,
     /// The first call of this connection that was queued after its last answer.
     first_unheard: u64,
     /// See [`Link::dead_connections`].
@@ -173,6 +181,30 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
         service: Service,
         cluster: KnownCluster,
     ) -> Self {
+        let address: String = address.into();
+        let to = address.clone();
+        let dialer: Dialer<Req, Resp> = Box::new(move || {
+            let (address, cluster) = (to.clone(), cluster.clone());
+            Box::pin(async move {
+                let hello = Hello::new(service, cluster.id()).with_disk(disk_id);
+                connect(&address, hello, &cluster, Duration::from_millis(DIAL_TIMEOUT_MS)).await
+            })
+        });
+        Self::build(address, service, disk_id, dialer)
+    }
+
+    /// A link whose connections come from `dialer`. Errors name the process by `address`.
+    #[must_use]
+    pub fn with_dialer(address: String, service: Service, dialer: Dialer<Req, Resp>) -> Self {
+        Self::build(address, service, DiskId::default(), dialer)
+    }
+
+    fn build(
+        address: String,
+        service: Service,
+        disk_id: DiskId,
+        dialer: Dialer<Req, Resp>,
+    ) -> Self {
         let state = State {
             task: None,
             waker: None,
@@ -180,11 +212,12 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
             queue: BTreeMap::new(),
             failed: None,
             is_usable: false,
+            wants_new_connection: false,
             first_unheard: 0,
             dead_connections: 0,
         };
-        let (address, broken, state) = (address.into(), Notify::new(), Mutex::new(state));
-        Self { shared: Arc::new(Shared { address, service, cluster, disk_id, broken, state }) }
+        let (broken, state) = (Notify::new(), Mutex::new(state));
+        Self { shared: Arc::new(Shared { address, service, dialer, disk_id, broken, state }) }
     }
 
     /// The address that it dials.
@@ -198,6 +231,11 @@ impl<Req: Message, Resp: Message> Link<Req, Resp> {
     #[must_use]
     pub fn dead_connections(&self) -> u64 {
         self.shared.state().dead_connections
+    }
+
+    /// Sends later calls over a new connection. Calls in flight still get their answers on the old one.
+    pub fn reconnect(&self) {
+        self.shared.state().wants_new_connection = true;
     }
 
     /// The disk that must answer; zero for any.
@@ -271,14 +309,13 @@ impl<Req: Message, Resp: Message> Shared<Req, Resp> {
 
     /// Dials. If that fails, so do the calls that waited for it.
     async fn dial(&self) -> Option<DialedConnection<Req, Resp>> {
-        let hello = Hello::new(self.service, self.cluster.id()).with_disk(self.disk_id);
-        let timeout = Duration::from_millis(DIAL_TIMEOUT_MS);
         let next_id = self.state().next_id;
-        let dialed = connect(&self.address, hello, &self.cluster, timeout).await;
+        let dialed = (self.dialer)().await;
         let mut state = self.state();
         match dialed {
             Ok(connection) => {
                 (state.failed, state.is_usable) = (None, true);
+                state.wants_new_connection = false;
                 // Calls that were sent over an earlier connection say nothing about this one.
                 state.first_unheard = state.queue.keys().next().copied().unwrap_or(state.next_id);
                 let (address, in_flight) = (self.address.clone(), BTreeMap::new());
@@ -461,7 +498,8 @@ impl<Req: Message, Resp: Message> DialedConnection<Req, Resp> {
             if self.received > before {
                 (state.first_unheard, state.is_usable) = (state.next_id, true);
             }
-            if !state.is_usable && !state.queue.is_empty() {
+            let is_replaced = !state.is_usable || state.wants_new_connection;
+            if is_replaced && !state.queue.is_empty() {
                 return Poll::Ready(Ok(()));
             }
             drop(state);

@@ -41,7 +41,14 @@ pub fn until(deadline: Instant) -> Context {
 /// The context of a call with this timeout.
 #[must_use]
 pub fn within(timeout: Duration) -> Context {
-    until(Instant::now() + timeout)
+    until(deadline_after(timeout))
+}
+
+/// The end of a timeout that begins now. `Duration::MAX` is allowed, and means about thirty years.
+#[must_use]
+pub fn deadline_after(timeout: Duration) -> Instant {
+    const FAR: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
+    Instant::now() + timeout.min(FAR)
 }
 
 /// How long a call may still take.
