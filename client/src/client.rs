@@ -27,7 +27,7 @@ use crate::address::{BadAddress, parse_address};
 use crate::backoff::Backoff;
 use crate::calls::Links;
 use crate::coordinator_call::CoordinatorCall;
-use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISFIT};
+use crate::error::{ADDRESSES_MAX, ConnectError, Error, MISMATCH};
 use crate::finder::Finder;
 use crate::options::{ChangeOptions, ReadOptions};
 use crate::random::random;
@@ -416,7 +416,7 @@ impl Client {
                         }
                         Answer::Failed(failure) => return Err(Error::Failed(failure)),
                         answer if fits(command, &answer) => return Ok((entry_id, answer, by)),
-                        _ => Error::Unknown { token, why: MISFIT.to_owned() },
+                        _ => Error::Unknown { token, why: MISMATCH.to_owned() },
                     }
                 }
                 Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
@@ -430,7 +430,7 @@ impl Client {
                     open = Some(self.shared.tokens.open(token));
                     continue;
                 }
-                Ok(_) => Error::Unknown { token, why: MISFIT.to_owned() },
+                Ok(_) => Error::Unknown { token, why: MISMATCH.to_owned() },
                 // The refusal is only about the last attempt.
                 Err(Error::Refused(refused)) if unanswered => {
                     let why = "an earlier attempt had no answer, a later one was refused";

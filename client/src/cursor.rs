@@ -15,7 +15,7 @@ use quorate_protocol::ids::Revision;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::client::Client;
-use crate::error::{Error, MISFIT};
+use crate::error::{Error, MISMATCH};
 use crate::lease::Lease;
 use crate::options::{ChangeOptions, DEFAULT_TIMEOUT};
 use crate::transaction::Transaction;
@@ -172,7 +172,7 @@ impl Client {
     ) -> Result<Revision, Error> {
         match self.txn_with(Txn::of([operation]), options).await?.result.results[..] {
             [OperationResult::Cursor(at)] => Ok(at),
-            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+            _ => Err(Error::Unavailable { why: MISMATCH.to_owned() }),
         }
     }
 

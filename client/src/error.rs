@@ -63,8 +63,18 @@ pub enum Error {
 }
 
 /// Only a faulty node answers a transaction with results that are not those of its operations.
-pub(crate) const MISFIT: &str =
+pub(crate) const MISMATCH: &str =
     "the answer does not fit the request; do both ends run the same release?";
+
+impl Error {
+    pub(crate) fn unavailable(why: impl Into<String>) -> Self {
+        Self::Unavailable { why: why.into() }
+    }
+
+    pub(crate) fn mismatch() -> Self {
+        Self::unavailable(MISMATCH)
+    }
+}
 
 /// For the stubs in `route`.
 impl From<RpcError> for Error {
@@ -119,8 +129,8 @@ pub enum ConnectError {
         why: String,
     },
     /// The cluster refuses our certificate.
-    #[error("{0}")]
-    LoginRejected(&'static str),
+    #[error("{}", quorate_transport::tls::OURS_IS_REVOKED)]
+    CertificateRevoked,
     /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.
     #[error("only addresses of nodes were given")]
     OnlyNodes,

@@ -378,7 +378,7 @@ pub(crate) fn explain_all(silent: &BTreeMap<String, CallError>) -> ConnectError 
     let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (address, error) in silent {
         if matches!(error, CallError::Rejected(quorate_transport::ConnectError::Revoked)) {
-            return ConnectError::LoginRejected(quorate_transport::tls::OURS_IS_REVOKED);
+            return ConnectError::CertificateRevoked;
         }
         let why = explain(error).replace(address.as_str(), "<address>");
         sharing.entry(why).or_default().push(address);

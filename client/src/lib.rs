@@ -71,6 +71,7 @@ mod options;
 mod results;
 mod error;
 mod address;
+pub mod connection;
 mod tokens;
 mod route;
 mod router;

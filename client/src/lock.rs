@@ -22,7 +22,7 @@ use quorate_protocol::rpc::kv::Refused;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::client::Client;
-use crate::error::{Error, MISFIT};
+use crate::error::{Error, MISMATCH};
 use crate::lease::Lease;
 use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
 
@@ -225,7 +225,7 @@ impl Client {
             error => error,
         })?;
         let Some(OperationResult::Get(mut got)) = found.result.results.pop() else {
-            return Err(Error::Unavailable { why: MISFIT.to_owned() });
+            return Err(Error::Unavailable { why: MISMATCH.to_owned() });
         };
         got.items.retain(|item| is_in_queue(item, name));
         got.items.sort_by_key(|item| item.created);

@@ -21,7 +21,7 @@ use tracing::debug_span;
 use crate::backoff::Backoff;
 use crate::client::{Client, check_limits};
 use crate::error::Error;
-use crate::error::MISFIT;
+use crate::error::MISMATCH;
 use crate::options::ReadOptions;
 use crate::results::QueryResult;
 use crate::route::Route;
@@ -108,7 +108,7 @@ impl Client {
                     }
                     Answer::Failed(failure) => Err(Error::Failed(failure)),
                     Answer::Done | Answer::Shard(_) => {
-                        Err(Error::Unavailable { why: MISFIT.to_owned() })
+                        Err(Error::Unavailable { why: MISMATCH.to_owned() })
                     }
                 }
             }
@@ -169,7 +169,7 @@ impl Client {
         let mut found = self.query(Txn::of([Operation::Get(get)]), options).await?;
         match found.result.results.pop() {
             Some(OperationResult::Get(got)) => Ok((got, found)),
-            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+            _ => Err(Error::Unavailable { why: MISMATCH.to_owned() }),
         }
     }
 

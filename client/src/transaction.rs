@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
-use crate::error::{Error, MISFIT};
+use crate::error::{Error, MISMATCH};
 use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
 
 /// A transaction under way: see [`Client::transaction`].
@@ -169,7 +169,7 @@ impl Transaction {
             .extend(cut.0.into_iter().map(|(range, _, revision)| (range, revision)));
         match found.result.results.pop() {
             Some(OperationResult::Get(got)) => Ok((got.items, found.result.revision)),
-            _ => Err(Error::Unavailable { why: MISFIT.to_owned() }),
+            _ => Err(Error::Unavailable { why: MISMATCH.to_owned() }),
         }
     }
 

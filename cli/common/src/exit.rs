@@ -146,7 +146,7 @@ impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         match error {
             ConnectError::BadAddress(_) | ConnectError::AddressCount(_) => Self::usage(error),
-            ConnectError::LoginRejected(_) => Self::refused(error),
+            ConnectError::CertificateRevoked => Self::refused(error),
             ConnectError::Unavailable { .. }
             | ConnectError::OnlyNodes
             | ConnectError::OnlyObservers => Self::unavailable(error),

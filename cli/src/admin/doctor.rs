@@ -45,7 +45,7 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
 pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code, String), Failure> {
     let client = target.client_of(&target.addresses)?;
     let health = Health::take(&client, timeout).await;
-    if let Err(why @ ConnectError::LoginRejected(_)) = &health.found.server {
+    if let Err(why @ ConnectError::CertificateRevoked) = &health.found.server {
         return Err(why.clone().into());
     }
     // The status needs no login, but the measurements do: a wrong password would look like nodes that do not answer.

@@ -41,6 +41,7 @@ const CORES: &[&str] = &[
     "node/src/core",
     "common/store/src",
     "layers/mqtt/src/core",
+    "client/src/connection/core",
     "client/src/shards/core",
     "layers/shards/src/recovery/core",
     "layers/ledger/src/state",

@@ -10,7 +10,7 @@ use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::shard::{ShardMap, is_in_no_map};
 
 use super::{invalid, one_revision};
-use crate::error::{Error, MISFIT};
+use crate::error::{Error, MISMATCH};
 
 /// Who owns which keys, for one try.
 pub(super) struct Owners<'a> {
@@ -128,7 +128,7 @@ impl Split {
             let first = pieces.next()??;
             pieces.try_fold(first, |sum, piece| add(operation, sum, piece?))
         });
-        joined.collect::<Option<_>>().ok_or_else(|| Error::Unavailable { why: MISFIT.to_owned() })
+        joined.collect::<Option<_>>().ok_or_else(|| Error::Unavailable { why: MISMATCH.to_owned() })
     }
 }
 

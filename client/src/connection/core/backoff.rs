@@ -1,0 +1,48 @@
+//! The waits between attempts: exponential, bounded, and with jitter.
+
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::Moment;
+
+/// The first wait. A planned change of the coordinator takes a few milliseconds.
+const WAIT_FIRST_US: u64 = 1_000;
+
+/// The longest wait. It is short, because a failover takes tens of milliseconds once it has started, and twenty attempts
+/// a second are a negligible load for a coordinator.
+const WAIT_MAX_US: u64 = 50_000;
+
+/// The waits of one request.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Backoff {
+    waits: u32,
+}
+
+impl Backoff {
+    /// The wait in microseconds after so many `earlier` ones: between half a step and a whole one, which spreads the
+    /// clients out. Steps grow by half only, so that the end of an outage is noticed soon.
+    #[must_use]
+    pub fn wait_us(earlier: u32, random: u64) -> u64 {
+        let step = (0..earlier.min(16)).fold(WAIT_FIRST_US, |step, _| step * 3 / 2);
+        let half = step.min(WAIT_MAX_US) / 2;
+        half + random % (half + 1)
+    }
+
+    /// The end of the next wait.
+    pub(super) fn next(&mut self, now: Moment, rng: &mut SeededRng) -> Moment {
+        let wait_us = Self::wait_us(self.waits, rng.next_u64());
+        self.waits = self.waits.saturating_add(1);
+        Moment(now.0 + wait_us)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waits_rise_to_a_bound() {
+        for random in [0, 7, 12_345, u64::MAX] {
+            assert!(Backoff::wait_us(0, random) <= WAIT_FIRST_US);
+            assert!((WAIT_MAX_US / 2..=WAIT_MAX_US).contains(&Backoff::wait_us(u32::MAX, random)));
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! The state that a request may use while it handles an input.
+
+use quorate_protocol::command::Answer;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Index, NodeId, Revision};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::discovery::Discovery;
+use super::message::{Address, CallId, Effect, Failure, RequestId};
+use super::preferences::Preferences;
+use super::tokens::Tokens;
+use crate::error::Error;
+
+/// The failure of a call that had less time than this says nothing about the cluster.
+const TIME_MIN: Millis = Millis(20);
+
+/// An input for one request.
+#[derive(Debug)]
+pub(super) enum Input {
+    /// The request begins, or its timer has ended.
+    Wake,
+    Cancel,
+    Answered(CallId, Result<KvResponse, Failure>),
+    Stalled(CallId),
+    /// No connection can be made to the node at which the request waits.
+    Unreachable,
+    /// A discovery round has ended, and the request has waited for that.
+    Discovered,
+    /// The target that the request follows was replaced.
+    NewCoordinator,
+}
+
+/// The end of an exchange: an answer that is no refusal, or why there is none.
+pub(super) type Reply = Result<(NodeId, KvResponse), Error>;
+
+/// The state of all requests.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) discovery: Discovery,
+    pub(super) preferences: Preferences,
+    pub(super) tokens: Tokens,
+    pub(super) rng: SeededRng,
+    /// The newest index known to be committed. New tokens start from it.
+    pub(super) committed: Option<Index>,
+    pub(super) newest_entry: EntryId,
+    pub(super) revision: Revision,
+}
+
+impl Shared {
+    pub(super) fn new(discovery: Discovery, tokens: Tokens, rng: SeededRng) -> Self {
+        Self {
+            discovery,
+            preferences: Preferences::default(),
+            tokens,
+            rng,
+            committed: None,
+            newest_entry: EntryId::ZERO,
+            revision: Revision(0),
+        }
+    }
+
+    pub(super) fn note_committed(&mut self, index: Index) {
+        self.committed = self.committed.max(Some(index));
+    }
+
+    pub(super) fn note_answer(&mut self, entry_id: EntryId, answer: &Answer) {
+        self.note_committed(entry_id.index);
+        self.newest_entry = self.newest_entry.max(entry_id);
+        if let Answer::Txn(result) = answer {
+            self.revision = self.revision.max(result.revision);
+        }
+    }
+}
+
+/// The things that one request waits for.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) deadline: Moment,
+    pub(super) attempts: Vec<Attempt>,
+    pub(super) wake_at: Option<Moment>,
+    pub(super) awaits_round: bool,
+    /// The generation of the target, if the request wants to know when that is replaced.
+    pub(super) follows: Option<u64>,
+    /// The caller has gone, and will not see the outcome.
+    pub(super) is_cancelled: bool,
+    calls: u32,
+    last_sent_at: Moment,
+}
+
+/// A call in flight.
+#[derive(Debug)]
+pub(super) struct Attempt {
+    pub(super) call: CallId,
+    pub(super) address: Address,
+    pub(super) sent_at: Moment,
+    /// The request has an alternative if the connection is dead.
+    pub(super) is_checked: bool,
+}
+
+impl Waiting {
+    pub(super) fn new(deadline: Moment) -> Self {
+        Self {
+            deadline,
+            attempts: Vec::new(),
+            wake_at: None,
+            awaits_round: false,
+            follows: None,
+            is_cancelled: false,
+            calls: 0,
+            last_sent_at: Moment(0),
+        }
+    }
+
+    pub(super) fn has_call(&self, call: CallId) -> bool {
+        self.attempts.iter().any(|attempt| attempt.call == call)
+    }
+
+    pub(super) fn has_call_at(&self, address: &str) -> bool {
+        self.attempts.iter().any(|attempt| *attempt.address == *address)
+    }
+
+    /// Whether another input is certain to come.
+    pub(super) fn will_end(&self) -> bool {
+        self.wake_at.is_some() || !self.attempts.is_empty()
+    }
+}
+
+pub(super) struct Context<'a> {
+    pub(super) now: Moment,
+    pub(super) id: RequestId,
+    pub(super) shared: &'a mut Shared,
+    pub(super) waiting: &'a mut Waiting,
+    pub(super) effects: &'a mut Vec<Effect>,
+}
+
+impl Context<'_> {
+    pub(super) fn is_late(&self) -> bool {
+        self.now >= self.waiting.deadline
+    }
+
+    /// Whether the last call began too close to the deadline for its failure to explain anything.
+    pub(super) fn had_no_time(&self) -> bool {
+        self.waiting.last_sent_at + TIME_MIN > self.waiting.deadline
+    }
+
+    /// Calls a node, for at most `timeout` and at most until the request's deadline.
+    pub(super) fn call(
+        &mut self,
+        to: &Address,
+        request: &KvRequest,
+        timeout: Option<Millis>,
+        is_checked: bool,
+    ) {
+        let waiting = &mut *self.waiting;
+        let deadline = timeout.map_or(waiting.deadline, |it| waiting.deadline.min(self.now + it));
+        waiting.calls = waiting.calls.wrapping_add(1);
+        waiting.last_sent_at = self.now;
+        let call = CallId { request: self.id, number: waiting.calls };
+        waiting.attempts.push(Attempt { call, address: to.clone(), sent_at: self.now, is_checked });
+        self.effects.push(Effect::Call {
+            call,
+            to: to.clone(),
+            request: request.clone(),
+            deadline,
+        });
+    }
+
+    pub(super) fn abandon_calls(&mut self) {
+        let abandoned = self.waiting.attempts.drain(..);
+        self.effects.extend(abandoned.map(|attempt| Effect::Abandon(attempt.call)));
+    }
+
+    /// Ends all waiting, before the request does something else.
+    pub(super) fn reset(&mut self) {
+        self.abandon_calls();
+        self.waiting.wake_at = None;
+        self.waiting.awaits_round = false;
+        self.waiting.follows = None;
+    }
+
+    /// Wakes the request at this time, or at its deadline if that is earlier.
+    pub(super) fn wake_at(&mut self, at: Moment) {
+        self.waiting.wake_at = Some(at.min(self.waiting.deadline));
+    }
+
+    /// Causes a discovery round. Wakes the request when that ends, or at its deadline.
+    pub(super) fn await_round(&mut self) {
+        self.shared.discovery.refresh();
+        self.waiting.awaits_round = true;
+        self.waiting.wake_at = Some(self.waiting.deadline);
+    }
+}

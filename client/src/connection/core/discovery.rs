@@ -1,0 +1,354 @@
+//! Finds the cluster and its coordinator, also after a failover.
+//!
+//! Discovery runs in *rounds*, and only when a request needs one. A round asks the given addresses. It also asks all known
+//! nodes if none of those answered last time, or a request is slow or has failed. The answer with the newest epoch names the
+//! *target*, to which requests for the coordinator go. A stale answer is harmless: a node that does not coordinate says
+//! so, and the request goes elsewhere.
+//!
+//! The first round with an answer decides which cluster this is. Answers of other clusters are ignored from then on.
+//!
+//! An observer answers that it is the only node, and the coordinator. So its clients need no route to the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
+use quorate_protocol::rpc::registry::CoordinatorInfo;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::message::{Address, Effect, Failure, Found};
+use crate::error::ConnectError;
+
+/// The shortest time between two rounds.
+const ROUND_INTERVAL: Millis = Millis(25);
+
+/// The timeout of asking one process: on a fast link, and on the slowest.
+const ASK_TIMEOUT_MIN: Millis = Millis(250);
+const ASK_TIMEOUT_MAX: Millis = Millis(4_000);
+
+/// The round trips of a call that needs a new connection: TCP, TLS, the hello, the call, and one to spare.
+const ASK_ROUND_TRIPS: u64 = 5;
+
+/// If a request finds the known addresses older than this, a round updates them.
+const ADDRESSES_AGE_MAX: Millis = Millis(10_000);
+
+/// The coordinator, as far as is known.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Target {
+    pub(super) node: NodeId,
+    pub(super) address: Address,
+    /// Rises whenever the target is replaced.
+    pub(super) generation: u64,
+    /// The newest epoch in which it was named.
+    pub(super) epoch: Epoch,
+}
+
+#[derive(Debug)]
+pub(super) struct Discovery {
+    given: Vec<Address>,
+    own_node: Option<Address>,
+    /// The given addresses that belong to nodes or observers.
+    given_nodes: BTreeSet<Address>,
+    cluster: Option<ClusterId>,
+    target: Option<Target>,
+    /// A request has failed at the target, and no round has confirmed the target since.
+    is_doubted: bool,
+    generation: u64,
+    epoch: Epoch,
+    nodes: BTreeMap<NodeId, Address>,
+    answered_at: Option<Moment>,
+    /// The failures of the last round, if no process answered in it.
+    silence: Option<BTreeMap<Address, Failure>>,
+    round: Option<Round>,
+    rounds_begun: u64,
+    is_wanted: bool,
+    /// The next round asks all known nodes.
+    asks_everyone: bool,
+    may_begin_at: Moment,
+    /// Follows the fastest answer of a round. Until the first answer, it doubles each time that it runs out.
+    ask_timeout: Millis,
+}
+
+#[derive(Debug)]
+struct Round {
+    began: Moment,
+    unanswered: BTreeSet<Address>,
+    answers: BTreeMap<Address, Found>,
+    failures: BTreeMap<Address, Failure>,
+    fastest: Option<Millis>,
+}
+
+impl Discovery {
+    pub(super) fn new(
+        given: Vec<Address>,
+        cluster: Option<ClusterId>,
+        own_node: Option<Address>,
+    ) -> Self {
+        assert!(!given.is_empty(), "a round asks at least one process");
+        Self {
+            given,
+            own_node,
+            given_nodes: BTreeSet::new(),
+            cluster,
+            target: None,
+            is_doubted: false,
+            generation: 0,
+            epoch: Epoch::default(),
+            nodes: BTreeMap::new(),
+            answered_at: None,
+            silence: None,
+            round: None,
+            rounds_begun: 0,
+            is_wanted: true,
+            asks_everyone: false,
+            may_begin_at: Moment(0),
+            ask_timeout: ASK_TIMEOUT_MIN,
+        }
+    }
+
+    pub(super) fn generation(&self) -> u64 {
+        self.generation
+    }
+
+    pub(super) fn nodes(&self) -> &BTreeMap<NodeId, Address> {
+        &self.nodes
+    }
+
+    pub(super) fn target(&self) -> Option<&Target> {
+        self.target.as_ref()
+    }
+
+    /// Whether a request may go to this address now. Any other node must first prove to be of the cluster.
+    pub(super) fn may_call(&self, address: &Address) -> bool {
+        self.cluster.is_some() || self.own_node.as_ref() == Some(address)
+    }
+
+    pub(super) fn rounds_begun(&self) -> u64 {
+        self.rounds_begun
+    }
+
+    pub(super) fn is_in_first_round(&self) -> bool {
+        self.rounds_begun == u64::from(self.round.is_some())
+    }
+
+    /// The failures of the last round, if no process answered in it.
+    pub(super) fn silence(&self) -> Option<&BTreeMap<Address, Failure>> {
+        self.silence.as_ref()
+    }
+
+    /// Causes a round.
+    pub(super) fn refresh(&mut self) {
+        self.is_wanted = true;
+    }
+
+    pub(super) fn refresh_if_old(&mut self, now: Moment) {
+        self.is_wanted |= self.answered_at.is_none_or(|at| now > at + ADDRESSES_AGE_MAX);
+    }
+
+    /// Causes a round that asks all known nodes. Behind a load balancer, the one given address may lead to a machine that
+    /// is cut off from the others.
+    pub(super) fn ask_everyone(&mut self) {
+        self.is_wanted = true;
+        self.asks_everyone = true;
+    }
+
+    /// A request has failed at this target.
+    pub(super) fn doubt(&mut self, target: &Target) {
+        self.is_doubted |= self.generation == target.generation;
+        self.is_wanted = true;
+    }
+
+    /// This target does not coordinate, and names another node.
+    pub(super) fn follow_hint(&mut self, target: &Target, node: NodeId, address: &str) {
+        self.doubt(target);
+        // The new target stays in doubt: the hint may be old, so the next round may replace it, whatever the epoch.
+        if self.generation == target.generation && *target.address != *address {
+            self.replace_target(node, address.into());
+        }
+    }
+
+    /// Why no coordinator can be reached, if no attempt has given a better reason.
+    pub(super) fn why_unavailable(&self) -> String {
+        match (self.silence.as_ref().map(explain_silence), &self.target) {
+            (Some(ConnectError::Unavailable { why }), _) => why,
+            (Some(refused), _) => refused.to_string(),
+            (None, Some(Target { node, address, .. })) => {
+                format!("the coordinator, {node} at {address}, does not answer")
+            }
+            (None, None) if self.is_in_first_round() => {
+                format!("no answer from {} in the time given", self.given.join(", "))
+            }
+            (None, None) => "no coordinator is known at the moment".to_owned(),
+        }
+    }
+
+    fn replace_target(&mut self, node: NodeId, address: Address) {
+        self.generation += 1;
+        self.target =
+            Some(Target { node, address, generation: self.generation, epoch: self.epoch });
+    }
+}
+
+// Rounds.
+impl Discovery {
+    pub(super) fn next_round(&self) -> Option<Moment> {
+        (self.is_wanted && self.round.is_none()).then_some(self.may_begin_at)
+    }
+
+    pub(super) fn begin_round_if_due(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        if self.next_round().is_none_or(|at| at > now) {
+            return;
+        }
+        let mut asked: BTreeSet<_> = self.given.iter().chain(&self.own_node).cloned().collect();
+        // A node that is cut off from the others still answers, with old data. A server notices that it is cut off.
+        let has_only_nodes = self.given.iter().all(|address| self.given_nodes.contains(address));
+        if self.asks_everyone || self.is_doubted || has_only_nodes {
+            asked.extend(self.nodes.values().cloned());
+        }
+        for address in &asked {
+            let is_node = !self.given.contains(address) || self.given_nodes.contains(address);
+            let deadline = now + self.ask_timeout;
+            effects.push(Effect::Find { to: address.clone(), is_node, deadline });
+        }
+        self.is_wanted = false;
+        self.asks_everyone = false;
+        self.rounds_begun += 1;
+        self.round = Some(Round {
+            began: now,
+            unanswered: asked,
+            answers: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            fastest: None,
+        });
+    }
+
+    pub(super) fn record(&mut self, now: Moment, address: Address, found: Result<Found, Failure>) {
+        let round = self.round.as_mut().expect("each answer is of the current round");
+        assert!(round.unanswered.remove(&address), "each process answers once");
+        match found {
+            Ok(mut found) => {
+                if found.is_node && self.given.contains(&address) {
+                    self.given_nodes.insert(address.clone());
+                }
+                // An observer names only itself, and does not know how this client reaches it.
+                let named = found.info.coordinator.iter_mut().chain(&mut found.info.nodes);
+                for (_, at) in named.filter(|(node, _)| node.is_observer()) {
+                    *at = address.to_string();
+                }
+                round.fastest.get_or_insert(now.since(round.began));
+                round.answers.insert(address, found);
+            }
+            Err(failure) => {
+                if matches!(failure, Failure::NotNode(_)) {
+                    self.given_nodes.remove(&address);
+                }
+                round.failures.insert(address, failure);
+            }
+        }
+    }
+
+    pub(super) fn is_round_complete(&self) -> bool {
+        self.round.as_ref().is_some_and(|round| round.unanswered.is_empty())
+    }
+
+    pub(super) fn end_round(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        let Round { began, mut answers, mut failures, fastest, .. } =
+            self.round.take().expect("a round is complete");
+        self.may_begin_at = now + ROUND_INTERVAL;
+        let has_run_out = now + ROUND_INTERVAL >= began + self.ask_timeout;
+        let timeout = match fastest {
+            Some(fastest) => fastest.times(ASK_ROUND_TRIPS),
+            None if self.answered_at.is_none() && has_run_out => self.ask_timeout.times(2),
+            None => self.ask_timeout,
+        };
+        self.ask_timeout = timeout.clamp(ASK_TIMEOUT_MIN, ASK_TIMEOUT_MAX);
+
+        if self.cluster.is_none() {
+            self.cluster = self.choose_cluster(&answers);
+            effects.extend(self.cluster.map(Effect::Identify));
+        }
+        if let Some(ours) = self.cluster {
+            let is_foreign = |found: &Found| ![ours, ClusterId::default()].contains(&found.cluster);
+            for (address, found) in answers.extract_if(.., |_, found| is_foreign(found)) {
+                let why = format!("{address} belongs to cluster {}, not to {ours}", found.cluster);
+                failures.insert(address, Failure::Rejected(why));
+            }
+        }
+        self.asks_everyone |= self.given.iter().all(|address| failures.contains_key(address));
+        self.silence = answers.is_empty().then_some(failures);
+        // The addresses of a process without a cluster could be anybody's.
+        let trusted = answers.into_values().filter(|found| Some(found.cluster) == self.cluster);
+        self.learn(now, trusted.map(|found| found.info).collect());
+    }
+
+    /// The given addresses may be of several shards, or of an observer that still has the cluster from before a restore.
+    /// Machines count more than observers, and among equals the first address decides.
+    fn choose_cluster(&self, answers: &BTreeMap<Address, Found>) -> Option<ClusterId> {
+        let in_order = self.own_node.iter().chain(&self.given).filter_map(|it| answers.get(it));
+        let rank = |found: &&Found| {
+            let is_observer = found.info.nodes.iter().any(|(node, _)| node.is_observer());
+            (is_observer, is_observer && found.info.electing)
+        };
+        let with_cluster = in_order.filter(|found| found.cluster != ClusterId::default());
+        with_cluster.min_by_key(rank).map(|found| found.cluster)
+    }
+
+    fn learn(&mut self, now: Moment, mut answers: Vec<CoordinatorInfo>) {
+        // The best answer comes last. One without nodes is the worst, whatever its epoch: it comes from a node that has
+        // not registered.
+        answers.sort_by_key(|found| {
+            // Through an observer, a request takes one more hop.
+            let is_direct = found.coordinator.as_ref().map(|(node, _)| !node.is_observer());
+            (!found.nodes.is_empty(), found.epoch, !found.electing, is_direct)
+        });
+        let nodes = answers.iter().flat_map(|found| &found.nodes);
+        let nodes: BTreeMap<_, _> = nodes.map(|(node, at)| (*node, at.as_str().into())).collect();
+        let Some(best) = answers.pop() else { return };
+        if !nodes.is_empty() {
+            self.nodes = nodes;
+        }
+        self.answered_at = Some(now);
+        // An older epoch is probably a stale answer, so it replaces only a target that is in doubt.
+        if best.epoch < self.epoch && !self.is_doubted && self.target.is_some() {
+            return;
+        }
+        self.epoch = best.epoch;
+        match (best.coordinator, &mut self.target) {
+            (Some((node, address)), Some(target))
+                if target.node == node && *target.address == *address =>
+            {
+                // Requests in flight stay at the same coordinator. If it is dead, the next attempt doubts it again.
+                target.epoch = best.epoch;
+                self.is_doubted = false;
+            }
+            (Some((node, address)), _) => {
+                self.replace_target(node, address.into());
+                self.is_doubted = false;
+            }
+            (None, Some(_)) if self.is_doubted => self.target = None,
+            (None, _) => {}
+        }
+    }
+}
+
+/// Why none of these processes answered. Addresses with the same reason share it.
+pub fn explain_silence(failures: &BTreeMap<Address, Failure>) -> ConnectError {
+    const PLACEHOLDER: &str = "\0";
+    let mut sharing: BTreeMap<String, Vec<&str>> = BTreeMap::new();
+    for (address, failure) in failures {
+        // Discovery needs no password, so only a certificate can be refused.
+        if matches!(failure, Failure::Refused(_)) {
+            return ConnectError::CertificateRevoked;
+        }
+        let why = failure.explain().replace(&**address, PLACEHOLDER);
+        sharing.entry(why).or_default().push(address);
+    }
+    let reasons = sharing.into_iter().map(|(why, addresses)| {
+        let addresses = addresses.join(", ");
+        // Most reasons name the address themselves.
+        match why.contains(PLACEHOLDER) {
+            true => why.replace(PLACEHOLDER, &addresses),
+            false => format!("{addresses}: {why}"),
+        }
+    });
+    ConnectError::Unavailable { why: reasons.collect::<Vec<_>>().join("; ") }
+}

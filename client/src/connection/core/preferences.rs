@@ -1,0 +1,65 @@
+//! The order in which nodes are asked for reads that any of them can answer.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::time::{Millis, Moment};
+
+use super::message::Address;
+
+/// For this long, a silent node is asked only if no other one answers at all.
+const SILENT_FOR: Millis = Millis(3_000);
+
+#[derive(Debug, Default)]
+pub(super) struct Preferences(BTreeMap<NodeId, Preference>);
+
+#[derive(Debug)]
+struct Preference {
+    /// When the node last failed a request. The one that failed longest ago, or never, is asked first.
+    failed_at: Option<Moment>,
+    /// Whether it gave no answer at all then.
+    was_silent: bool,
+    /// A random order of the nodes that never failed, so that many clients spread their load.
+    rank: u64,
+}
+
+/// A node to ask.
+#[derive(Clone, Debug)]
+pub(super) struct Candidate {
+    pub(super) node: NodeId,
+    pub(super) address: Address,
+    pub(super) is_silent: bool,
+}
+
+impl Preferences {
+    pub(super) fn note_failure(&mut self, now: Moment, node: NodeId, was_silent: bool) {
+        if let Some(known) = self.0.get_mut(&node) {
+            known.failed_at = Some(now);
+            known.was_silent = was_silent;
+        }
+    }
+
+    /// These nodes, the best one last.
+    pub(super) fn order(
+        &mut self,
+        now: Moment,
+        nodes: &BTreeMap<NodeId, Address>,
+        rng: &mut SeededRng,
+    ) -> Vec<Candidate> {
+        self.0.retain(|node, _| nodes.contains_key(node));
+        let mut ordered = Vec::with_capacity(nodes.len());
+        for (node, address) in nodes {
+            let new = || Preference { failed_at: None, was_silent: false, rank: rng.next_u64() };
+            let known = self.0.entry(*node).or_insert_with(new);
+            let is_recent = known.failed_at.is_some_and(|at| now < at + SILENT_FOR);
+            let is_silent = known.was_silent && is_recent;
+            ordered.push(Candidate { node: *node, address: address.clone(), is_silent });
+        }
+        ordered.sort_by_key(|candidate| {
+            let known = &self.0[&candidate.node];
+            std::cmp::Reverse((candidate.is_silent, known.failed_at, known.rank))
+        });
+        ordered
+    }
+}

@@ -1,0 +1,358 @@
+//! One request, from its beginning to its outcome.
+//!
+//! A change keeps its token through all attempts, so it is applied at most once. It gets a new token only when the cluster
+//! has said that the old one was not applied and never will be. Its error says "not applied" only if no attempt can
+//! have been.
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Answer, Command, CommandError};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{
+    AGE_UNKNOWN, Change, ChangeReply, KvRequest, KvResponse, ReadReply,
+};
+use quorate_protocol::time::{Millis, Moment};
+
+use super::backoff::Backoff;
+use super::context::{Context, Input, Reply};
+use super::discovery::explain_silence;
+use super::message::{Delivery, Failure, Outcome, Request, Route};
+use super::to_any_node::ToAnyNode;
+use super::to_coordinator::ToCoordinator;
+use super::to_one_node::ToOneNode;
+use crate::error::{ConnectError, Error, MISMATCH};
+use crate::results::QueryResult;
+
+/// `None` while the request continues.
+type End = Option<Result<Outcome, Error>>;
+
+#[derive(Debug)]
+pub(super) enum Task {
+    Change(ChangeTask),
+    Token(TokenTask),
+    Read(ReadTask),
+    Call(Exchange),
+    Discover(DiscoverTask),
+}
+
+impl Task {
+    pub(super) fn new(request: Request, now: Moment) -> Self {
+        match request {
+            Request::Change { command, user, delivery } => Self::Change(ChangeTask {
+                command,
+                user,
+                delivery,
+                stage: Stage::Pausing,
+                backoff: Backoff::default(),
+            }),
+            Request::Token => Self::Token(TokenTask::default()),
+            Request::Read { read, user, route, waits_for_locks } => Self::Read(ReadTask {
+                request: KvRequest::Read { read, user },
+                route,
+                waits_for_locks,
+                exchange: None,
+                backoff: Backoff::default(),
+            }),
+            Request::Call { request, route } => Self::Call(Exchange::new(request, &route)),
+            Request::Discover { refusals_for } => Self::Discover(DiscoverTask {
+                refusals_until: now + refusals_for,
+                first_round: None,
+            }),
+        }
+    }
+
+    pub(super) fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+        match self {
+            Self::Change(task) => task.handle(input, cx),
+            Self::Token(task) => Some(task.handle(input, cx)?.map(Outcome::Token)),
+            Self::Read(task) => task.handle(input, cx),
+            Self::Call(exchange) => {
+                Some(exchange.handle(input, cx)?.map(|(_, response)| Outcome::Response(response)))
+            }
+            Self::Discover(task) => Some(Ok(Outcome::Discovered(task.handle(&input, cx)?))),
+        }
+    }
+}
+
+/// One message on its way.
+#[derive(Debug)]
+pub(super) enum Exchange {
+    Coordinator(ToCoordinator),
+    AnyNode(ToAnyNode),
+    OneNode(ToOneNode),
+}
+
+impl Exchange {
+    fn new(request: KvRequest, route: &Route) -> Self {
+        match route {
+            Route::Coordinator => Self::Coordinator(ToCoordinator::new(request)),
+            Route::AnyNode { timeout, max_age } => {
+                Self::AnyNode(ToAnyNode::new(request, *timeout, *max_age))
+            }
+            Route::OneNode { address, .. } => {
+                Self::OneNode(ToOneNode::new(request, address.clone()))
+            }
+        }
+    }
+
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> Option<Reply> {
+        match self {
+            Self::Coordinator(exchange) => exchange.handle(input, cx),
+            Self::AnyNode(exchange) => exchange.handle(input, cx),
+            Self::OneNode(exchange) => exchange.handle(input, cx),
+        }
+    }
+}
+
+/// Issues a token. If no committed index is known yet, it asks the coordinator for one first.
+#[derive(Debug, Default)]
+pub(super) struct TokenTask(Option<ToCoordinator>);
+
+impl TokenTask {
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> Option<Result<Token, Error>> {
+        if self.0.is_some() || cx.shared.committed.is_none() {
+            let ask = self.0.get_or_insert_with(|| ToCoordinator::new(KvRequest::Committed {}));
+            match ask.handle(input, cx)? {
+                Ok((_, KvResponse::Committed(Ok(index)))) => cx.shared.note_committed(index),
+                Ok(_) => return Some(Err(Error::mismatch())),
+                Err(error) => return Some(Err(error)),
+            }
+        }
+        let born = cx.shared.committed.expect("an index is known by now");
+        Some(Ok(cx.shared.tokens.issue(born)))
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct ChangeTask {
+    command: Command,
+    user: Option<Principal>,
+    delivery: Delivery,
+    stage: Stage,
+    /// The waits for a lock.
+    backoff: Backoff,
+}
+
+#[derive(Debug)]
+enum Stage {
+    /// The change has not begun, or waits for a lock. No token of it can still be applied.
+    Pausing,
+    Issuing(TokenTask),
+    Sending(Token, ToCoordinator),
+}
+
+impl ChangeTask {
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+        match &mut self.stage {
+            Stage::Pausing => match input {
+                Input::Wake => self.begin(cx),
+                Input::Cancel => Some(Err(still_locked())),
+                _ => None,
+            },
+            Stage::Issuing(task) => match task.handle(input, cx)? {
+                Ok(token) => self.send(token, cx),
+                Err(error) => Some(Err(error)),
+            },
+            Stage::Sending(token, exchange) => {
+                let token = *token;
+                let reply = exchange.handle(input, cx)?;
+                let was_sent_before = matches!(self.delivery, Delivery::Again(_));
+                let is_uncertain = exchange.is_uncertain() || was_sent_before;
+                self.conclude(token, reply, is_uncertain, cx)
+            }
+        }
+    }
+
+    fn begin(&mut self, cx: &mut Context<'_>) -> End {
+        if let Delivery::First(token) | Delivery::Again(token) = self.delivery {
+            return self.send(token, cx);
+        }
+        self.stage = Stage::Issuing(TokenTask::default());
+        self.handle(Input::Wake, cx)
+    }
+
+    fn send(&mut self, token: Token, cx: &mut Context<'_>) -> End {
+        let change = Change { token, command: self.command.clone() };
+        let request = KvRequest::Change { change, user: self.user.clone() };
+        self.stage = Stage::Sending(token, ToCoordinator::new(request));
+        self.handle(Input::Wake, cx)
+    }
+
+    /// `is_uncertain`: another attempt than the answered one may have been applied.
+    fn conclude(
+        &mut self,
+        token: Token,
+        reply: Reply,
+        is_uncertain: bool,
+        cx: &mut Context<'_>,
+    ) -> End {
+        cx.reset();
+        let is_own_token = self.delivery == Delivery::NewToken;
+        let unknown = |why: String| Err(Error::Unknown { token, why });
+        let outcome = match reply {
+            Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
+                cx.shared.note_answer(entry_id, &answer);
+                match answer {
+                    // A command of a shard may hold locks itself, so it must not wait for others.
+                    Answer::Failed(CommandError::Locked)
+                        if is_own_token && !matches!(self.command, Command::Shard(_)) =>
+                    {
+                        cx.shared.tokens.close(token);
+                        self.stage = Stage::Pausing;
+                        return wait_for_lock(&mut self.backoff, cx);
+                    }
+                    Answer::Failed(failure) => Err(Error::Failed(failure)),
+                    answer if fits(&self.command, &answer) => {
+                        Ok(Outcome::Applied((entry_id, answer, by)))
+                    }
+                    _ => unknown(MISMATCH.to_owned()),
+                }
+            }
+            Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
+                if is_own_token && !is_uncertain {
+                    // This was the only attempt that arrived, and it was not applied. The token was too old, because this
+                    // client was idle while others wrote, or it is of an abandoned history.
+                    cx.shared.tokens.close(token);
+                    cx.shared.committed = Some(now);
+                    return match cx.is_late() {
+                        true => Some(Err(Error::unavailable("its token was too old; try again"))),
+                        false => self.begin(cx),
+                    };
+                }
+                Err(Error::Expired { token })
+            }
+            Ok(_) => unknown(MISMATCH.to_owned()),
+            Err(Error::Refused(refused)) if is_uncertain => unknown(format!(
+                "an earlier attempt had no answer, a later one was refused: {refused}"
+            )),
+            Err(Error::Unavailable { why }) if is_uncertain => unknown(why),
+            Err(error) => Err(error),
+        };
+        // The caller may repeat a change whose outcome is unknown, or whose token it has chosen, at any time.
+        let is_unknown = matches!(outcome, Err(Error::Unknown { .. }));
+        if is_own_token && (!is_unknown || cx.waiting.is_cancelled) {
+            cx.shared.tokens.close(token);
+        }
+        Some(outcome)
+    }
+}
+
+/// Whether an answer that is no failure is of the kind that a command gets.
+fn fits(command: &Command, answer: &Answer) -> bool {
+    match command {
+        Command::Grant { .. } => *answer == Answer::Done,
+        command => command.txn().is_none() || matches!(answer, Answer::Txn(_)),
+    }
+}
+
+/// A transaction across shards has locked a key. The request begins again after a wait, if there is time.
+fn wait_for_lock(backoff: &mut Backoff, cx: &mut Context<'_>) -> End {
+    let end = backoff.next(cx.now, &mut cx.shared.rng);
+    if end >= cx.waiting.deadline {
+        return Some(Err(still_locked()));
+    }
+    cx.wake_at(end);
+    None
+}
+
+fn still_locked() -> Error {
+    Error::unavailable(CommandError::Locked.to_string())
+}
+
+#[derive(Debug)]
+pub(super) struct ReadTask {
+    request: KvRequest,
+    route: Route,
+    waits_for_locks: bool,
+    /// `None` before the first attempt, and while the read waits for a lock.
+    exchange: Option<Exchange>,
+    backoff: Backoff,
+}
+
+impl ReadTask {
+    fn handle(&mut self, input: Input, cx: &mut Context<'_>) -> End {
+        let exchange = match (&mut self.exchange, &input) {
+            (Some(exchange), _) => exchange,
+            (none, Input::Wake) => none.insert(Exchange::new(self.request.clone(), &self.route)),
+            (None, Input::Cancel) => return Some(Err(still_locked())),
+            (None, _) => return None,
+        };
+        let response = match exchange.handle(input, cx)? {
+            Ok((_, response)) => response,
+            Err(error) => return Some(Err(error)),
+        };
+        let KvResponse::Read(ReadReply::Served { answer, applied, by, heard_ms_ago, agreement }) =
+            response
+        else {
+            return Some(Err(Error::mismatch()));
+        };
+        cx.shared.note_answer(applied, &answer);
+        if let Route::AnyNode { max_age, .. } | Route::OneNode { max_age, .. } = self.route
+            && let Some((age_ms, max_age)) = heard_ms_ago.zip(max_age)
+            && Millis(age_ms) > max_age
+        {
+            return Some(Err(too_old(by, Millis(age_ms), max_age)));
+        }
+        Some(match answer {
+            Answer::Txn(result) => {
+                Ok(Outcome::Read(QueryResult { result, applied, by, heard_ms_ago, agreement }))
+            }
+            Answer::Failed(CommandError::Locked) if self.waits_for_locks => {
+                cx.reset();
+                self.exchange = None;
+                return wait_for_lock(&mut self.backoff, cx);
+            }
+            Answer::Failed(failure) => Err(Error::Failed(failure)),
+            Answer::Done | Answer::Shard(_) => Err(Error::mismatch()),
+        })
+    }
+}
+
+fn too_old(by: NodeId, age: Millis, max_age: Millis) -> Error {
+    let found = match age == AGE_UNKNOWN {
+        true => {
+            format!("{by} has not caught up since it started, so the age of its data is unknown")
+        }
+        false => format!("the data of {by} may be {age} old"),
+    };
+    Error::unavailable(format!("{found}; the read allows at most {max_age}"))
+}
+
+#[derive(Debug)]
+pub(super) struct DiscoverTask {
+    refusals_until: Moment,
+    /// The first round that begins after the request. Only that has fresh answers.
+    first_round: Option<u64>,
+}
+
+impl DiscoverTask {
+    fn handle(&mut self, input: &Input, cx: &mut Context<'_>) -> Option<Result<(), ConnectError>> {
+        let discovery = &cx.shared.discovery;
+        // The very first round counts even if it has begun, because nothing older is known.
+        let next_round =
+            if discovery.is_in_first_round() { 1 } else { discovery.rounds_begun() + 1 };
+        let first_round = *self.first_round.get_or_insert(next_round);
+        let is_fresh =
+            matches!(input, Input::Discovered) && discovery.rounds_begun() >= first_round;
+        let is_over = cx.is_late() || matches!(input, Input::Cancel);
+        match discovery.silence() {
+            None if is_fresh => return Some(Ok(())),
+            None if is_over => {
+                return Some(Err(ConnectError::Unavailable { why: discovery.why_unavailable() }));
+            }
+            Some(failures) => {
+                let is_hopeless = |failure: &Failure| match failure {
+                    Failure::Rejected(_) | Failure::Refused(_) => true,
+                    Failure::TimedOut(_) | Failure::Silent(_) => false,
+                    _ => cx.now >= self.refusals_until,
+                };
+                if is_over || (is_fresh && failures.values().all(is_hopeless)) {
+                    return Some(Err(explain_silence(failures)));
+                }
+            }
+            None => {}
+        }
+        cx.await_round();
+        None
+    }
+}

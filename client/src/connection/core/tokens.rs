@@ -1,0 +1,43 @@
+//! Tokens: the ids of changes, and which answers the cluster must keep.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::{ClientId, Index, RequestNumber};
+
+/// The largest distance between the numbers of open requests. A request further back is no longer open:
+/// otherwise one that stays open would make the cluster keep all later answers.
+const OPEN_MAX: u64 = 16_384;
+
+/// Issues tokens. Each token's `done` allows the cluster to drop older answers.
+#[derive(Debug)]
+pub(super) struct Tokens {
+    client: ClientId,
+    last: u64,
+    /// The requests whose answers may still be needed.
+    open: BTreeSet<u64>,
+}
+
+impl Tokens {
+    pub(super) fn new(client: ClientId) -> Self {
+        Self { client, last: 0, open: BTreeSet::new() }
+    }
+
+    /// Opens the next request and returns its token. `born` is the newest index that is known to be committed.
+    pub(super) fn issue(&mut self, born: Index) -> Token {
+        self.last += 1;
+        let request = self.last;
+        self.open.insert(request);
+        while self.open.first().is_some_and(|first| first + OPEN_MAX <= request) {
+            self.open.pop_first();
+        }
+        let done = RequestNumber(*self.open.first().expect("this request is open"));
+        Token { client: self.client, request: RequestNumber(request), done, born }
+    }
+
+    /// The answer to this request is no longer needed.
+    pub(super) fn close(&mut self, token: Token) {
+        assert_eq!(token.client, self.client, "only own tokens are closed");
+        self.open.remove(&token.request.0);
+    }
+}

@@ -1,0 +1,3 @@
+//! A connection to one cluster.
+
+pub mod core;
