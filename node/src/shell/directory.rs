@@ -17,7 +17,7 @@ use quorate_protocol::access::{Serial, encode};
 use quorate_protocol::exact;
 use quorate_protocol::ids::{ClusterId, DiskId, NodeId};
 use quorate_protocol::rpc::source::News;
-use quorate_protocol::since::PROTOCOL_VERSION;
+use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 use quorate_transport::tls::{OURS_IS_REVOKED, Tls};
 
 use super::identity::{parse, print};
@@ -116,7 +116,7 @@ impl Directory {
     }
 
     pub(super) fn save_news(&self, news: &News) -> Result<(), DirectoryError> {
-        let encoded = encode(news);
+        let encoded = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || encode(news));
         let bytes = [&news_checksum(encoded.as_bytes()), encoded.as_bytes()].concat();
         let replaced = quorate_disk::replace(&self.dir, NEWS, &bytes);
         Ok(replaced.map_err(DirError::at(&self.dir.join(NEWS)))?)
@@ -160,17 +160,27 @@ impl Directory {
 pub fn saved_news(dir: &Path) -> Option<News> {
     let bytes = fs::read(dir.join(NEWS)).ok()?;
     let intact = bytes.split_first_chunk().filter(|(sum, rest)| **sum == news_checksum(rest));
-    exact::decode(intact?.1)
+    with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(intact?.1))
 }
 
 /// It covers the version of the protocol, which decides the encoding.
 fn news_checksum(encoded: &[u8]) -> [u8; 4] {
-    crc32c::crc32c_append(PROTOCOL_VERSION.into(), encoded).to_le_bytes()
+    crc32c::crc32c_append(PROTOCOL_VERSION_OF_FILES.into(), encoded).to_le_bytes()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_observer_reads_what_release_1_0_saved_of_its_cluster() {
+        let dir = tempfile::tempdir().unwrap();
+        let news = News { cluster: ClusterId(7), ..News::default() };
+        let encoded = with_protocol_version(21, || encode(&news));
+        let sum = crc32c::crc32c_append(21, encoded.as_bytes()).to_le_bytes();
+        fs::write(dir.path().join(NEWS), [&sum, encoded.as_bytes()].concat()).unwrap();
+        assert_eq!(saved_news(dir.path()), Some(news));
+    }
 
     #[test]
     fn every_flipped_byte_is_noticed() {

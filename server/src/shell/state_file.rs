@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, Owner};
 use quorate_protocol::exact;
-use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE, with_protocol_version};
+use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 
 use crate::seat::record::Record;
 
@@ -26,8 +26,8 @@ const OWNER: Owner = Owner { role: "server", file: "server.state", lock: "server
 const MAGIC: &[u8; 8] = b"QUORREG\n";
 const HEADER_BYTES: usize = 20;
 
-/// The protocol version that encodes the state. The previous one can be read as well.
-pub const FORMAT_VERSION: u32 = PROTOCOL_VERSION as u32;
+/// The protocol version that encodes the state.
+pub const FORMAT_VERSION: u32 = PROTOCOL_VERSION_OF_FILES as u32;
 
 /// The longest state: far more than the maximum number of registrations takes.
 pub const STATE_BYTES_MAX: usize = 16 << 20;
@@ -115,7 +115,8 @@ pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
 /// When it is longer than [`STATE_BYTES_MAX`]: registrations are bounded.
 #[must_use]
 pub fn encode(state: &Record) -> Vec<u8> {
-    let body = postcard::to_stdvec(state).expect("encoding into memory cannot fail");
+    let body = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || postcard::to_stdvec(state))
+        .expect("encoding into memory cannot fail");
     assert!(body.len() <= STATE_BYTES_MAX, "registrations are bounded");
     let length = u32::try_from(body.len()).expect("bounded above");
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
@@ -127,7 +128,7 @@ pub fn encode(state: &Record) -> Vec<u8> {
     bytes
 }
 
-/// The checksum of a state. It depends on the version, because the two that can be read may differ in one bit.
+/// The checksum of a state. It covers the version too.
 #[must_use]
 pub fn checksum(version: u32, body: &[u8]) -> u32 {
     crc32c::crc32c_append(version, body)
@@ -152,17 +153,16 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
         u32::from_le_bytes(bytes)
     };
     let (version, length, expected) = (number(0), number(1), number(2));
-    let written_by = [PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE];
-    let Some(written_by) = written_by.into_iter().find(|known| u32::from(*known) == version) else {
+    if version != FORMAT_VERSION {
         return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });
-    };
+    }
     if body.len() != length as usize {
         return Err(damaged("its length does not match its header"));
     }
     if checksum(version, body) != expected {
         return Err(damaged("its checksum does not match"));
     }
-    with_protocol_version(written_by, || exact::decode(body))
+    with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(body))
         .ok_or_else(|| damaged("its contents cannot be decoded"))
 }
 
@@ -175,6 +175,13 @@ mod tests {
 
     use super::*;
     use crate::core::state::State;
+
+    #[test]
+    fn the_file_keeps_the_format_that_release_1_0_reads() {
+        let state = State::new(ClusterId(7), Settings::default());
+        let bytes = encode(&Record::alone(DiskId(1), "here:1".to_owned(), state));
+        assert_eq!(bytes[MAGIC.len()..][..4], 21u32.to_le_bytes());
+    }
 
     #[test]
     fn every_flipped_bit_and_every_cut_is_noticed_and_changes_nothing() {
