@@ -287,7 +287,11 @@ fn check_operation(footprint: &Footprint<'_>, patterns: &Patterns) -> Result<(),
         checked.map_err(|why| invalid(format!("invalid key: {why}")))?;
     }
     if let Some(value) = footprint.value {
-        patterns.check_value(value).map_err(|why| invalid(format!("invalid value: {why}")))?;
+        patterns.check_value(value).map_err(|why| Refused::InvalidValue {
+            // Processes of release 1.0 recognise this wording.
+            why: format!("invalid value: {why}"),
+            is_too_large: patterns.is_too_large(value),
+        })?;
     }
     Ok(())
 }

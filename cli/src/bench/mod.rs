@@ -116,7 +116,7 @@ async fn prepare(plan: Bench, target: &Target) -> Result<Arc<Load>, Failure> {
 /// Explains why the first requests may have failed.
 fn explain(error: Error) -> Failure {
     let hint = match &error {
-        Error::Refused(quorate_client::Refused::Invalid { .. }) => {
+        Error::Refused(refused) if refused.is_permanent() => {
             "the keys of a bench begin with bench/; it needs a key_pattern and rights that take them, and \
              no more --value-bytes than it allows"
         }

@@ -12,7 +12,7 @@
 //! * [`access`]: who calls, and which users and roles there are.
 //! * [`command`], [`entry`]: requests to the state machine, and their encoding in the log and on the wire.
 //! * [`exact`], [`list`]: strict decoding: no trailing bytes, and bounded lists.
-//! * [`since`]: fields that older protocol versions lack.
+//! * [`since`]: fields that older protocol versions lack; `protocol_21`: the refusals of release 1.0.
 //! * [`settings`]: what an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
 //! * [`units`]: durations and sizes as people type them.
@@ -37,6 +37,7 @@ pub mod entry;
 pub mod exact;
 pub mod list;
 pub mod since;
+mod protocol_21;
 pub mod settings;
 pub mod time;
 pub mod units;

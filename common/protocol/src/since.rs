@@ -51,6 +51,11 @@ pub fn with_protocol_version<T>(version: u16, work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// The protocol version that this thread encodes and decodes with.
+pub(crate) fn wire_version() -> u16 {
+    WIRE_VERSION.get()
+}
+
 /// For `#[serde(with = "Since::<VERSION>")]`.
 #[derive(Debug)]
 pub struct Since<const VERSION: u16>;

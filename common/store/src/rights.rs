@@ -1,7 +1,7 @@
 //! Rights: the one function that decides who may do what, by the users and roles in the state.
 
 use quorate_protocol::access::{
-    Author, Denial, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
+    Author, Denial, Forbidden, Grant, Identity, Name, Principal, Proof, Rights, Role, SystemKey,
     USER_PLACEHOLDER, User,
 };
 use quorate_protocol::command::{Command, CursorName, Range, ShardCommand, Txn};
@@ -55,7 +55,7 @@ impl Store {
         let is_observer = *who == Principal::Observer;
         let user = LimitedUser { store: self, name: &name, rights, is_observer };
         user.check(action).map_err(|what| match is_observer {
-            true => Denial::Observer { what },
+            true => Denial::Observer { what: what.to_string() },
             false => Denial::NoRight { user: name.clone(), what },
         })
     }
@@ -82,7 +82,7 @@ impl Store {
         let is_of_steward = matches!(command, Command::Shard(command) if command.is_of_steward());
         if is_of_steward && author.who != Principal::Machine {
             let user = author.who.account().ok_or(Denial::NoLogin)?;
-            return Err(Denial::NoRight { user, what: "do what only a machine may".to_owned() });
+            return Err(Denial::NoRight { user, what: "do what only a machine may".into() });
         }
         self.authorize(&author.who, Action::of(author, command))
     }
@@ -189,7 +189,7 @@ struct LimitedUser<'a> {
 }
 
 impl LimitedUser<'_> {
-    fn check(&self, action: Action<'_>) -> Result<(), String> {
+    fn check(&self, action: Action<'_>) -> Result<(), Forbidden> {
         match action {
             Action::Inquire => Ok(()),
             Action::Administer if self.is_observer => Ok(()),
@@ -201,11 +201,11 @@ impl LimitedUser<'_> {
             Action::Command(Command::Grant { .. }) => self.writes_any(),
             Action::Command(Command::Revoke { lease, .. }) => self.lease(*lease),
             Action::Command(Command::Shard(command)) => self.shard(command),
-            Action::Command(_) | Action::Administer => Err("do what only root may".to_owned()),
+            Action::Command(_) | Action::Administer => Err("do what only root may".into()),
         }
     }
 
-    fn shard(&self, command: &ShardCommand) -> Result<(), String> {
+    fn shard(&self, command: &ShardCommand) -> Result<(), Forbidden> {
         match command {
             ShardCommand::Prepare { txn, .. } | ShardCommand::Commit { txn, .. } => {
                 // Locks hold up others, and decisions take memory.
@@ -215,17 +215,17 @@ impl LimitedUser<'_> {
             ShardCommand::Finish { attempt, commit: false } => {
                 match self.store.owner_of_part(*attempt) {
                     Some(owner) if owner != self.name => {
-                        Err("end the transaction of another user".to_owned())
+                        Err("end the transaction of another user".into())
                     }
                     _ => Ok(()),
                 }
             }
-            _ => Err("do what only root may".to_owned()),
+            _ => Err("do what only root may".into()),
         }
     }
 
     /// Checks both branches, so that the answer does not depend on keys.
-    fn txn(&self, txn: &Txn, is_gateways: fn(&Range) -> bool) -> Result<(), String> {
+    fn txn(&self, txn: &Txn, is_gateways: fn(&Range) -> bool) -> Result<(), Forbidden> {
         for compare in txn.all_compares().into_iter().filter(|it| !is_gateways(&it.range)) {
             self.reads(&compare.range)?;
         }
@@ -249,37 +249,43 @@ impl LimitedUser<'_> {
         Ok(())
     }
 
-    fn reads(&self, range: &Range) -> Result<(), String> {
+    fn reads(&self, range: &Range) -> Result<(), Forbidden> {
         if self.is_observer || self.rights.may_read(range) {
             Ok(())
         } else {
-            Err(format!("read {range}"))
+            Err(Forbidden::Other(format!("read {range}")))
         }
     }
 
-    fn writes(&self, range: &Range) -> Result<(), String> {
-        if self.rights.may_write(range) { Ok(()) } else { Err(format!("write {range}")) }
+    fn writes(&self, range: &Range) -> Result<(), Forbidden> {
+        if self.rights.may_write(range) {
+            Ok(())
+        } else {
+            Err(Forbidden::Other(format!("write {range}")))
+        }
     }
 
     /// Leases take memory, and are of use only with keys.
-    fn writes_any(&self) -> Result<(), String> {
+    fn writes_any(&self) -> Result<(), Forbidden> {
         let may = self.is_observer || self.rights.any(|grant| grant.write);
-        if may { Ok(()) } else { Err("use leases without the right to write any key".to_owned()) }
+        if may { Ok(()) } else { Err("use leases without the right to write any key".into()) }
     }
 
-    fn cursor(&self, name: &CursorName) -> Result<(), String> {
+    fn cursor(&self, name: &CursorName) -> Result<(), Forbidden> {
         let owner = self.store.cursor(name).and_then(|cursor| cursor.owner);
         if name.is_reserved() || owner.is_some_and(|owner| owner != *self.name) {
-            return Err(format!("use the cursor {name} of another user"));
+            return Err(Forbidden::ForeignCursor { name: name.to_string() });
         }
         Ok(())
     }
 
     /// Looks at the owner only, never at the keys: there may be millions.
-    fn lease(&self, lease: LeaseId) -> Result<(), String> {
+    fn lease(&self, lease: LeaseId) -> Result<(), Forbidden> {
         self.writes_any()?;
         match self.store.leases.get(lease).and_then(|lease| lease.owner.as_ref()) {
-            Some(owner) if owner != self.name => Err(format!("use lease {lease} of another user")),
+            Some(owner) if owner != self.name => {
+                Err(Forbidden::Other(format!("use lease {lease} of another user")))
+            }
             _ => Ok(()),
         }
     }

@@ -215,7 +215,7 @@ impl Sessions {
                 if let (Some(user), Some(theirs)) = (owner, &place.get().owner)
                     && user != *theirs
                 {
-                    let what = "use the token of another user".to_owned();
+                    let what = "use the token of another user".into();
                     return Some(ApplyResult::Denied(Denial::NoRight { user, what }));
                 }
                 place.into_mut()

@@ -61,7 +61,7 @@ pub(crate) fn of(error: Error) -> Status {
         Error::Refused(Refused::Denied(Denial::LoginEnded { .. })) => bad_token(),
         Error::Refused(Refused::Denied(_)) => denied(),
         Error::Refused(Refused::Full { .. }) => no_space(),
-        Error::Refused(Refused::Invalid { why }) if why.contains("value_bytes_max") => too_large(),
+        Error::Refused(Refused::InvalidValue { is_too_large: true, .. }) => too_large(),
         Error::Refused(refused) => Status::new(Code::InvalidArgument, refused.to_string()),
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. } => timed_out(),
     }

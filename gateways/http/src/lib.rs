@@ -436,7 +436,9 @@ fn failure(error: Error) -> HttpResponse {
                 .insert(WWW_AUTHENTICATE, HeaderValue::from_static("Basic realm=\"Quorate\""));
             answer
         }
-        Error::Refused(Refused::Invalid { why }) => status(StatusCode::BAD_REQUEST, why),
+        Error::Refused(refused) if refused.is_permanent() => {
+            status(StatusCode::BAD_REQUEST, refused.to_string())
+        }
         error => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }

@@ -13,7 +13,7 @@ mod change;
 
 pub use change::{ACCESS_CHANGES_MAX, AccessChange, AccessError};
 pub use principal::{
-    Author, Denial, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT, Serial, Via,
+    Author, Denial, Forbidden, Identity, NAME_BYTES_MAX, Name, Principal, Proof, ROOT, Serial, Via,
 };
 pub use records::{
     GRANTS_MAX, Grant, Password, PasswordHash, ROLES_MAX, Rights, Role, SERIALS_MAX, SystemKey,

@@ -292,11 +292,30 @@ pub enum Denial {
         "user {user} may not {what}; log in as a user who may, with --user NAME (for a prompt: \
          `quorate shell --user NAME`), or let the administrator allow it with `quorate role allow`"
     )]
-    NoRight { user: Name, what: String },
+    NoRight { user: Name, what: Forbidden },
     #[error(
         "an observer may not {what}; send this to a machine of the cluster, with --server ADDR"
     )]
     Observer { what: String },
+}
+
+/// The action that a user has no permission for. It is displayed as the end of "user ann may not ...".
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+#[serde(remote = "Self")]
+pub enum Forbidden {
+    /// An action that no program needs to tell from the others.
+    #[error("{0}")]
+    Other(String),
+    /// Using a cursor that belongs to another user, or to the cluster.
+    #[error("use the cursor {name} of another user")]
+    ForeignCursor { name: String },
+}
+
+impl From<&str> for Forbidden {
+    fn from(what: &str) -> Self {
+        Self::Other(what.to_owned())
+    }
 }
 
 impl Denial {

@@ -375,6 +375,8 @@ impl KvResponse {
 
 /// Why a request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+#[serde(remote = "Self")]
 pub enum Refused {
     /// This node does not coordinate. Ask the one in `hint`, or ask the server again.
     #[error("this node does not coordinate{}", .hint.as_ref().map(|(node, at)| format!("; {node} at {at} may")).unwrap_or_default())]
@@ -411,6 +413,17 @@ pub enum Refused {
     /// This observer has no answer from the coordinator. Try again.
     #[error("this observer cannot reach the coordinator; it still answers reads with --level weak")]
     CutOff,
+    /// A value is longer than `value_bytes_max`, or does not match `value_pattern`; retrying does not help.
+    #[error("{why}")]
+    InvalidValue { why: String, is_too_large: bool },
+}
+
+impl Refused {
+    /// Whether the request itself is at fault, so that neither a retry nor another node can help.
+    #[must_use]
+    pub fn is_permanent(&self) -> bool {
+        matches!(self, Self::Invalid { .. } | Self::InvalidValue { .. })
+    }
 }
 
 fn list_holders(holders: &[(NodeId, Option<Fingerprint>)]) -> String {

@@ -54,6 +54,12 @@ impl Patterns {
     pub fn check_value(&self, value: &Value) -> Result<(), String> {
         self.value.check(value.as_bytes())
     }
+
+    /// Whether a value is longer than `value_bytes_max`.
+    #[must_use]
+    pub fn is_too_large(&self, value: &Value) -> bool {
+        self.value.check_size(value.as_bytes()).is_err()
+    }
 }
 
 /// The check for keys, or for values.

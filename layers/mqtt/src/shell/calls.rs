@@ -37,7 +37,9 @@ async fn attempt(client: &Client, request: Request) -> Result<Reply, Failure> {
                     Ok(Reply::Done { revision: result.revision, succeeded: result.succeeded })
                 }
                 Ok(_) => Err(Failure::Unknown),
-                Err(Error::Refused(Refused::Invalid { why })) => {
+                Err(Error::Refused(
+                    Refused::Invalid { why } | Refused::InvalidValue { why, .. },
+                )) => {
                     // A device of version 3 is not told.
                     audit::refusal(&who, format_args!("refused an MQTT message: {why}"));
                     Err(Failure::Invalid(why))
@@ -67,7 +69,9 @@ fn failure_of(error: Error) -> Failure {
     match error {
         Error::Refused(Refused::Denied(Denial::NoRight { .. })) => Failure::Denied,
         Error::Refused(Refused::Denied(_)) => Failure::LoginEnded,
-        Error::Refused(Refused::Invalid { why }) => Failure::Invalid(why),
+        Error::Refused(Refused::Invalid { why } | Refused::InvalidValue { why, .. }) => {
+            Failure::Invalid(why)
+        }
         Error::Refused(Refused::Full { .. }) => Failure::Full,
         Error::Failed(CommandError::Compacted { .. }) => Failure::Compacted,
         Error::Failed(moved @ CommandError::Moved(_)) => Failure::Invalid(moved.to_string()),

@@ -10,6 +10,7 @@ use quorate_client::command::{
 use quorate_client::{
     ChangeOptions, Client, Denial, Error as ClientError, Lease, Refused, Revision,
 };
+use quorate_protocol::access::Forbidden;
 use tokio::time::{Instant, timeout};
 
 use crate::error::{Error, Fault};
@@ -25,9 +26,6 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// After a sink was killed, the next one can move the cursor after this time.
 const LEASE_TTL: Duration = Duration::from_secs(15);
-
-/// How the cluster begins to say that a cursor has another owner.
-const FOREIGN_CURSOR: &str = "use the cursor";
 
 pub(crate) struct Cursor {
     client: Client,
@@ -69,9 +67,10 @@ impl Cursor {
         }
         match self.set().await {
             Ok(()) => self.has_warned = false,
-            Err(ClientError::Refused(Refused::Denied(Denial::NoRight { user, what })))
-                if what.starts_with(FOREIGN_CURSOR) =>
-            {
+            Err(ClientError::Refused(Refused::Denied(Denial::NoRight {
+                user,
+                what: what @ Forbidden::ForeignCursor { .. },
+            }))) => {
                 return Err(Fault::Fatal(Error::Refused(format!(
                     "user {user} may not {what}; start the sink as the user that it had before, or \
                      let root run `quorate cursor remove {}`",

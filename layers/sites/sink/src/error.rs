@@ -106,9 +106,9 @@ impl From<ClientError> for Fault {
             | ClientError::Failed(CommandError::Compacted { .. } | CommandError::TooLarge) => {
                 Self::Overtaken
             }
-            ClientError::Refused(Refused::Denied(_) | Refused::Invalid { .. }) => {
-                Self::Fatal(Error::Refused(error.to_string()))
-            }
+            ClientError::Refused(
+                Refused::Denied(_) | Refused::Invalid { .. } | Refused::InvalidValue { .. },
+            ) => Self::Fatal(Error::Refused(error.to_string())),
             error => Self::ClusterAway(error.to_string()),
         }
     }

@@ -330,7 +330,8 @@ async fn move_range(host: &impl Host, me: ShardId, map: &ShardMap) -> Result<Don
 /// Whether a target's refusal of a slice needs an operator.
 fn is_lasting(error: &Error) -> bool {
     match error {
-        Error::Refused(Refused::Full { .. } | Refused::Denied(_) | Refused::Invalid { .. }) => true,
+        Error::Refused(Refused::Full { .. } | Refused::Denied(_)) => true,
+        Error::Refused(refused) => refused.is_permanent(),
         Error::Failed(CommandError::Shard(why)) => {
             !matches!(**why, ShardError::Outdated | ShardError::NotSharded)
         }

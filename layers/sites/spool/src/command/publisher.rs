@@ -27,9 +27,6 @@ use quorate_cli_common::output::print_message;
 /// The most lines of one transaction.
 const BATCH_LINES_MAX: usize = 1_024;
 
-/// How the coordinator begins its refusal of a value that is too long or does not match the pattern.
-const INVALID_VALUE: &str = "invalid value";
-
 /// Why a step failed.
 #[derive(Debug)]
 pub(super) enum Setback {
@@ -160,9 +157,7 @@ impl Publisher {
         let mut refusal = None;
         if let Err(error) = &sent {
             self.batch_lines = lines.len().div_ceil(2);
-            if let Error::Refused(Refused::Invalid { why }) = error
-                && why.starts_with(INVALID_VALUE)
-            {
+            if let Error::Refused(Refused::InvalidValue { why, .. }) = error {
                 if lines.len() > 1 {
                     return Ok(());
                 }
