@@ -88,7 +88,7 @@ impl Client {
     ///         Delivery::Ended => break,
     ///     };
     ///     let count = reader.transaction(|t| async move {
-    ///         let before = t.get("visits").await?.and_then(|it| it.to_string().parse().ok());
+    ///         let before = t.get("visits").await?.and_then(|it| it.as_str().ok()?.parse().ok());
     ///         t.put("visits", (before.unwrap_or(0) + visits).to_string());
     ///         Ok::<_, Error>(())
     ///     });

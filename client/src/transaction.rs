@@ -53,7 +53,7 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// let number = |value: Option<quorate_client::Value>| -> u64 {
-    ///     value.and_then(|value| value.to_string().parse().ok()).unwrap_or(0)
+    ///     value.and_then(|value| value.as_str().ok()?.parse().ok()).unwrap_or(0)
     /// };
     /// let count = client.transaction(|t| async move {
     ///     let next = number(t.get("visits").await?) + 1;

@@ -191,7 +191,7 @@ impl Run {
 
 async fn add(transaction: &Transaction, key: &str, amount: i64) -> Result<(), Error> {
     let value = transaction.get(key).await?;
-    let balance = value.and_then(|value| value.to_string().parse::<i64>().ok());
+    let balance = value.and_then(|value| value.as_str().ok()?.parse::<i64>().ok());
     transaction.put(key, balance.unwrap_or(0).wrapping_add(amount).to_string());
     Ok(())
 }

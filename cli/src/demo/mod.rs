@@ -152,7 +152,8 @@ fn other_than(coordinator: NodeId, wanted: NodeId) -> NodeId {
 /// Reads the key, and checks its value. Returns the node that answered: the coordinator.
 async fn read(client: &Client) -> Result<NodeId, Failure> {
     let reading = client.read_with(KEY, ReadOptions::default().timeout(TIMEOUT)).await?;
-    let value = reading.value.map_or_else(|| "(no such key)".to_owned(), |it| it.to_string());
+    let value =
+        reading.value.map_or_else(|| "(no such key)".to_owned(), |it| it.escaped().to_string());
     act(&format!("read {KEY}: {value}"))?;
     match value == VALUE {
         true => Ok(reading.by),

@@ -1,6 +1,7 @@
 //! Keys and values.
 
 use std::fmt;
+use std::str::Utf8Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,6 +11,10 @@ mod key;
 
 pub use key::{KEY_SHOWN_BYTES_MAX, Key};
 
+/// The bytes that are stored under a key.
+///
+/// A value need not be text, so it does not implement `Display`. Use [`as_str`](Self::as_str) for its text, and
+/// [`escaped`](Self::escaped) for a log.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Value(Bytes);
@@ -18,6 +23,20 @@ impl Value {
     #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// The value as text, unchanged.
+    ///
+    /// # Errors
+    /// If it is not valid UTF-8.
+    pub fn as_str(&self) -> Result<&str, Utf8Error> {
+        str::from_utf8(self.as_bytes())
+    }
+
+    /// The value for logs and messages: quotes, backslashes and all bytes but printable ASCII are escaped.
+    #[must_use]
+    pub fn escaped(&self) -> impl fmt::Display {
+        self.0.escape_ascii()
     }
 
     #[must_use]
@@ -55,21 +74,51 @@ impl From<String> for Value {
     }
 }
 
+impl From<&[u8]> for Value {
+    fn from(bytes: &[u8]) -> Self {
+        Self(Bytes::copy_from_slice(bytes))
+    }
+}
+
+impl From<&Self> for Value {
+    fn from(value: &Self) -> Self {
+        value.clone()
+    }
+}
+
+impl From<&String> for Value {
+    fn from(text: &String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl From<&Vec<u8>> for Value {
+    fn from(bytes: &Vec<u8>) -> Self {
+        bytes.as_slice().into()
+    }
+}
+
+impl<const N: usize> From<&[u8; N]> for Value {
+    fn from(bytes: &[u8; N]) -> Self {
+        bytes.as_slice().into()
+    }
+}
+
+impl AsRef<[u8]> for Value {
+    fn as_ref(&self) -> &[u8] {
+        self.as_bytes()
+    }
+}
+
 impl From<Value> for Bytes {
     fn from(value: Value) -> Self {
         value.0
     }
 }
 
-impl fmt::Display for Value {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.0.escape_ascii())
-    }
-}
-
 impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "\"{self}\"")
+        write!(f, "\"{}\"", self.escaped())
     }
 }
 
@@ -102,5 +151,21 @@ impl Headers {
 impl From<Vec<u8>> for Headers {
     fn from(bytes: Vec<u8>) -> Self {
         Self((!bytes.is_empty()).then(|| Arc::new(bytes.into())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_escaped_only_on_request() {
+        let json = "{\"city\": \"Zürich\"}\n".to_owned();
+        let value = Value::from(&json);
+        assert_eq!(value.as_str(), Ok(json.as_str()));
+        assert_eq!(value.escaped().to_string(), r#"{\"city\": \"Z\xc3\xbcrich\"}\n"#);
+        assert_eq!(Key::from(&json).as_str(), Ok(json.as_str()));
+        Value::from(b"\xff").as_str().unwrap_err();
+        Key::from(b"\xff").as_str().unwrap_err();
     }
 }

@@ -96,7 +96,7 @@ fn entry(entry: &Entry) -> String {
 fn operation(operation: &Operation) -> String {
     match operation {
         Operation::Put(Put { key, value, .. }) => {
-            format!("{key}={}", value.clone().unwrap_or_default())
+            format!("{key}={}", value.clone().unwrap_or_default().escaped())
         }
         Operation::Delete(delete) => format!("delete {}", delete.range),
         Operation::Publish(event) => format!("publish {}", event.key),

@@ -58,6 +58,7 @@ fn item(item: &Item) -> String {
         [] => String::new(),
         bytes => format!(" <{}>", bytes.escape_ascii()),
     };
+    let value = value.escaped();
     format!("{key}={value} @{created}..{modified} x{changes}{lease}{headers}")
 }
 

@@ -14,7 +14,7 @@ const ADDERS: usize = 4;
 const ADDITIONS: usize = 40;
 
 fn number(value: Option<&Value>) -> usize {
-    value.map_or(0, |value| value.to_string().parse().unwrap())
+    value.map_or(0, |value| value.as_str().unwrap().parse().unwrap())
 }
 
 #[test]

@@ -66,7 +66,7 @@ pub(crate) fn block_on<T>(work: impl Future<Output = T>) -> T {
 }
 
 fn number(value: Option<&Value>) -> u64 {
-    value.map_or(0, |value| value.to_string().parse().unwrap())
+    value.map_or(0, |value| value.as_str().unwrap().parse().unwrap())
 }
 
 /// Its last write is `end`, and lets the watcher stop.

@@ -131,7 +131,7 @@ impl Users {
 }
 
 fn number(value: &Value) -> u64 {
-    value.to_string().parse().unwrap()
+    value.as_str().unwrap().parse().unwrap()
 }
 
 async fn write(client: Client, reporter: Reporter) {

@@ -48,9 +48,10 @@ async fn take(client: &Client) -> Option<CursorReader> {
 /// The values of the next delivery.
 async fn next(reader: &mut CursorReader) -> Vec<String> {
     match tokio::time::timeout(TIMEOUT, reader.next()).await.unwrap().unwrap() {
-        Delivery::Changes { changes, .. } => {
-            changes.into_iter().map(|change| change.item.unwrap().value.to_string()).collect()
-        }
+        Delivery::Changes { changes, .. } => changes
+            .into_iter()
+            .map(|change| change.item.unwrap().value.as_str().unwrap().to_owned())
+            .collect(),
         other => panic!("{other:?}"),
     }
 }
@@ -176,6 +177,7 @@ async fn the_work_for_a_delivery_is_applied_once_and_only_by_the_holder() {
     let count = async |reader: &mut CursorReader| {
         let counting = reader.transaction(|t| async move {
             let before = t.get("count").await?.unwrap_or_default();
+            let before = before.as_str().unwrap();
             t.put("count", format!("{before}|"));
             t.publish("e/counted", format!("{before}|"));
             Ok::<_, Error>(())

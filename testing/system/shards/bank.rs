@@ -43,7 +43,7 @@ fn all_accounts() -> Range {
 }
 
 fn number(value: &Value) -> i64 {
-    value.to_string().parse().unwrap()
+    value.as_str().unwrap().parse().unwrap()
 }
 
 fn variable(name: &str, default: u64) -> u64 {

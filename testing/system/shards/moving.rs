@@ -15,7 +15,7 @@ async fn next(changes: &mut Changes, count: usize) -> Vec<String> {
     while seen.len() < count {
         let next = timeout(TIMEOUT, changes.next()).await.expect("the watch goes on").unwrap();
         seen.extend(next.into_iter().map(|change| match change.item {
-            Some(item) => format!("{}={}", change.key, item.value),
+            Some(item) => format!("{}={}", change.key, item.value.escaped()),
             None => change.key.to_string(),
         }));
     }

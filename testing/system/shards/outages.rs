@@ -27,7 +27,7 @@ fn put_all(keys: &[&str], value: &str) -> Txn {
 #[track_caller]
 fn read(cluster: &Cluster, client: &Client, key: &str) -> String {
     let reading = cluster.block_on(client.read_with(key, ReadOptions::default().timeout(TIMEOUT)));
-    reading.unwrap().value.unwrap_or_default().to_string()
+    reading.unwrap().value.unwrap_or_default().as_str().unwrap().to_owned()
 }
 
 #[test]

@@ -384,8 +384,8 @@ fn split_ttl<'a>(
 /// Parses the number in a key. A missing key counts as 0.
 fn whole_number(numbers: &Numbers, key: &Key) -> Result<i64, Failure> {
     let Some(Item { value, .. }) = &numbers[key] else { return Ok(0) };
-    value.to_string().trim().parse().map_err(|_| {
-        let shown: String = value.to_string().chars().take(40).collect();
+    value.as_str().ok().and_then(|text| text.trim().parse().ok()).ok_or_else(|| {
+        let shown: String = value.escaped().to_string().chars().take(40).collect();
         Failure::refused(format!("{key} holds '{shown}', which is not an integer"))
     })
 }
@@ -487,6 +487,22 @@ fn parse_condition(words: &[&str], line: &str) -> Result<Compare, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_number_may_end_with_a_newline() {
+        let item = Item {
+            key: "a".into(),
+            value: "41\n".into(),
+            headers: Vec::new().into(),
+            created: Revision(1),
+            modified: Revision(1),
+            changes: 1,
+            lease: quorate_client::LeaseId::NONE,
+            time: quorate_protocol::time::Timestamp::default(),
+        };
+        let numbers = Numbers::from([("a".into(), Some(item))]);
+        assert_eq!(sum(&numbers, &"a".into(), 1).ok(), Some(42));
+    }
 
     #[test]
     fn an_invalid_line_names_the_correct_forms() {

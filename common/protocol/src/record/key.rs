@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 use std::fmt;
 use std::iter;
+use std::str::Utf8Error;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -75,6 +76,14 @@ impl Key {
         }
     }
 
+    /// The key as text, unchanged.
+    ///
+    /// # Errors
+    /// If it is not valid UTF-8.
+    pub fn as_str(&self) -> Result<&str, Utf8Error> {
+        str::from_utf8(self.as_bytes())
+    }
+
     #[must_use]
     pub fn len(&self) -> usize {
         self.as_bytes().len()
@@ -116,6 +125,36 @@ impl From<String> for Key {
     }
 }
 
+impl From<&Self> for Key {
+    fn from(key: &Self) -> Self {
+        key.clone()
+    }
+}
+
+impl From<&String> for Key {
+    fn from(text: &String) -> Self {
+        text.as_str().into()
+    }
+}
+
+impl From<&Vec<u8>> for Key {
+    fn from(bytes: &Vec<u8>) -> Self {
+        bytes.as_slice().into()
+    }
+}
+
+impl<const N: usize> From<&[u8; N]> for Key {
+    fn from(bytes: &[u8; N]) -> Self {
+        bytes.as_slice().into()
+    }
+}
+
+impl AsRef<[u8]> for Key {
+    fn as_ref(&self) -> &[u8] {
+        self.as_bytes()
+    }
+}
+
 impl Default for Key {
     fn default() -> Self {
         "".into()
@@ -149,7 +188,7 @@ impl Ord for Key {
     }
 }
 
-/// Cuts a long key, and appends its length.
+/// For logs and messages only: escapes the key, and cuts a long one. [`Key::as_str`] returns the text itself.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let shown = &self.as_bytes()[..self.len().min(KEY_SHOWN_BYTES_MAX)];

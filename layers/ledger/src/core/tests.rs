@@ -417,7 +417,8 @@ fn name(gossip: &Gossip) -> (&'static str, Option<String>) {
 
 fn describe(done: &Done) -> String {
     let result = |result: &TxnResult| {
-        let value = result.item().map(|item| format!("{} ", item.value)).unwrap_or_default();
+        let value =
+            result.item().map(|item| format!("{} ", item.value.escaped())).unwrap_or_default();
         format!("{value}at revision {}", result.revision)
     };
     match done {
