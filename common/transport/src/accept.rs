@@ -134,7 +134,7 @@ impl Acceptor {
     ) -> Result<(Hello, Slot, Principal), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
-            HelloError::Garbage => AcceptError::new(dialer, "what it sent is not Quorate's"),
+            HelloError::Garbage(_) => AcceptError::new(dialer, "what it sent is not Quorate's"),
             HelloError::Closed => AcceptError::new(dialer, "it hung up"),
             HelloError::Io(error) => AcceptError::from(error),
         })?;

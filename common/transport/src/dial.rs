@@ -15,6 +15,7 @@ use crate::connection::{ClientConnection, prepare};
 use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
 use crate::service::Service;
 use crate::tls::{self, Socket};
+use crate::wrong_port;
 use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
 
@@ -150,6 +151,12 @@ impl ConnectError {
     fn not_quorate(address: &str) -> Self {
         Self::Rejected(format!(
             "what listens at {address} is not Quorate; check the address and the port"
+        ))
+    }
+
+    fn wrong_port(address: &str, port: &str) -> Self {
+        Self::Rejected(format!(
+            "{address} is {port}; give the port of the machine's --listen instead (4747 by default)"
         ))
     }
 
@@ -317,7 +324,10 @@ pub(crate) async fn greet(
             let why = "TLS is on there; give --tls DIR with the cluster's ca.pem";
             ConnectError::not_secure(address, why)
         }
-        HelloError::Garbage => ConnectError::not_quorate(address),
+        HelloError::Garbage(start) => match wrong_port::identify(start) {
+            Some(port) => ConnectError::wrong_port(address, port),
+            None => ConnectError::not_quorate(address),
+        },
         HelloError::Closed => ConnectError::hung_up(address),
         HelloError::Io(error) => ConnectError::io(address, &error),
     })?;

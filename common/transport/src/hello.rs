@@ -41,7 +41,7 @@ pub const HELLO_BYTES: usize = 48;
 /// How long each end waits for the other's hello.
 pub const HELLO_TIMEOUT_MS: u64 = 3_000;
 
-const MAGIC: &[u8; 8] = b"QUORATE\n";
+pub(crate) const MAGIC: &[u8; 8] = b"QUORATE\n";
 
 /// The first byte of a TLS record.
 const TLS_HANDSHAKE: u8 = 22;
@@ -195,8 +195,8 @@ pub(crate) async fn send_salt(
 pub(crate) enum HelloError {
     /// The peer speaks TLS.
     Tls,
-    /// The peer speaks another protocol.
-    Garbage,
+    /// The peer speaks another protocol. These are its first bytes, padded with zeros.
+    Garbage([u8; 8]),
     /// The connection ended before the hello was complete.
     Closed,
     /// The connection failed.
@@ -219,7 +219,8 @@ pub(crate) async fn read_hello(
         let seen = filled.min(MAGIC.len());
         if bytes[..seen] != MAGIC[..seen] {
             let is_tls = matches!(bytes, [TLS_HANDSHAKE | TLS_ALERT, 3, ..]);
-            return Err(if is_tls { HelloError::Tls } else { HelloError::Garbage });
+            let start = *bytes.first_chunk().expect("the hello's size is fixed");
+            return Err(if is_tls { HelloError::Tls } else { HelloError::Garbage(start) });
         }
     }
     let [_, _, _, _, _, _, _, _, v0, v1, service, status, f0, f1, f2, f3, rest @ ..] = bytes;

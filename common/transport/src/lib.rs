@@ -75,6 +75,7 @@
 //! * [`connection_limit`]: limits over all connections of a process.
 //! * [`budget`]: what one user may make a process hold; [`audit`]: the log of refusals.
 //! * [`browser`]: keeps web pages away from the ports that speak HTTP.
+//! * [`wrong_port`]: tells a client that it has dialed a gateway's port.
 //! * `rate_limit`: the rate limit of a client.
 //! * [`dial`]: opening connections.
 //! * [`port`], [`accept`]: accepting them.
@@ -125,6 +126,7 @@ pub mod connection_limit;
 pub mod budget;
 pub mod audit;
 pub mod browser;
+pub mod wrong_port;
 mod rate_limit;
 pub mod dial;
 pub mod port;

@@ -511,7 +511,9 @@ pub(crate) fn explain(error: &io::Error) -> Option<String> {
             }
             _ => return Some(format!("the other end refused: {error}")),
         },
-        rustls::Error::InvalidMessage(_) => "the other end does not use TLS",
+        rustls::Error::InvalidMessage(_) => {
+            "the other end does not use TLS, or this is the wrong port"
+        }
         error => return Some(error.to_string()),
     };
     Some(text.to_owned())

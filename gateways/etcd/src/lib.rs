@@ -75,6 +75,7 @@ use quorate_transport::boxed;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::port::serve_each;
 use quorate_transport::sync::Mutex;
+use quorate_transport::wrong_port::{Gateway, HelloGuard};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -180,7 +181,12 @@ pub async fn serve(
         // A broken connection is normal: the client reconnects.
         async move {
             drop(
-                server.serve_connection(TokioIo::new(WithoutAuthority::new(socket)), service).await,
+                server
+                    .serve_connection(
+                        TokioIo::new(WithoutAuthority::new(HelloGuard::new(socket, Gateway::Etcd))),
+                        service,
+                    )
+                    .await,
             );
         }
     });

@@ -45,6 +45,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
 use quorate_transport::progress::Progress;
 use quorate_transport::sync::Mutex;
+use quorate_transport::wrong_port::{Gateway, HelloGuard};
 use quorate_transport::{KnownCluster, boxed, browser};
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -146,7 +147,10 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
                     .http2()
                     .initial_connection_window_size(HEAD_BYTES_MAX as u32)
                     .max_concurrent_streams(STREAMS_MAX);
-                let mut serving = pin!(server.serve_connection(TokioIo::new(stream), service));
+                let mut serving = pin!(server.serve_connection(
+                    TokioIo::new(HelloGuard::new(stream, Gateway::Http)),
+                    service
+                ));
                 let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
                 tokio::select! {
                     _ = serving.as_mut() => return,

@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use quorate_harness::{Detached, quorate, run_ok, run_script, runtime, stderr, stdout};
+use quorate_harness::{
+    Detached, Fleet, free_address, quorate, run_ok, run_script, runtime, stderr, stdout, wait_until,
+};
 use serde_json::{Value as Json, json};
 
 fn cluster() -> Detached {
@@ -43,6 +45,21 @@ fn a_directory_or_a_wildcard_in_place_of_a_key_gets_a_hint() {
     assert_eq!(run_ok(dir, &["ls", "app"]), "app\napp/x\n");
     assert_eq!(run_ok(dir, &["ls", "app/"]), "app/x\n");
     assert!(run_ok(dir, &["ttl", "app"]).starts_with("1h"));
+}
+
+#[test]
+fn the_port_of_a_gateway_in_place_of_the_server_is_named() {
+    for tls in [&[][..], &["--tls", "quorate-certs/machine"]] {
+        let mut fleet = Fleet::new(1);
+        run_ok(fleet.dir(), &["certs", "init"]);
+        run_ok(fleet.dir(), &["certs", "issue", "machine"]);
+        let [etcd, http, mqtt] = [(); 3].map(|()| free_address());
+        fleet.start(0, 1, &[&["--etcd", &etcd, "--http", &http, "--mqtt", &mqtt], tls].concat());
+        for (address, port) in [(etcd, "etcd port"), (http, "HTTP port"), (mqtt, "MQTT port")] {
+            let read = [&["read", "k", "--timeout", "1s", "--server", &address], tls].concat();
+            wait_until(port, || stderr(&fleet.run(&read)).contains(port));
+        }
+    }
 }
 
 #[test]

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_transport::tls::Socket;
+use quorate_transport::wrong_port::{Gateway, HelloGuard};
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_util::io::poll_read_buf;
@@ -23,7 +24,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Wire {
-    socket: Socket,
+    socket: HelloGuard<Socket>,
     frames: Option<Box<Frames>>,
     /// The bytes of packets that have arrived.
     pub(super) input: BytesMut,
@@ -47,6 +48,7 @@ pub(super) enum Event {
 
 impl Wire {
     pub(super) fn new(socket: Socket) -> Self {
+        let socket = HelloGuard::new(socket, Gateway::Mqtt);
         Self {
             socket,
             frames: None,

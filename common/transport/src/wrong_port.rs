@@ -1,0 +1,142 @@
+//! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
+//!
+//! A gateway answers a hello with the hello's magic, in which the last byte names the port, and closes the connection.
+//! Release 1.0 reports that answer as "not Quorate".
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::hello::{HELLO_BYTES, MAGIC};
+
+/// The protocol of a gateway's port.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Gateway {
+    Etcd,
+    Http,
+    Mqtt,
+}
+
+impl Gateway {
+    fn answer(self) -> &'static [u8; 8] {
+        match self {
+            Self::Etcd => b"QUORATEe",
+            Self::Http => b"QUORATEh",
+            Self::Mqtt => b"QUORATEm",
+        }
+    }
+}
+
+/// Names the kind of port whose answer to a hello begins with these bytes, if it is a known one.
+pub(crate) fn identify(start: [u8; 8]) -> Option<&'static str> {
+    Some(match &start {
+        it if it == Gateway::Etcd.answer() => "Quorate's etcd port (--etcd)",
+        it if it == Gateway::Http.answer() => "Quorate's HTTP port (--http)",
+        it if it == Gateway::Mqtt.answer() => "Quorate's MQTT port (--mqtt)",
+        // The second is the frame with which a server of HTTP/2 begins.
+        [b'H', b'T', b'T', b'P', b'/', ..] | [0, 0, _, 4, 0, 0, 0, 0] => {
+            "an HTTP or gRPC port, such as that of etcd or a dashboard"
+        }
+        _ => return None,
+    })
+}
+
+/// A connection to a gateway. If it begins with a hello, that is answered, and the gateway's first read fails.
+#[derive(Debug)]
+pub struct HelloGuard<S> {
+    socket: S,
+    /// `None` after the first read.
+    gateway: Option<Gateway>,
+}
+
+impl<S> HelloGuard<S> {
+    pub fn new(socket: S, gateway: Gateway) -> Self {
+        Self { socket, gateway: Some(gateway) }
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
+        let is_hello = buffer.filled()[before..].starts_with(MAGIC);
+        let Some(gateway) = self.gateway.take().filter(|_| is_hello) else {
+            return Poll::Ready(Ok(()));
+        };
+        buffer.set_filled(before);
+        // Nothing here waits: a hello is sent in one piece, and a new connection has room for the answer. The rest of
+        // the hello is read because closing with unread bytes sends a reset, which could destroy the answer.
+        let mut socket = Pin::new(&mut self.socket);
+        let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; HELLO_BYTES]));
+        let _ = socket.as_mut().poll_write(cx, gateway.answer());
+        let _ = socket.poll_flush(cx);
+        Poll::Ready(Err(io::Error::other("a client of Quorate's own protocol dialed this port")))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for HelloGuard<S> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.socket).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_hello_at_the_start_is_answered() {
+        let (mut client, socket) = duplex(64);
+        let (mut guard, mut bytes) = (HelloGuard::new(socket, Gateway::Mqtt), [0; 8]);
+        for sent in [b"anything", MAGIC] {
+            client.write_all(sent).await.unwrap();
+            guard.read_exact(&mut bytes).await.unwrap();
+            assert_eq!(&bytes, sent);
+        }
+
+        let (mut client, socket) = duplex(64);
+        client.write_all(MAGIC).await.unwrap();
+        HelloGuard::new(socket, Gateway::Mqtt).read_exact(&mut bytes).await.unwrap_err();
+        client.read_exact(&mut bytes).await.unwrap();
+        assert!(identify(bytes).unwrap().contains("MQTT"));
+    }
+
+    #[test]
+    fn other_servers_of_http_are_recognised() {
+        assert!(identify(*b"HTTP/1.1").is_some());
+        assert!(identify([0, 0, 6, 4, 0, 0, 0, 0]).is_some());
+        assert_eq!(identify(*b"SSH-2.0-"), None);
+    }
+}
