@@ -13,7 +13,7 @@ use quorate_protocol::rpc::registry::{
     SettingChange,
 };
 use quorate_protocol::settings::Settings;
-use quorate_protocol::view::Registration;
+use quorate_protocol::view::{Registration, node_beside};
 use quorate_transport::CallError;
 use quorate_transport::boxed;
 use quorate_transport::leader::ask_leader;
@@ -41,6 +41,9 @@ pub struct ClusterStatus {
     pub nodes: Vec<NodeReport>,
     /// The given addresses that did not answer, and why. Each may belong to a server or a node.
     pub silent: BTreeMap<String, String>,
+    /// None of the given addresses is one that the cluster advertises, as behind a tunnel or a load balancer. Then this
+    /// client may have no route to the advertised ones. False if no process answered.
+    pub is_outside: bool,
 }
 
 /// One node of a cluster.
@@ -97,6 +100,8 @@ impl Client {
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
         statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
 
+        let is_outside =
+            !self.finder().links.is_machine() && is_outside(&self.finder().given, &servers, &named);
         let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
         let alone = servers.iter().map(|(_, status)| status).filter(is_alone);
         let alone_in_list = alone.map(|status| status.address.clone()).collect();
@@ -112,7 +117,14 @@ impl Client {
             Ok((_, status)) => Some(status.cluster),
             Err(_) => statuses.values().flatten().find_map(|status| status.cluster),
         };
-        ClusterStatus { cluster, server, alone_in_list, nodes: report(statuses, &named), silent }
+        ClusterStatus {
+            cluster,
+            server,
+            alone_in_list,
+            nodes: report(statuses, &named),
+            silent,
+            is_outside,
+        }
     }
 
     /// The addresses at which this client reaches the nodes.
@@ -314,6 +326,24 @@ fn merge(
     best.listed.sort();
     best.listed.dedup();
     Some((address, best))
+}
+
+/// Whether the cluster advertises addresses, and none of the given ones.
+fn is_outside(
+    given: &[String],
+    servers: &[(String, ServerStatus)],
+    nodes: &BTreeMap<String, NodeId>,
+) -> bool {
+    let is_advertised = |address: &String| {
+        let names = |(_, it): &(String, ServerStatus)| {
+            it.address == *address || it.servers.iter().any(|seat| seat.address == *address)
+        };
+        // The registry does not know a server's address for clients, but that of the node beside it.
+        let is_beside_node = node_beside(address).is_some_and(|node| nodes.contains_key(&node));
+        servers.iter().any(names) || nodes.contains_key(address) || is_beside_node
+    };
+    let has_answer = !servers.is_empty() || !nodes.is_empty();
+    has_answer && !given.iter().any(is_advertised)
 }
 
 /// Adds the addresses of these nodes.

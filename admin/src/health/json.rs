@@ -16,6 +16,7 @@ struct HealthJson<'a> {
     #[serde(flatten)]
     view: ViewJson,
     serves: bool,
+    serves_is_unknown: bool,
     may_lose: usize,
     machines: Option<u32>,
     copies: Option<u32>,
@@ -95,6 +96,7 @@ struct NodeJson<'a> {
     version: Option<&'a String>,
     pid: Option<u32>,
     reachable: bool,
+    reach: Option<&'static str>,
     why: Option<&'a String>,
     position: Option<String>,
     applied: Option<String>,
@@ -141,6 +143,7 @@ impl Health {
         to_json(HealthJson {
             view: self.view.as_ref().map(view_json).unwrap_or_default(),
             serves: self.outage().is_none(),
+            serves_is_unknown: self.is_unknown(),
             may_lose: self.may_lose(),
             machines: self.server().map(|server| server.size),
             copies: self.server().map(|server| server.copies),
@@ -192,6 +195,7 @@ impl Health {
                 version: known.map(|status| &status.version).filter(|it| !it.is_empty()),
                 pid: known.map(|status| status.pid),
                 reachable: known.is_some(),
+                reach: node.node.map(|id| self.reach(id).name()),
                 why: node.status.as_ref().err(),
                 position: known.map(|status| status.position.to_string()),
                 applied: known.map(|status| status.applied.to_string()),
@@ -227,6 +231,7 @@ impl Health {
             Some((id, view)) if view.members.contains(id) => "member",
             // An address from the command line, such as that of a machine that was replaced.
             _ if id.is_none() && status.is_none() => "unknown",
+            _ if id.is_some_and(|id| self.is_out_of_reach(id)) => "unknown",
             _ if status.is_none() => "down",
             _ => "learner",
         }

@@ -36,6 +36,9 @@ impl Health {
         };
         match self.may_lose() {
             _ if self.outage().is_some() => machines,
+            0 if self.reach_warning().is_some() && self.degraded().is_none() => {
+                format!("{machines}; how many may be lost is unknown from here")
+            }
             0 => format!("{machines}, of which none may be lost now"),
             count => format!("{machines}, of which any {count} may be lost now"),
         }
@@ -45,7 +48,8 @@ impl Health {
     pub fn can_do_without(&self, server: Option<&str>, node: Option<NodeId>) -> bool {
         let Some(view) = self.serving_view() else { return false };
         let votes = self.seats().iter().any(|it| it.votes && Some(it.address.as_str()) == server);
-        let is_present = node.is_some_and(|node| self.present(view).contains(node));
+        let is_present = node
+            .is_some_and(|node| self.present(view).contains(node) || self.is_out_of_reach(node));
         let needs_server = votes && self.spare_seats() == 0;
         let needs_node = is_present && self.spare_nodes(view) == 0;
         !needs_server && !needs_node
@@ -58,14 +62,23 @@ impl Health {
         if self.server().is_some_and(ServerStatus::is_leaderless) {
             return Some("no server leads: until that is fixed, no machine may be lost".to_owned());
         }
-        let absent_servers: Vec<_> = self.seats().iter().filter(|seat| !seat.votes).collect();
+        // This client's own network does not make the cluster degraded.
+        let is_cut_off = |seat: &SeatStatus| {
+            let beside = self.server().map(|server| server.nodes.beside(&seat.address));
+            seat.heard && beside.is_some_and(|it| it.iter().any(|node| self.is_out_of_reach(node)))
+        };
+        let absent_servers = self.seats().iter().filter(|seat| !seat.votes && !is_cut_off(seat));
+        let absent_servers: Vec<_> = absent_servers.collect();
         let present = self.present(view);
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
-        let absent_nodes: Vec<_> = nodes.filter(|node| !present.contains(*node)).collect();
+        let is_absent = |node: &NodeId| !present.contains(*node) && !self.is_out_of_reach(*node);
+        let absent_nodes: Vec<_> = nodes.filter(is_absent).collect();
+        let spare_nodes =
+            self.spare_of(view, present.len() + self.members_out_of_reach(view).len());
         let lacks_servers = !absent_servers.is_empty() && self.spare_seats() == 0;
-        let lacks_nodes = !absent_nodes.is_empty() && self.spare_nodes(view) == 0;
+        let lacks_nodes = !absent_nodes.is_empty() && spare_nodes == 0;
         if !lacks_servers && !lacks_nodes {
-            if self.spare_nodes(view) > 0 {
+            if spare_nodes > 0 {
                 return None;
             }
             let (one, other) = self.broken_links(view).pop()?;
@@ -167,7 +180,7 @@ impl Health {
         })
     }
 
-    fn serving_view(&self) -> Option<&View> {
+    pub(super) fn serving_view(&self) -> Option<&View> {
         self.view.as_ref().filter(|_| !self.is_of_observers() && self.outage().is_none())
     }
 
@@ -183,10 +196,14 @@ impl Health {
 
     /// How many more members are present than a takeover and the required copies need.
     fn spare_nodes(&self, view: &View) -> usize {
+        self.spare_of(view, self.present(view).len())
+    }
+
+    fn spare_of(&self, view: &View, present: usize) -> usize {
         let copies = self.server().map_or(0, |server| server.copies as usize);
         let needed = view.members.takeover_quorum().max(copies);
         // Two members that do not reach each other cannot serve together, so each such pair counts as one.
-        self.present(view).len().saturating_sub(needed + self.broken_links(view).len())
+        present.saturating_sub(needed + self.broken_links(view).len())
     }
 
     /// The pairs of present members in which at least one suspects the other.

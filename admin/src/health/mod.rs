@@ -3,12 +3,14 @@
 //! The epoch and the coordinator are those of the newest *active* view that the server or any node reports. The list of
 //! nodes has every one that is known from an answering process, the given addresses, or the members of the view.
 //!
+//! * `reach`: whether a silent node is down, or only unreachable from here.
 //! * `margin`: how many machines may be lost, and what an operator should fix.
 //! * `backlog`: cursors and devices that are behind.
 //! * `observers`: how far each observer is.
 //! * `shards`: the other shards, if the cluster is one.
 //! * `json`: all of it as JSON.
 
+mod reach;
 mod margin;
 mod backlog;
 mod observers;
@@ -29,6 +31,7 @@ use quorate_client::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
 pub use observers::{Observer, ObserverState};
+pub use reach::{CHECK_NETWORK, Reach};
 pub use shards::{ShardHealth, ShardsHealth};
 
 /// How long to wait before asking a coordinator again that is changing its view.
@@ -44,6 +47,8 @@ pub struct Health {
     pub observers: Vec<Observer>,
     /// The cursors that the caller may see. Only fetched if one needs attention.
     cursors: Vec<CursorInfo>,
+    /// This client is outside the cluster's network, or has seen that it cannot reach a running node.
+    may_lack_route: bool,
 }
 
 impl Health {
@@ -67,6 +72,20 @@ impl Health {
         }
     }
 
+    /// As [`take`](Self::take), but looks a second time if the cluster hears a node that seems to be down. By then the
+    /// cluster has noticed a crash, so if it still hears the node, the fault is on the way from this client.
+    #[boxed]
+    pub async fn diagnose(client: &Client, timeout: Duration) -> Self {
+        let noticed_at = Instant::now() + Duration::from_millis(reach::HEARD_MS_MAX);
+        let first = Self::take(client, timeout).await;
+        if first.may_lack_route || !first.hears_a_silent_node() {
+            return first;
+        }
+        tokio::time::sleep_until(noticed_at.into()).await;
+        let second = Self::take(client, timeout).await;
+        Self { may_lack_route: second.hears_a_silent_node(), ..second }
+    }
+
     /// The status of the node whose state is furthest, if any has one.
     pub fn newest_state(&self) -> Option<&NodeStatus> {
         let all = self.found.nodes.iter().filter_map(|node| node.status.as_ref().ok());
@@ -77,8 +96,9 @@ impl Health {
     pub fn of(mut found: ClusterStatus) -> Self {
         let observers = observers::separate(&mut found);
         let view = newest_view(&found);
+        let may_lack_route = found.is_outside;
         if observers::has_only_observers(&found) {
-            return Self { found, view, observers, cursors: Vec::new() };
+            return Self { found, view, observers, cursors: Vec::new(), may_lack_route };
         }
         if let Ok((_, server)) = &found.server {
             // The registry names all servers, so any other silent address is listed with the nodes.
@@ -101,7 +121,7 @@ impl Health {
             }
         }
         found.nodes.sort_by_key(|report| (report.node.is_none(), report.node));
-        Self { found, view, observers, cursors: Vec::new() }
+        Self { found, view, observers, cursors: Vec::new(), may_lack_route }
     }
 
     /// Whether any process answered.
@@ -114,10 +134,15 @@ impl Health {
         self.view.as_ref().is_some_and(|view| self.role_of(view.coordinator) == Role::TakingOver)
     }
 
-    /// Why the cluster does not serve; `None` if it does. If only observers answered: why they do not follow it.
+    /// Why the cluster does not serve, or why that [is unknown](Self::is_unknown); `None` if it serves. If only
+    /// observers answered: why they do not follow it.
     pub fn outage(&self) -> Option<String> {
         if self.is_of_observers() {
             return self.observers_outage();
+        }
+        if self.is_unknown() {
+            let why = "this client cannot reach the coordinator, and no process that answers knows whether it serves";
+            return Some(why.to_owned());
         }
         let Some(view) = &self.view else {
             return Some(
@@ -125,6 +150,9 @@ impl Health {
             );
         };
         let View { coordinator, members, .. } = view;
+        if self.serves_unseen(view) {
+            return None;
+        }
         if self.role_of(*coordinator) != Role::Coordinator {
             let answers = self.status_of(*coordinator).is_some();
             let what = if answers { "is not ready" } else { "does not answer" };
@@ -143,9 +171,9 @@ impl Health {
             let verb = if present == 1 { "answers" } else { "answer" };
             format!("the majority is gone: {present} of {all} {what} {verb}")
         };
-        let nodes = self.found.nodes.iter().filter(|report| report.node.is_some());
+        let nodes = self.found.nodes.iter().filter_map(|report| report.node);
         let all = nodes.clone().count();
-        let present = nodes.filter(|report| report.status.is_ok()).count();
+        let present = nodes.filter(|node| self.reach(*node) != Reach::Down).count();
         // Half of the nodes can be enough, as with two machines and a witness.
         if all > 1 && present * 2 < all {
             return Some(gone(present, all, "nodes"));
@@ -178,7 +206,11 @@ impl Health {
     pub fn warnings(&self) -> Vec<String> {
         let others =
             self.list_warnings().chain(self.backlog_warnings()).chain(self.observer_warnings());
-        let others = others.map(|it| format!("{}; {}", it.what, it.remedy));
+        let others = self
+            .reach_warning()
+            .into_iter()
+            .chain(others)
+            .map(|it| format!("{}; {}", it.what, it.remedy));
         [self.degraded(), self.full()].into_iter().flatten().chain(others).collect()
     }
 

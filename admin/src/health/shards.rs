@@ -11,8 +11,8 @@ use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use super::Health;
 use super::margin::Warning;
+use super::{CHECK_NETWORK, Health};
 use quorate_client::Client;
 use quorate_client::Error;
 use quorate_client::json::to_json;
@@ -51,9 +51,10 @@ impl ShardsHealth {
             Ok(status) => status?.map,
             Err(error) => return Some(Self { own: id, all: Err(error) }),
         };
-        let each = map.shards.keys().map(|shard| {
-            ShardHealth::take(client, *shard, &map, (*shard == id).then_some(own), timeout)
-        });
+        let each = map
+            .shards
+            .keys()
+            .map(|shard| ShardHealth::take(client, *shard, &map, (id, own), timeout));
         Some(Self { own: id, all: join_all(each).await.into_iter().collect() })
     }
 
@@ -63,7 +64,7 @@ impl ShardsHealth {
     }
 
     fn is_down(&self, shard: ShardId) -> bool {
-        self.iter().any(|it| it.id == shard && it.state() != "serving")
+        self.iter().any(|it| it.id == shard && matches!(it.state(), "down" | "suspended"))
     }
 
     /// What needs an operator. The machines of our own shard are left to [`Health`].
@@ -75,14 +76,22 @@ impl ShardsHealth {
             let (id, keys) = (shard.id, shard.keys_text());
             if id != self.own {
                 let see = format!("see `quorate doctor --server {}`", shard.addresses.join(","));
-                if let Some(why) = shard.outage() {
+                if shard.health.is_unknown() {
+                    warn(
+                        format!("this client cannot reach {id}, so its state is unknown"),
+                        CHECK_NETWORK,
+                    );
+                } else if let Some(why) = shard.outage() {
                     let lost = match shard.ranges.is_empty() {
                         true => "it has no keys".to_owned(),
                         false => format!("its keys are unavailable: {keys}"),
                     };
                     warn(format!("{id} does not serve ({why}); {lost}"), &see);
                 }
-                for why in shard.health.degraded().into_iter().chain(shard.health.full()) {
+                let health = &shard.health;
+                for why in
+                    [health.degraded(), health.unconfirmed(), health.full()].into_iter().flatten()
+                {
                     warn(format!("{id}: {why}"), &see);
                 }
             }
@@ -155,14 +164,14 @@ impl ShardHealth {
         client: &Client,
         id: ShardId,
         map: &ShardMap,
-        known: Option<&Health>,
+        (own_id, own): (ShardId, &Health),
         timeout: Duration,
     ) -> Result<Self, Error> {
         let shard = client.shard(id)?;
-        let health = match known {
-            Some(health) => health.clone(),
-            None => Health::take(&shard, timeout).await,
-        };
+        let mut health =
+            if id == own_id { own.clone() } else { Health::take(&shard, timeout).await };
+        // The addresses of other shards come from the map, so they say nothing about where this client is.
+        health.may_lack_route |= own.may_lack_route;
         let status = match health.newest_state() {
             Some(_) => shard.shard_status(timeout).await.ok().flatten(),
             None => None,
@@ -184,10 +193,11 @@ impl ShardHealth {
         }
     }
 
-    /// `serving`, `suspended` or `down`.
+    /// `serving`, `suspended`, `down`, or `unknown` if this client cannot tell.
     #[must_use]
     pub fn state(&self) -> &'static str {
         match &self.status {
+            _ if self.health.is_unknown() => "unknown",
             _ if self.outage().is_some() => "down",
             Some(status) if status.is_suspended => "suspended",
             _ => "serving",

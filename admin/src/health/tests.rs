@@ -2,6 +2,7 @@ use quorate_protocol::ids::{ClusterId, DiskId, Epoch, Incarnation, Revision};
 use quorate_protocol::rpc::kv::ObserverReport;
 use quorate_protocol::rpc::registry::SeatStatus;
 use quorate_protocol::time::Millis;
+use quorate_protocol::view::Registration;
 use serde_json::{Value as Json, json};
 
 use super::*;
@@ -45,8 +46,15 @@ fn health(active: Option<View>, proposed: Option<View>, nodes: Vec<NodeReport>) 
         alone_in_list: Vec::new(),
         nodes,
         silent: Default::default(),
+        is_outside: false,
     };
-    Health { found, view: active, observers: Vec::new(), cursors: Vec::new() }
+    Health {
+        found,
+        view: active,
+        observers: Vec::new(),
+        cursors: Vec::new(),
+        may_lack_route: false,
+    }
 }
 
 #[test]
@@ -88,8 +96,14 @@ fn every_member_is_listed_and_a_returning_one_is_joining() {
     let nodes = vec![joining, node(2, Role::Member, Some(view(3, 1)), 9)];
     let server = Err(ConnectError::Unavailable { why: "nobody listens".to_owned() });
     let (cluster, silent) = (None, Default::default());
-    let health =
-        Health::of(ClusterStatus { cluster, server, alone_in_list: Vec::new(), nodes, silent });
+    let health = Health::of(ClusterStatus {
+        cluster,
+        server,
+        alone_in_list: Vec::new(),
+        nodes,
+        silent,
+        is_outside: false,
+    });
     let json = health.json();
     let shown: Vec<_> =
         json["nodes"].as_array().unwrap().iter().map(|n| (&n["id"], &n["role"])).collect();
@@ -204,6 +218,120 @@ fn a_silent_address_that_the_cluster_does_not_know_is_not_a_learner() {
     let nodes = Health::of(found).nodes_json();
     let old = nodes.iter().find(|node| node["address"] == "old:4747").unwrap();
     assert_eq!(old["role"], "unknown");
+}
+
+/// Three healthy machines, as a client sees them through a tunnel to the leading server. `answering` are the nodes that
+/// it reaches too.
+fn from_outside(answering: &[u32]) -> ClusterStatus {
+    let report = |id| {
+        let role = if id == 1 { Role::Coordinator } else { Role::Member };
+        let report = node(id, role, Some(view(3, 1)), 9);
+        let status =
+            if answering.contains(&id) { report.status } else { Err("no route".to_owned()) };
+        NodeReport { status, ..report }
+    };
+    let mut found = health(Some(view(3, 1)), None, [1, 2, 3].map(report).to_vec()).found;
+    let server = server_of(&mut found);
+    let seat = |id| SeatStatus { address: format!("m{id}:4747"), heard: true, votes: true };
+    let register = |id| {
+        (NodeId(id), Registration { address: format!("m{id}:4748"), ..Registration::default() })
+    };
+    server.servers = [1, 2, 3].map(seat).to_vec();
+    server.nodes = [1, 2, 3].map(register).into_iter().collect();
+    server.heard_ms_ago = [1, 2, 3].map(|id| (NodeId(id), 300)).to_vec();
+    (server.leads, server.size, server.copies) = (true, 3, 2);
+    ClusterStatus { is_outside: true, ..found }
+}
+
+fn server_of(found: &mut ClusterStatus) -> &mut ServerStatus {
+    &mut found.server.as_mut().unwrap().1
+}
+
+fn as_follower(found: &mut ClusterStatus) {
+    let server = server_of(found);
+    (server.leads, server.heard_ms_ago) = (false, Vec::new());
+}
+
+/// Every answering node suspects these.
+fn suspect(found: &mut ClusterStatus, nodes: &[u32]) {
+    for status in found.nodes.iter_mut().filter_map(|it| it.status.as_mut().ok()) {
+        status.suspects = nodes.iter().copied().map(NodeId).collect();
+    }
+}
+
+/// The verdict, the reach of each node, `may_lose`, and why a health check fails.
+fn judged(found: ClusterStatus) -> String {
+    let health = Health::of(found);
+    let verdict = match health.outage() {
+        _ if health.is_unknown() => "unknown".to_owned(),
+        outage => outage.unwrap_or_else(|| "serving".to_owned()),
+    };
+    let reach = [1, 2, 3].map(|id| health.reach(NodeId(id)).name()).join(" ");
+    let degraded = if health.degraded().is_some() { " degraded" } else { "" };
+    let unconfirmed = if health.unconfirmed().is_some() { " unconfirmed" } else { "" };
+    format!("{verdict}; {reach}; {}{degraded}{unconfirmed}", health.may_lose())
+}
+
+#[test]
+fn from_outside_a_silent_node_is_judged_by_what_the_cluster_hears() {
+    type Change = fn(&mut ClusterStatus);
+    let table: [(&[u32], Change, &str); 12] = [
+        (&[1, 2, 3], |_| {}, "serving; answers answers answers; 1"),
+        (&[], |_| {}, "serving; unreachable unreachable unreachable; 0 unconfirmed"),
+        (&[], as_follower, "unknown; unreachable unreachable unreachable; 0"),
+        (&[2], as_follower, "serving; unreachable answers unreachable; 0 unconfirmed"),
+        // n3 may have been killed a moment ago.
+        (&[1, 2], |_| {}, "serving; answers answers unreachable; 0 unconfirmed"),
+        (&[1, 2], |it| suspect(it, &[3]), "serving; answers answers down; 0 degraded"),
+        (
+            &[],
+            |it| server_of(it).heard_ms_ago[2].1 = 9_000,
+            "serving; unreachable unreachable down; 0 degraded unconfirmed",
+        ),
+        (
+            &[2],
+            |it| suspect(it, &[1]),
+            "the coordinator, n1, does not answer; down answers unreachable; 0",
+        ),
+        (
+            &[2],
+            |it| suspect(it, &[1, 3]),
+            "the majority is gone: 1 of 3 nodes answers; down answers down; 0",
+        ),
+        (
+            &[2],
+            |it| {
+                as_follower(it);
+                it.nodes[1].status.as_mut().unwrap().is_behind = true;
+            },
+            "unknown; unreachable answers unreachable; 0",
+        ),
+        // A separate server that has not heard of its nodes since it started.
+        (
+            &[],
+            |it| {
+                server_of(it).servers.clear();
+                server_of(it).heard_ms_ago.clear();
+            },
+            "unknown; unknown unknown unknown; 0",
+        ),
+        // At the advertised addresses, a killed machine is down before the others notice.
+        (&[1, 2], |it| it.is_outside = false, "serving; answers answers down; 0 degraded"),
+    ];
+    for (row, (answering, change, wanted)) in table.into_iter().enumerate() {
+        let mut found = from_outside(answering);
+        change(&mut found);
+        assert_eq!(judged(found), wanted, "row {row}");
+    }
+}
+
+#[test]
+fn an_unreachable_node_is_not_taken_for_one_that_the_cluster_can_do_without() {
+    let mut found = from_outside(&[1]);
+    suspect(&mut found, &[3]);
+    let health = Health::of(found);
+    assert!(!health.can_do_without(None, Some(NodeId(2))));
+    assert!(health.can_do_without(None, Some(NodeId(3))));
 }
 
 /// The report of an observer at revision 90, which is so many seconds old.

@@ -4,12 +4,11 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quorate_admin::health::{Health, ShardsHealth, Warning};
+use quorate_admin::health::{CHECK_NETWORK, Health, Reach, ShardsHealth, Warning};
 use quorate_client::ShardId;
-use quorate_client::{Client, ClusterStatus, ConnectError, Error, Level, NodeReport, ReadOptions};
+use quorate_client::{Client, ConnectError, Error, Level, NodeReport, ReadOptions};
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
-use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::settings::Settings;
 
 use super::machine_table::WARN_DAYS;
@@ -44,7 +43,7 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
 /// Prints the findings. Returns the exit code and a summary.
 pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code, String), Failure> {
     let client = target.client_of(&target.addresses)?;
-    let health = Health::take(&client, timeout).await;
+    let health = Health::diagnose(&client, timeout).await;
     if let Err(why @ ConnectError::CertificateRevoked) = &health.found.server {
         return Err(why.clone().into());
     }
@@ -90,9 +89,11 @@ async fn check_machines(
     let outage = health.outage();
     let mut findings = match health.is_of_observers() {
         true => observer_routes(client, health, timeout).await,
-        false => vec![servers(&health.found)],
+        false => vec![servers(health)],
     };
-    if let Some(why) = outage.as_ref().filter(|_| !health.is_of_observers()) {
+    if let Some(why) = outage.as_ref().filter(|_| health.is_unknown()) {
+        findings.push(bad(why.clone(), CHECK_NETWORK));
+    } else if let Some(why) = outage.as_ref().filter(|_| !health.is_of_observers()) {
         let waits = health.server().and_then(|server| server.waiting_for.as_deref());
         let waits = waits.map(|what| format!("the cluster is waiting for {what}"));
         let remedy = waits.unwrap_or_else(|| "start the machines that do not answer".to_owned());
@@ -101,9 +102,14 @@ async fn check_machines(
     findings.extend(cluster_findings(health));
     findings.extend(zone_findings(target, health, timeout).await?);
     let settings = client.settings(timeout).await.unwrap_or_else(|why| {
+        let remedy = if health.may_lack_route() {
+            CHECK_NETWORK
+        } else {
+            "start a majority of the machines"
+        };
         findings.push(bad(
             format!("the settings cannot be read: {why}"),
-            "start a majority of the machines; until then, the checks assume the default settings",
+            &format!("{remedy}; until then, the checks assume the default settings"),
         ));
         Settings::default()
     });
@@ -118,10 +124,7 @@ async fn check_machines(
             Err(why) => Err(why.clone()),
         };
         match answer {
-            Err(why) => {
-                let remedy = remedy_for_silence(health, node);
-                findings.push(bad(format!("{name} does not answer: {why}"), remedy));
-            }
+            Err(why) => findings.push(silence(health, node, &name, &why)),
             Ok((status, (metrics, clock_ms))) => {
                 findings.extend(node_findings(&name, status, &metrics, clock_ms, &settings));
                 if has_reported(&metrics) {
@@ -153,7 +156,11 @@ async fn check_shards(
 ) -> Result<Vec<Finding>, Failure> {
     if let Err(why) = &shards.all {
         let what = format!("the other shards are unknown: {why}");
-        return Ok(vec![bad(what, "log in with --user root")]);
+        let is_refused = matches!(why, Error::Refused(_));
+        return Ok(vec![bad(
+            what,
+            if is_refused { "log in with --user root" } else { CHECK_NETWORK },
+        )]);
     }
     let (mut findings, mut revoked) = (Vec::new(), Vec::new());
     for shard in shards.iter().filter(|it| it.health.reached()) {
@@ -245,17 +252,28 @@ fn security(target: &Target, health: &Health) -> Option<Finding> {
     })
 }
 
-fn remedy_for_silence(health: &Health, node: &NodeReport) -> &'static str {
-    // Only a server that leads knows all machines, and can change them.
-    if health.server().is_none_or(ServerStatus::is_leaderless) {
-        return "start it";
-    }
-    match node.node {
-        None => "it is not part of this cluster: remove it from --server",
-        Some(_) => {
+/// The finding for a node that does not answer. Only the cluster's own evidence justifies removing it.
+fn silence(health: &Health, report: &NodeReport, name: &str, why: &str) -> Finding {
+    let what = format!("{name} does not answer: {why}");
+    // Only servers with a leader know all machines, and can change them.
+    let has_leader = health.server().is_some_and(|server| !server.is_leaderless());
+    let Some(node) = report.node else {
+        let is_foreign = has_leader && !health.may_lack_route();
+        let remedy = "it is not part of this cluster: remove it from --server";
+        return bad(what, if is_foreign { remedy } else { "start it, or check the network" });
+    };
+    match health.reach(node) {
+        Reach::Unreachable => bad(
+            format!("{name} is unreachable from here, but the cluster hears it: {why}"),
+            CHECK_NETWORK,
+        ),
+        Reach::Answers | Reach::Unknown => bad(what, CHECK_NETWORK),
+        Reach::Down if has_leader && health.is_heard(node) == Some(false) => bad(
+            what,
             "start it (on one machine with `quorate up restart`); if it is gone for good, use `quorate \
-             machine replace` or `quorate machine remove`"
-        }
+             machine replace` or `quorate machine remove`",
+        ),
+        Reach::Down => bad(what, "start it, or check the network"),
     }
 }
 
@@ -292,28 +310,38 @@ fn has_reported(metrics: &Metrics) -> bool {
     !metrics.version.is_empty()
 }
 
-fn servers(status: &ClusterStatus) -> Finding {
-    let start = format!(
-        "start a majority of the machines; if their disks are lost for good, {REBUILD_STEPS}"
-    );
-    match &status.server {
+fn servers(health: &Health) -> Finding {
+    let start = "start a majority of the machines, or check the network";
+    match &health.found.server {
         Err(why @ ConnectError::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
-        Err(ConnectError::Unavailable { why }) => bad(format!("no server answers: {why}"), &start),
-        Err(why) => bad(format!("no server answers: {why}"), &start),
+        Err(ConnectError::Unavailable { why }) => bad(format!("no server answers: {why}"), start),
+        Err(why) => bad(format!("no server answers: {why}"), start),
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
-            bad(format!("none of the servers leads; they are waiting for {waiting}"), &start)
-        }
-        Ok((_, server)) => {
-            let silent = server.servers.iter().filter(|seat| !seat.votes);
-            let silent: Vec<_> = silent.map(|seat| seat.address.as_str()).collect();
-            match silent.is_empty() {
-                true => good(format!("all {} servers answer", server.servers.len().max(1))),
+            let what = format!("none of the servers leads; they are waiting for {waiting}");
+            // From outside, the only machine that answers may be the one that is cut off.
+            match health.may_lack_route() {
+                true => bad(what, start),
                 false => bad(
-                    format!("servers do not answer, or have no vote yet: {}", silent.join(", ")),
-                    "start them, or replace them with `quorate machine replace`",
+                    what,
+                    &format!("{start}; if their disks are lost for good, {REBUILD_STEPS}"),
                 ),
             }
+        }
+        Ok((_, server)) => {
+            let silent: Vec<_> = server.servers.iter().filter(|seat| !seat.votes).collect();
+            if silent.is_empty() {
+                return good(format!("all {} servers answer", server.servers.len().max(1)));
+            }
+            let remedy = match silent.iter().any(|seat| seat.heard) {
+                true => "start them, check the network, or wait until they vote",
+                false => "start them, or replace them with `quorate machine replace`",
+            };
+            let silent: Vec<_> = silent.iter().map(|seat| seat.address.as_str()).collect();
+            bad(
+                format!("servers do not answer, or have no vote yet: {}", silent.join(", ")),
+                remedy,
+            )
         }
     }
 }

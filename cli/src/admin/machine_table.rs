@@ -3,7 +3,7 @@
 //! The cluster knows servers and nodes. A machine is a server and the node on the next port, or just one of them. It
 //! is shown under the address of its server, which is the one in `--cluster`.
 
-use quorate_admin::health::Health;
+use quorate_admin::health::{Health, Reach};
 use quorate_client::NodeReport;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -15,7 +15,7 @@ use quorate_cli_common::output::table;
 /// Warn about certificates that expire within this many days.
 pub(super) const WARN_DAYS: u64 = 30;
 
-/// The state of a machine that does not answer.
+/// The state of a machine that does not answer, unless this client's network may be the cause.
 const DOWN: &str = "down";
 
 /// One machine.
@@ -29,7 +29,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Whether it belongs to the cluster and does not answer.
+    /// Whether it belongs to the cluster and is down.
     pub(super) fn is_down(&self) -> bool {
         self.state == DOWN
     }
@@ -98,7 +98,14 @@ fn seats(health: &Health) -> &[SeatStatus] {
 fn node_row(health: &Health, report: &NodeReport) -> Row {
     let row = Row { node: report.node, ..Row::bare(&address_of(health, report), DOWN, None) };
     let mut notes = registry_notes(health, report);
-    let Ok(status) = &report.status else { return Row { notes, ..row } };
+    let Ok(status) = &report.status else {
+        let state = match report.node.map(|node| health.reach(node)) {
+            Some(Reach::Unreachable) => "unreachable from here",
+            Some(Reach::Unknown) => "unknown",
+            _ => DOWN,
+        };
+        return Row { state, notes, ..row };
+    };
     if seats(health).iter().any(|seat| seat.address == row.address && !seat.votes) {
         notes.push("its server does not vote yet".to_owned());
     }
@@ -214,6 +221,7 @@ mod tests {
             alone_in_list: Vec::new(),
             nodes,
             silent: silent.iter().map(|at| ((*at).to_owned(), String::new())).collect(),
+            is_outside: false,
         });
         let squeeze = |line: &str| line.split_whitespace().collect::<Vec<_>>().join(" ");
         text(&rows(&health)).lines().skip(1).map(squeeze).collect()

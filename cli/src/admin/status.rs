@@ -7,7 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_admin::health::{Health, ShardsHealth};
+use quorate_admin::health::{CHECK_NETWORK, Health, ShardsHealth};
 use quorate_client::json::to_json;
 use quorate_client::{Client, ConnectError};
 use quorate_protocol::ids::NodeId;
@@ -59,7 +59,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
 /// Prints the status of a cluster. Returns an error unless all is well.
 async fn show(client: &Client, target: &Target, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
-    let health = Health::take(client, args.timeout).await;
+    let health = Health::diagnose(client, args.timeout).await;
     let costliest = costliest(client, &health, args.timeout).await;
     let shards = ShardsHealth::take(client, &health, args.timeout).await;
     print(&health, shards.as_ref(), &costliest, format)?;
@@ -138,11 +138,16 @@ pub(crate) fn print(
 }
 
 /// Fails if the cluster does not serve or is degraded, so that the exit code is a health check. Trouble in another shard
-/// counts as degraded.
+/// counts as degraded, and so does a cluster that serves but that this client cannot use or confirm to be whole.
 pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<(), Failure> {
     check_serves(health)?;
     let of_shards = || Some(shards?.warnings().into_iter().next()?.what);
-    match health.degraded().or_else(|| health.full()).or_else(of_shards) {
+    match health
+        .degraded()
+        .or_else(|| health.full())
+        .or_else(|| health.unconfirmed())
+        .or_else(of_shards)
+    {
         Some(why) => Err(Failure::new(Code::Degraded, why)),
         None => Ok(()),
     }
@@ -155,6 +160,9 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
         return Err(why.clone().into());
     }
     let Some(why) = health.outage() else { return Ok(()) };
+    if health.is_unknown() {
+        return Err(Failure::unavailable(why).hint(CHECK_NETWORK));
+    }
     let failure = Failure::unavailable(match health.is_of_observers() {
         true => format!("the observer does not follow its cluster: {why}"),
         false => format!("the cluster does not serve: {why}"),
@@ -166,6 +174,7 @@ fn check_serves(health: &Health) -> Result<(), Failure> {
 fn summary(health: &Health, machines: &[Row]) -> String {
     let down = machines.iter().filter(|machine| machine.is_down()).count();
     let verdict = match (health.outage(), down) {
+        (Some(why), _) if health.is_unknown() => format!("unknown: {why}"),
         (Some(why), _) => format!("NOT SERVING: {why}"),
         (None, 0) => "serving".to_owned(),
         (None, 1) => "serving, but 1 machine is down".to_owned(),
@@ -176,7 +185,7 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         lines.push(format!("mqtt    {}", health.mqtt_addresses().join(", ")));
         lines.push(format!("devices {}", describe_devices(devices)));
     }
-    if health.outage().is_some() && down > 0 {
+    if health.outage().is_some() && !health.is_unknown() && down > 0 {
         lines.push(format!("to do   {RESTART}"));
     }
     lines.extend(health.one_copy_risk().map(|risk| format!("risk    {risk}")));
@@ -317,6 +326,7 @@ mod tests {
             alone_in_list: Vec::new(),
             nodes: Vec::new(),
             silent: Default::default(),
+            is_outside: false,
         })
     }
 

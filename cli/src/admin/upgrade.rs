@@ -47,6 +47,9 @@ fn known_to_all(health: &Health) -> Result<u32, Failure> {
         let why = match &node.status {
             Ok(status) if status.rules_known == newest => continue,
             Ok(_) => format!("{name} runs an older release; upgrade it first"),
+            Err(_) if node.node.is_some_and(|id| health.is_heard(id) != Some(false)) => format!(
+                "{name} does not answer this client, and may run an older release; start it, or check the network"
+            ),
             Err(_) => format!(
                 "{name} does not answer, and may run an older release; start it first, or take it out \
                  with `quorate machine remove`"
@@ -99,6 +102,7 @@ mod tests {
             alone_in_list: Vec::new(),
             nodes: (1..).zip(known).map(report).collect(),
             silent: Default::default(),
+            is_outside: false,
         })
     }
 

@@ -72,7 +72,7 @@ impl Session {
             }
             Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
             Step::Status => {
-                let health = Health::take(&self.client, STATUS_TIMEOUT).await;
+                let health = Health::diagnose(&self.client, STATUS_TIMEOUT).await;
                 let costliest = status::costliest(&self.client, &health, STATUS_TIMEOUT).await;
                 let shards = ShardsHealth::take(&self.client, &health, STATUS_TIMEOUT).await;
                 status::print(&health, shards.as_ref(), &costliest, self.request.format())?;

@@ -63,6 +63,24 @@ fn the_port_of_a_gateway_in_place_of_the_server_is_named() {
 }
 
 #[test]
+fn a_healthy_cluster_that_advertises_unreachable_addresses_is_not_reported_as_down() {
+    let mut fleet = Fleet::new(3);
+    for machine in 0..3 {
+        fleet.start(machine, 3, &["--advertise-clients", &free_address()]);
+    }
+    wait_until("status says that it serves", || {
+        let status = fleet.status();
+        status["serves"] == true
+            && status["members"] == json!([1, 2, 3])
+            && status["degraded"].is_null()
+    });
+    let found = stdout(&fleet.run(&["doctor", "--timeout", "1s"]));
+    for advice in ["machine remove", "machine replace", "rebuild", "does not serve"] {
+        assert!(!found.contains(advice), "{found}");
+    }
+}
+
+#[test]
 fn a_backup_overwrites_no_file_and_its_revisions_go_on() {
     let (old, new) = (cluster(), cluster());
     let dir = old.dir();

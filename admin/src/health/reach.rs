@@ -1,0 +1,154 @@
+//! Tells "this client cannot reach it" from "it is down".
+//!
+//! A client at the advertised addresses takes a silent node for down at once, because the cluster notices a crash only
+//! after a moment. A client that may lack a route goes by what the answering processes hear. Either way, only a node
+//! that answers counts for [`Health::may_lose`].
+
+use quorate_protocol::ids::NodeId;
+use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::view::{Members, View};
+
+use super::{Health, Warning};
+
+/// With the default settings, the leading server hears of every live node three times within this time.
+pub(super) const HEARD_MS_MAX: u64 = 1_500;
+
+/// The remedy if this client cannot reach a machine that may be running.
+pub const CHECK_NETWORK: &str = "check the network between this client and the advertised addresses, \
+    or run this command on one of the machines";
+
+/// Whether a node runs, as far as this client can tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reach {
+    Answers,
+    /// It does not answer this client, but the cluster hears it.
+    Unreachable,
+    Down,
+    /// It does not answer this client, which may lack a route, and no answering process knows more.
+    Unknown,
+}
+
+impl Reach {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Answers => "answers",
+            Self::Unreachable => "unreachable",
+            Self::Down => "down",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+impl Health {
+    pub fn reach(&self, node: NodeId) -> Reach {
+        match self.is_heard(node) {
+            _ if self.status_of(node).is_some() => Reach::Answers,
+            _ if !self.may_lack_route => Reach::Down,
+            Some(true) => Reach::Unreachable,
+            Some(false) => Reach::Down,
+            None => Reach::Unknown,
+        }
+    }
+
+    /// Whether silence may be the fault of this client's network, and so proves nothing.
+    pub fn may_lack_route(&self) -> bool {
+        self.may_lack_route
+    }
+
+    /// Whether the cluster itself hears a node. `None` if no answering process can tell.
+    pub fn is_heard(&self, node: NodeId) -> Option<bool> {
+        if self.registered_nodes().next().is_some() {
+            return Some(self.registered_nodes().any(|it| !it.suspects.contains(&node)));
+        }
+        let server = self.server()?;
+        if self.leader_hears(node) {
+            return Some(true);
+        }
+        // The leader learns of the other nodes from the coordinator, so without one its silence means little.
+        if self.view.as_ref().is_some_and(|view| self.leader_hears(view.coordinator)) {
+            return Some(false);
+        }
+        // The server on the same machine stands for the node.
+        let beside = server.seat_beside(&server.nodes.get(&node)?.address)?;
+        server.servers.iter().find(|seat| seat.address == beside).map(|seat| seat.heard)
+    }
+
+    /// Whether it is unknown if the cluster serves. [`outage`](Self::outage) then says why.
+    pub fn is_unknown(&self) -> bool {
+        if !self.may_lack_route || self.is_of_observers() {
+            return false;
+        }
+        let Some(view) = &self.view else { return !self.reached() };
+        let has_no_word = self.is_out_of_reach(view.coordinator) && !self.serves_unseen(view);
+        has_no_word && self.lost_majority().is_none()
+    }
+
+    /// Names the nodes that may be running although they do not answer this client.
+    pub fn reach_warning(&self) -> Option<Warning> {
+        let nodes = self.found.nodes.iter().filter_map(|report| report.node);
+        let names = nodes.filter(|node| self.is_out_of_reach(*node)).map(|node| node.to_string());
+        let names = names.collect::<Vec<_>>().join(" and ");
+        (!names.is_empty()).then(|| Warning {
+            what: format!("this client cannot reach {names}"),
+            remedy: CHECK_NETWORK.to_owned(),
+        })
+    }
+
+    /// Says so if the cluster serves, but this client cannot reach its coordinator, or cannot confirm that another
+    /// machine may be stopped. A health check must not pass then.
+    pub fn unconfirmed(&self) -> Option<String> {
+        let coordinator = self.serving_view()?.coordinator;
+        if self.is_out_of_reach(coordinator) {
+            return Some(format!(
+                "the cluster serves, but this client cannot reach its coordinator, {coordinator}"
+            ));
+        }
+        let what = self.reach_warning().filter(|_| self.may_lose() == 0)?.what;
+        Some(format!("the cluster serves, but {what}, so do not stop another machine"))
+    }
+
+    /// Whether a node does not answer this client, and is not known to be down.
+    pub(super) fn is_out_of_reach(&self, node: NodeId) -> bool {
+        matches!(self.reach(node), Reach::Unreachable | Reach::Unknown)
+    }
+
+    /// The members that do not answer this client, and are not known to be down.
+    pub(super) fn members_out_of_reach(&self, view: &View) -> Members {
+        view.members.filter(|node| self.is_out_of_reach(node) && self.counts(view, node))
+    }
+
+    /// Whether the cluster hears a node that does not answer this client.
+    pub(super) fn hears_a_silent_node(&self) -> bool {
+        let silent = self.found.nodes.iter().filter(|report| report.status.is_err());
+        silent.filter_map(|report| report.node).any(|node| self.is_heard(node) == Some(true))
+    }
+
+    /// Whether the answering processes show that a coordinator serves which this client cannot reach.
+    pub(super) fn serves_unseen(&self, view: &View) -> bool {
+        let is_following = |it: &NodeStatus| {
+            it.view.as_ref() == Some(view)
+                && !it.is_behind
+                && !it.suspects.contains(&view.coordinator)
+        };
+        let is_settled =
+            self.server().is_some_and(|it| it.waiting_for.is_none() && it.proposed.is_none());
+        let leader_confirms = is_settled && self.leader_hears(view.coordinator);
+        let is_confirmed = leader_confirms || self.registered_nodes().any(is_following);
+        let runs = |node| matches!(self.reach(node), Reach::Answers | Reach::Unreachable);
+        let present = view.members.filter(|node| runs(node) && self.counts(view, node));
+        let has_quorum = present.len() >= view.members.write_quorum();
+        self.reach(view.coordinator) == Reach::Unreachable && is_confirmed && has_quorum
+    }
+
+    /// The answering nodes that exchange heartbeats with the others.
+    fn registered_nodes(&self) -> impl Iterator<Item = &NodeStatus> {
+        let all = self.found.nodes.iter().filter_map(|report| report.status.as_ref().ok());
+        all.filter(|it| it.view.is_some() && !matches!(it.role, Role::Joining | Role::Observer))
+    }
+
+    fn leader_hears(&self, node: NodeId) -> bool {
+        let leader = self.server().filter(|server| server.leads);
+        let mut heard = leader.into_iter().flat_map(|server| &server.heard_ms_ago);
+        heard.any(|(it, ms)| *it == node && *ms < HEARD_MS_MAX)
+    }
+}
