@@ -9,6 +9,7 @@
 //! * `standalone`: a server, a node or an observer alone.
 //! * `node`, `server`: run those two roles.
 //! * `layer`: how an optional layer plugs in; `gateways`: the ports for HTTP and etcd's API.
+//! * `relay`: the thread that connects clients to other machines.
 //!
 //! This crate parses no arguments, and depends on no layer. It never restarts a thread: if one dies, the machine ends
 //! with an error, and if one hangs, `/readyz` fails.
@@ -20,6 +21,7 @@ mod node;
 mod server;
 mod layer;
 mod gateways;
+mod relay;
 
 pub use embedded::RunningMachine;
 pub use layer::{Assembly, Layer};

@@ -15,6 +15,7 @@ use quorate_protocol::view::node_beside;
 
 use crate::embedded::RunningMachine;
 use crate::node::{self, NodeOptions, Placement, advertised};
+use crate::relay;
 use crate::server::{self, ServerThread};
 
 /// The configuration of a machine.
@@ -32,6 +33,8 @@ pub struct Machine {
     pub zone: Option<String>,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
+    /// Connect clients to the other processes of the cluster, so that they need only this address.
+    pub relay: bool,
     pub node: NodeOptions,
     pub options: Options,
 }
@@ -48,6 +51,7 @@ impl Machine {
             witness: false,
             zone: None,
             alphanumeric: false,
+            relay: true,
             node: NodeOptions::default(),
             options: Options::default(),
         }
@@ -74,6 +78,12 @@ impl Machine {
         let role = Role { name: "machine", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) =
             Process::start(&role, mode, self.options, |_| Ok(address.clone()))?;
+        // Its own server first: that one knows the leader even if the list is outdated.
+        let mut servers = vec![address.clone()];
+        servers.extend(cluster.iter().filter(|at| *at != address).cloned());
+        let own_node = (!self.witness).then(|| node_address.clone());
+        let relay =
+            self.relay.then(|| relay::start(&process, servers.clone(), own_node)).transpose()?;
         let config = quorate_server::Config {
             data: data.join("server"),
             tls: process.tls(),
@@ -84,6 +94,7 @@ impl Machine {
             node_cluster: cluster_of_node(&data.join("node")),
             has_node: !self.witness,
             zone: self.zone,
+            relay: relay.clone(),
         };
         // `deploy/systemd/quorate-restart` reads the address from this text.
         process.set_status(&format!("at {address}"));
@@ -94,9 +105,6 @@ impl Machine {
             check_witness(&config, data)?;
             return server::run_alone(process, &config, port);
         }
-        // Its own server first: that one knows the leader even if the list is outdated.
-        let mut servers = vec![address.clone()];
-        servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let placement = Placement {
             is_observer: false,
             address: node_address,
@@ -106,6 +114,7 @@ impl Machine {
             )?,
             servers,
             data: data.join("node"),
+            relay,
         };
         // Open both ports before the server may create a cluster.
         let node_port = Port::open(&node_listen, "--listen")?;

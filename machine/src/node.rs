@@ -7,6 +7,7 @@ use quorate_node::{LOG_SEGMENT_BYTES_DEFAULT, OpenFailed};
 use quorate_process::port::{Port, with_port};
 use quorate_process::{Error, Process, Stop};
 use quorate_protocol::command::RULES;
+use quorate_transport::relaying::Relay;
 use quorate_transport::{Credentials, KnownCluster, OwnNode};
 
 use crate::gateways;
@@ -50,6 +51,7 @@ pub(crate) struct Placement {
     pub(crate) public_address: Option<String>,
     pub(crate) servers: Vec<String>,
     pub(crate) data: PathBuf,
+    pub(crate) relay: Option<Relay>,
 }
 
 /// Starts the layers and the gateways, and runs the node until it ends. `adapt_stop` may add other reasons for a
@@ -61,7 +63,7 @@ pub(crate) fn run(
     options: NodeOptions,
     adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
 ) -> Result<(), Error> {
-    let Placement { is_observer, address, public_address, servers, data } = placement;
+    let Placement { is_observer, address, public_address, servers, data, relay } = placement;
     let credentials = Credentials::machine(process.tls());
     let cluster = KnownCluster::with_credentials(credentials.clone());
     let mut assembly = Assembly {
@@ -93,6 +95,7 @@ pub(crate) fn run(
         rules_known: RULES,
         // An observer never coordinates, so it needs no shard recovery task.
         may_be_shard: added.may_be_shard || is_observer,
+        relay,
     };
     process.serve(if is_observer { "observer" } else { "node" }, port.bound, |stop| {
         let stop = adapt_stop(stop);

@@ -8,7 +8,7 @@ use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 
 use crate::node::{self, NodeOptions, Placement, advertised};
-use crate::server;
+use crate::{relay, server};
 
 /// The configuration of a server without a node.
 #[derive(Debug)]
@@ -23,30 +23,37 @@ pub struct Server {
     pub data: PathBuf,
     /// Let a new cluster accept only letters and digits, in keys and in values.
     pub alphanumeric: bool,
+    /// Connect clients to the other processes of the cluster, so that they need only this address.
+    pub relay: bool,
     pub options: Options,
 }
 
 impl Server {
     /// Runs the server on this thread until it stops.
     pub fn run(self, mode: Mode) -> Result<(), Error> {
-        let Self { listen, address, mut cluster, rebuild, data, alphanumeric, options } = self;
+        let Self { listen, address, mut cluster, rebuild, data, alphanumeric, relay, options } =
+            self;
         let known_as = address.clone().unwrap_or_else(|| listen.clone());
         if rebuild && cluster.is_empty() {
             cluster.push(known_as.clone());
         }
         let role = Role { name: "server", listen: &listen, certificate: Some(Principal::Machine) };
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
+        let address = address.unwrap_or_else(|| port.bound.to_string());
+        let servers = [&address].into_iter().chain(&cluster).cloned().collect();
+        let relay = relay.then(|| relay::start(&process, servers, None)).transpose()?;
         let config = quorate_server::Config {
             data,
             tls: process.tls(),
             progress: process.progress(),
             alphanumeric,
-            address: address.unwrap_or_else(|| port.bound.to_string()),
+            address,
             servers: cluster,
             // Any id here prevents the server from creating a new cluster.
             node_cluster: rebuild.then(ClusterId::default),
             has_node: false,
             zone: None,
+            relay,
         };
         server::run_alone(process, &config, port)
     }
@@ -60,6 +67,8 @@ pub struct Node {
     pub address: Option<String>,
     pub servers: Vec<String>,
     pub data: PathBuf,
+    /// Connect clients to the other processes of the cluster, so that they need only this address.
+    pub relay: bool,
     pub node: NodeOptions,
     pub options: Options,
 }
@@ -67,7 +76,7 @@ pub struct Node {
 impl Node {
     /// Runs the node on this thread until it stops.
     pub fn run(self, mode: Mode) -> Result<(), Error> {
-        let Self { listen, address, servers, data, node, options } = self;
+        let Self { listen, address, servers, data, relay, node, options } = self;
         let mut resolved = listen.to_socket_addrs().into_iter().flatten();
         if address.is_none() && resolved.any(|at| at.ip().is_unspecified()) {
             return Err(Error::Config(format!(
@@ -79,12 +88,15 @@ impl Node {
         };
         let role = Role { name: "node", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) = Process::start(&role, mode, options, address_of)?;
+        let address = address_of(port.bound)?;
+        let relay = relay.then(|| relay::start(&process, servers.clone(), Some(address.clone())));
         let placement = Placement {
             is_observer: false,
-            address: address_of(port.bound)?,
+            address,
             public_address: advertised(node.public_address.as_deref(), port.bound.port())?,
             servers,
             data,
+            relay: relay.transpose()?,
         };
         node::run(&mut process, port, placement, node, Box::new(|stop| stop))
     }
@@ -118,6 +130,8 @@ impl Observer {
             public_address: advertised(public.as_deref(), port.bound.port())?,
             servers: machines,
             data,
+            // An observer forwards requests instead.
+            relay: None,
         };
         node::run(&mut process, port, placement, node, Box::new(|stop| stop))
     }

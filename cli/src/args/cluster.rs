@@ -33,6 +33,13 @@ pub(crate) struct NodeOptions {
     pub(crate) log_segment_bytes: u64,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct RelayArgs {
+    /// Do not connect clients to the other machines. Clients of this one must then reach those directly
+    #[arg(long, env = "QUORATE_NO_RELAY", value_parser = FalseyValueParser::new())]
+    pub(crate) no_relay: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum MachineCommand {
     /// Give running machines a seat in the registry, so that the cluster survives more losses
@@ -116,6 +123,8 @@ pub(crate) struct Serve {
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
+    pub(crate) relay: RelayArgs,
+    #[command(flatten)]
     pub(crate) options: NodeOptions,
     #[command(flatten)]
     pub(crate) secure: TlsArgs,
@@ -150,6 +159,8 @@ pub(crate) struct Server {
     #[arg(long, env = "QUORATE_ALPHANUMERIC", value_parser = FalseyValueParser::new())]
     pub(crate) alphanumeric: bool,
     #[command(flatten)]
+    pub(crate) relay: RelayArgs,
+    #[command(flatten)]
     pub(crate) secure: TlsArgs,
     #[command(flatten)]
     pub(crate) process: ProcessArgs,
@@ -165,6 +176,8 @@ pub(crate) struct Node {
     /// The data directory of the node
     #[arg(long, env = "QUORATE_DATA", value_name = "DIR", default_value = "quorate-node")]
     pub(crate) data: PathBuf,
+    #[command(flatten)]
+    pub(crate) relay: RelayArgs,
     #[command(flatten)]
     pub(crate) options: NodeOptions,
     #[command(flatten)]

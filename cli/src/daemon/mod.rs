@@ -36,6 +36,7 @@ pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
         witness: args.witness,
         zone: args.zone.clone(),
         alphanumeric: args.alphanumeric,
+        relay: !args.relay.no_relay,
         node: node_options(&args.options),
         options: options(&args.secure, &args.process),
     };
@@ -57,6 +58,7 @@ pub(crate) fn server(args: args::Server) -> Result<Code, Failure> {
         rebuild: args.rebuild,
         data: args.data,
         alphanumeric: args.alphanumeric,
+        relay: !args.relay.no_relay,
         options: options(&args.secure, &args.process),
     };
     server.run(mode(&args.process))?;
@@ -70,6 +72,7 @@ pub(crate) fn node(args: args::Node) -> Result<Code, Failure> {
         // `--data` is the directory of this node here, not that of a local `quorate up`.
         servers: Target::find(&args.cluster, &nearest_dir())?.addresses,
         data: args.data,
+        relay: !args.relay.no_relay,
         node: node_options(&args.options),
         options: options(&args.cluster.secure, &args.process),
     };

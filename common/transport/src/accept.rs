@@ -18,15 +18,19 @@ use crate::connection::ServerConnection;
 use crate::connection_limit::{
     CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
 };
-use crate::hello::{self, Hello, HelloError, HelloPolicy, Status};
+use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status};
 use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
+use crate::relay::{self, Target};
+use crate::relayed::{Handshakes, Origin};
+use crate::relaying::Relay;
 use crate::service::Service;
-use crate::tls::Audience;
-use crate::tls::Socket;
+use crate::socket::{move_here, tcp_of};
+use crate::tls::{Audience, Socket, into_tcp};
 use quorate_protocol::access::{Name, Principal, User};
 use quorate_protocol::ids::DiskId;
+use quorate_protocol::since::supports;
 
 const BUSY: &str = "there are too many connections";
 
@@ -35,7 +39,8 @@ pub type Users = Box<dyn Fn(Name, oneshot::Sender<Option<User>>) + Send + Sync>;
 
 /// A [`Port`] for our own protocol.
 pub struct Listener {
-    port: Port<Accepted>,
+    port: Port<Outcome>,
+    relayed: Handshakes<Result<Outcome, AcceptError>>,
     acceptor: Arc<Acceptor>,
 }
 
@@ -45,6 +50,27 @@ struct Acceptor {
     clients: Arc<ConnectionLimit>,
     peers: Arc<ConnectionLimit>,
     users: OnceLock<Users>,
+    relay: OnceLock<Relay>,
+}
+
+/// The reason why a dialer with an accepted hello has come.
+#[derive(Debug)]
+enum Purpose {
+    /// To make calls, with this identity.
+    Calls(Slot, Principal),
+    /// To be relayed to this target.
+    Relay(Target),
+    /// To relay the client with this address to us.
+    Relayed(SocketAddr),
+}
+
+/// The result of a handshake that succeeded.
+#[derive(Debug)]
+enum Outcome {
+    Accepted(Box<Accepted>),
+    PassedToRelay,
+    /// The handshake of a relayed client follows on this connection.
+    Relayed(TcpStream, Origin),
 }
 
 impl Listener {
@@ -74,15 +100,27 @@ impl Listener {
             clients: ConnectionLimit::new(CLIENT_CONNECTIONS_MAX, true),
             peers: ConnectionLimit::new(PEER_CONNECTIONS_MAX, false),
             users: OnceLock::new(),
+            relay: OnceLock::new(),
         });
         // No grace: heartbeats must not queue behind strangers, and our own dialers try again.
-        Self { port: Port::new(port, Duration::ZERO), acceptor }
+        Self { port: Port::new(port, Duration::ZERO), relayed: Handshakes::new(), acceptor }
     }
 
     /// Lets clients log in with the passwords of these users.
     #[must_use]
     pub fn with_users(self, users: Users) -> Self {
         self.acceptor.users.get_or_init(|| users);
+        self
+    }
+
+    /// Passes clients that want to reach another process to `relay`. Without one, they are refused. The port of a server
+    /// or a node accepts connections from other relays in either case.
+    #[must_use]
+    pub fn with_relay(self, relay: Option<Relay>) -> Self {
+        if let Some(relay) = relay {
+            relay.add_port(self.acceptor.policy.served, self.acceptor.policy.cluster.clone());
+            self.acceptor.relay.get_or_init(|| relay);
+        }
         self
     }
 
@@ -96,9 +134,19 @@ impl Listener {
     /// # Errors
     /// Why one connection failed. Call again: the listener goes on, after a pause if the system needs it.
     pub async fn accept(&mut self) -> Result<Accepted, AcceptError> {
-        self.port
-            .accept(|stream, dialer| Arc::clone(&self.acceptor).handshake(stream, dialer))
-            .await
+        let handshake = |stream, origin| Arc::clone(&self.acceptor).handshake(stream, origin);
+        let direct = |stream, address| handshake(stream, Origin { address, relay: None });
+        loop {
+            let outcome = tokio::select! {
+                outcome = self.port.accept(direct) => outcome,
+                Some(outcome) = self.relayed.next() => outcome,
+            };
+            match outcome? {
+                Outcome::Accepted(accepted) => return Ok(*accepted),
+                Outcome::PassedToRelay => {}
+                Outcome::Relayed(tcp, origin) => self.relayed.start(origin, handshake(tcp, origin)),
+            }
+        }
     }
 }
 
@@ -112,61 +160,107 @@ impl Acceptor {
     async fn handshake(
         self: Arc<Self>,
         stream: TcpStream,
-        address: SocketAddr,
-    ) -> Result<Accepted, AcceptError> {
+        origin: Origin,
+    ) -> Result<Outcome, AcceptError> {
         let cluster = &self.policy.cluster;
         let tls = cluster.credentials().tls.as_deref();
-        let (mut stream, peer) = secure(stream, address, tls, Audience::Programs).await?;
-        let answering = self.answer_hello(&mut stream, address, peer);
-        let (hello, slot, peer) = in_time(address, answering).await??;
+        let (mut stream, peer) = secure(stream, origin, tls, Audience::Programs).await?;
+        let answering = self.answer_hello(&mut stream, origin, peer);
+        let (hello, purpose) = in_time(origin, answering).await??;
+        let (slot, peer) = match purpose {
+            Purpose::Calls(slot, peer) => (slot, peer),
+            Purpose::Relay(target) => {
+                let relay = self.relay.get().expect("the service needs a relay");
+                relay.take(stream, origin.address, target);
+                return Ok(Outcome::PassedToRelay);
+            }
+            Purpose::Relayed(address) => {
+                let origin = Origin { address, relay: Some(origin.address) };
+                return Ok(Outcome::Relayed(into_tcp(stream), origin));
+            }
+        };
+        if origin.relay.is_some() {
+            // Close with a reset. An orderly close would wait behind the answers that the client does not read, and
+            // the connection would keep its place at the relay.
+            SockRef::from(tcp_of(&stream)).set_linger(Some(Duration::ZERO))?;
+        }
         // An observer limits its own clients.
         let is_client = peer != Principal::Machine && hello.service != Service::Source;
         let rate_limit = is_client.then(|| RateLimit::new(cluster.clone()));
-        Ok(Accepted { hello, address, stream, slot, peer, rate_limit })
+        Ok(Outcome::Accepted(Box::new(Accepted { hello, origin, stream, slot, peer, rate_limit })))
     }
 
     /// Reads a dialer's hello, answers it, and lets the dialer log in.
     async fn answer_hello(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: SocketAddr,
+        dialer: Origin,
         peer: Option<Principal>,
-    ) -> Result<(Hello, Slot, Principal), AcceptError> {
+    ) -> Result<(Hello, Purpose), AcceptError> {
         let (theirs, _) = hello::read_hello(stream).await.map_err(|none| match none {
             HelloError::Tls => AcceptError::audit(dialer, "TLS is off here; start with --tls DIR"),
             HelloError::Garbage(_) => AcceptError::new(dialer, "what it sent is not Quorate's"),
             HelloError::Closed => AcceptError::new(dialer, "it hung up"),
             HelloError::Io(error) => AcceptError::from(error),
         })?;
-        let cluster = &self.policy.cluster;
-        let judged = self.policy.check(&theirs).and_then(|()| {
-            let peer = cluster
-                .identify(theirs.flags & Hello::IS_MACHINE != 0, peer.ok_or(Status::Revoked)?);
-            if !cluster.admits(theirs.service, &peer) {
-                return Err(Status::NotMachine);
-            }
+        // Read a request even if it is refused: closing with unread input could destroy the refusal.
+        let request = match theirs.service {
+            _ if !supports(theirs.version) => None,
+            Service::Relay => Some(Purpose::Relay(relay::read(stream).await?)),
+            Service::Relayed => Some(Purpose::Relayed(relay::read(stream).await?)),
+            _ => None,
+        };
+        let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
             // A client without the right password must not evict others.
-            if theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv {
-                return Ok(None);
+            let logs_in = theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv;
+            if logs_in || request.is_some() {
+                return Ok(request);
             }
-            Ok(Some((self.take_slot(theirs.service, &peer).ok_or(Status::Busy)?, peer)))
+            let slot = self.take_slot(theirs.service, &peer).ok_or(Status::Busy)?;
+            Ok(Some(Purpose::Calls(slot, peer)))
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
         let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
         self.policy.reply(stream, &theirs, status).await?;
-        let (slot, peer) = match judged? {
-            Some(admitted) => admitted,
+        let purpose = match judged? {
+            Some(purpose) => purpose,
             None => self.log_in(stream, dialer).await?,
         };
-        Ok((theirs, slot, peer))
+        Ok((theirs, purpose))
+    }
+
+    /// Identifies a dialer that may have the service of its hello, or returns the status to refuse it with.
+    fn admit(
+        &self,
+        theirs: &Hello,
+        dialer: Origin,
+        peer: Option<Principal>,
+    ) -> Result<Principal, Status> {
+        let route = match dialer.relay {
+            None => Route::Direct { relays: self.relay.get().is_some() },
+            Some(_) => Route::Relayed,
+        };
+        self.policy.check(theirs, route)?;
+        let cluster = &self.policy.cluster;
+        let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
+        let peer = cluster.identify(claims_machine, peer.ok_or(Status::Revoked)?);
+        // Serving it with fewer permissions would put a retried token into another session.
+        let is_of_cluster = matches!(peer, Principal::Machine | Principal::Observer);
+        if route == Route::Relayed && (is_of_cluster || claims_machine) {
+            return Err(Status::NotRelayable);
+        }
+        if !cluster.admits(theirs.service, &peer) {
+            return Err(Status::NotMachine);
+        }
+        Ok(peer)
     }
 
     /// The acceptor's side of [`hello::log_in`].
     async fn log_in(
         &self,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        dialer: SocketAddr,
-    ) -> Result<(Slot, Principal), AcceptError> {
+        dialer: Origin,
+    ) -> Result<Purpose, AcceptError> {
         let (name, cluster) = (hello::read_name(stream).await?, self.policy.cluster.id());
         let (sender, found) = oneshot::channel();
         match (&name, self.users.get()) {
@@ -186,7 +280,7 @@ impl Acceptor {
         stream.read_exact(&mut key.0).await?;
         let who = name.clone().zip(user).and_then(|(name, user)| key.log_in(name, &user));
         let (status, outcome) = match who.map(|who| (self.take_slot(Service::Kv, &who), who)) {
-            Some((Some(slot), who)) => (Status::Welcome, Ok((slot, who))),
+            Some((Some(slot), who)) => (Status::Welcome, Ok(Purpose::Calls(slot, who))),
             Some((None, _)) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
                 let name = name.as_ref().map_or("with an invalid name", Name::as_str);
@@ -208,11 +302,12 @@ impl Acceptor {
 }
 
 /// The error for a dialer that is refused with this status.
-fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
+fn refusal(dialer: Origin, status: Status, theirs: &Hello) -> AcceptError {
     let audit = |why| AcceptError::audit(dialer, why);
     let why = match status {
         Status::NotMachine => return audit("it has no machine certificate"),
         Status::Revoked => return audit(REVOKED),
+        Status::NotRelayable => return audit("a machine or an observer must connect directly"),
         Status::OtherVersion => &format!("it speaks version {} of the protocol", theirs.version),
         // Most likely another node had this address before.
         Status::OtherDisk => &format!(
@@ -235,7 +330,7 @@ fn refusal(dialer: SocketAddr, status: Status, theirs: &Hello) -> AcceptError {
 #[derive(Debug)]
 pub struct Accepted {
     hello: Hello,
-    address: SocketAddr,
+    origin: Origin,
     stream: Socket,
     slot: Slot,
     peer: Principal,
@@ -249,10 +344,16 @@ impl Accepted {
         self.hello.service
     }
 
-    /// The dialer's address.
+    /// The dialer's address. For a relayed connection, this is the client's address as the relay saw it.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.address
+        self.origin.address
+    }
+
+    /// Whether the connection comes through a relay. Then it must not get a machine's permissions, even without TLS.
+    #[must_use]
+    pub fn is_relayed(&self) -> bool {
+        self.origin.relay.is_some()
     }
 
     /// The dialer's identity.
@@ -271,13 +372,7 @@ impl Accepted {
 
     /// Moves the connection to the current thread's runtime.
     pub fn move_here(&mut self) -> io::Result<()> {
-        let stream = match &mut self.stream {
-            Socket::Left(stream) => stream,
-            Socket::Right(stream) => &mut stream.get_mut().0.tcp,
-        };
-        let socket = SockRef::from(&*stream).try_clone()?;
-        *stream = TcpStream::from_std(socket.into())?;
-        Ok(())
+        move_here(&mut self.stream)
     }
 }
 
@@ -293,7 +388,8 @@ mod tests {
     use quorate_protocol::ids::ClusterId;
     use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
 
-    const DIALER: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1));
+    const DIALER: Origin =
+        Origin { address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1)), relay: None };
 
     fn local() -> Acceptor {
         let cluster = KnownCluster::new(ClusterId(1));
@@ -302,10 +398,11 @@ mod tests {
             clients: ConnectionLimit::new(1, true),
             peers: ConnectionLimit::new(1, false),
             users: OnceLock::new(),
+            relay: OnceLock::new(),
         }
     }
 
-    type Outcome = Result<(Hello, Slot, Principal), AcceptError>;
+    type Outcome = Result<(Hello, Purpose), AcceptError>;
 
     /// Sends `bytes` as a dialer. Returns the outcome, and the answer's version, status and cluster.
     async fn dial(local: &Acceptor, bytes: &[u8]) -> (Outcome, Option<(u16, u8, u128)>) {
@@ -397,9 +494,13 @@ mod tests {
     async fn clients_cannot_lock_the_cluster_out() {
         let local = local();
         let client = from(Service::Kv, 1).encode(Status::Welcome);
-        let (_, idle, _) = dial(&local, &client).await.0.unwrap();
+        let slot = async || match dial(&local, &client).await.0 {
+            Ok((_, Purpose::Calls(slot, _))) => slot,
+            other => panic!("{other:?}"),
+        };
+        let idle = slot().await;
         // An idle connection makes room. One with an unanswered call does not.
-        let (_, held, _) = dial(&local, &client).await.0.unwrap();
+        let held = slot().await;
         assert!(idle.is_evicted(&Context::from_waker(Waker::noop())));
         held.begin_call(1);
         let (outcome, answer) = dial(&local, &client).await;

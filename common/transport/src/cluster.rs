@@ -129,6 +129,7 @@ impl KnownCluster {
     /// Whether a peer's certificate is good enough for a service. Without TLS the network is trusted.
     pub(crate) fn admits(&self, service: Service, peer: &Principal) -> bool {
         match service {
+            Service::Relayed => *peer == Principal::Machine,
             _ if self.is_machine(peer) => true,
             Service::Source => *peer == Principal::Observer,
             _ => !service.is_for_peers() && service != Service::Seat,
@@ -142,7 +143,7 @@ impl KnownCluster {
     }
 
     /// Whether the peer may make calls that are reserved for processes of the cluster. Without TLS the network
-    /// is trusted, and every peer may.
+    /// is trusted, and every peer may, unless its connection is relayed.
     #[must_use]
     pub fn is_machine(&self, peer: &Principal) -> bool {
         *peer == Principal::Machine || self.0.credentials.tls.is_none()

@@ -98,6 +98,8 @@ fn serves(service: Service) -> &'static str {
     match service {
         Service::Registry => "it may be a node or an observer: give the server's address",
         Service::Source => "it may be an observer: give the address of a machine",
+        Service::Relay => "it may run release 1.0, be an observer, or have --no-relay",
+        Service::Relayed => "it may run release 1.0, or be an observer",
         _ => "it may be the server: give a node's address",
     }
 }
@@ -199,8 +201,32 @@ impl Dial<'_> {
     pub async fn direct<Req: Message, Resp: Message>(
         self,
     ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
-        dial_directly(self).await
+        let (socket, peer) = open(self, Leg::Direct).await?;
+        Ok(self.connection(socket, peer))
     }
+
+    /// Wraps a socket whose handshake is done.
+    pub(crate) fn connection<Req, Resp>(
+        self,
+        socket: Socket,
+        peer: Hello,
+    ) -> ClientConnection<Req, Resp> {
+        let mut connection = ClientConnection::new(socket, peer, None);
+        if let Some(trace) = &mut connection.trace {
+            trace.dialed(self.address);
+        }
+        connection
+    }
+}
+
+/// The part that a handshake plays in a connection.
+#[derive(Clone, Copy)]
+pub(crate) enum Leg<'a> {
+    Direct,
+    /// To a relay, or from a relay to its target. These bytes follow the hello at once, which saves a round trip.
+    WithRequest(&'a [u8]),
+    /// From a client to the target, through a relay.
+    Relayed,
 }
 
 /// Dials `address` with the credentials of this process: see [`Dial::direct`].
@@ -214,9 +240,8 @@ pub async fn connect<Req: Message, Resp: Message>(
     Dial { address, hello, credentials, requires_cluster: false, timeout }.direct().await
 }
 
-async fn dial_directly<Req: Message, Resp: Message>(
-    dial: Dial<'_>,
-) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+/// Connects to one of the addresses of a name, and makes the handshake. Returns the socket and the acceptor's hello.
+pub(crate) async fn open(dial: Dial<'_>, leg: Leg<'_>) -> Result<(Socket, Hello), ConnectError> {
     let Dial { address, hello, timeout, .. } = dial;
     let deadline = Instant::now() + timeout;
     let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
@@ -230,10 +255,10 @@ async fn dial_directly<Req: Message, Resp: Message>(
         let share = deadline.saturating_duration_since(Instant::now())
             / u32::try_from(targets.len() - tried).unwrap_or(u32::MAX);
         let trying = async {
-            match try_target(dial, target).await {
+            match try_target(dial, target, leg).await {
                 Err(ConnectError::OtherVersion { theirs, .. }) if supports(theirs) => {
                     let hello = Hello { version: theirs, ..hello };
-                    try_target(Dial { hello, ..dial }, target).await
+                    try_target(Dial { hello, ..dial }, target, leg).await
                 }
                 outcome => outcome,
             }
@@ -248,14 +273,25 @@ async fn dial_directly<Req: Message, Resp: Message>(
     Err(error)
 }
 
-async fn try_target<Req: Message, Resp: Message>(
+async fn try_target(
     dial: Dial<'_>,
     target: SocketAddr,
-) -> Result<ClientConnection<Req, Resp>, ConnectError> {
-    let Dial { address, mut hello, credentials, requires_cluster, .. } = dial;
-    let failed = |error: io::Error| ConnectError::io(address, &error);
+    leg: Leg<'_>,
+) -> Result<(Socket, Hello), ConnectError> {
+    let failed = |error: io::Error| ConnectError::io(dial.address, &error);
     let stream = TcpStream::connect(target).await.map_err(failed)?;
     prepare(&stream).map_err(failed)?;
+    handshake(dial, stream, leg).await
+}
+
+/// Starts TLS if it is on, exchanges hellos, and logs in.
+pub(crate) async fn handshake(
+    dial: Dial<'_>,
+    stream: TcpStream,
+    leg: Leg<'_>,
+) -> Result<(Socket, Hello), ConnectError> {
+    let Dial { address, mut hello, credentials, requires_cluster, .. } = dial;
+    let failed = |error: io::Error| ConnectError::io(address, &error);
     let mut stream = match &credentials.tls {
         None => Socket::Left(stream),
         Some(tls) => {
@@ -266,7 +302,8 @@ async fn try_target<Req: Message, Resp: Message>(
             })?;
             // An observer must not pass for a node or a server, even at the address of one.
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
-            if peer == Principal::Observer && (hello.service != Service::Kv || is_of_machine) {
+            let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
+            if peer == Principal::Observer && (!is_direct_kv || is_of_machine) {
                 let (address, service) = (address.to_owned(), hello.service);
                 return Err(ConnectError::NotServed { address, service });
             }
@@ -281,7 +318,8 @@ async fn try_target<Req: Message, Resp: Message>(
     if credentials.is_machine {
         hello.flags |= Hello::IS_MACHINE;
     }
-    let peer = greet(address, &mut stream, hello).await.inspect_err(|error| {
+    let request = if let Leg::WithRequest(request) = leg { request } else { &[] };
+    let peer = greet(address, &mut stream, hello, request).await.inspect_err(|error| {
         // The other machines no longer talk to this one, so it cannot learn this in any other way.
         if let (ConnectError::Revoked, Some(tls)) = (error, &credentials.tls) {
             tls.revoke(tls.serial().as_slice());
@@ -301,21 +339,18 @@ async fn try_target<Req: Message, Resp: Message>(
             _ => return Err(ConnectError::WrongPassword),
         }
     }
-    let mut connection = ClientConnection::new(stream, peer, None);
-    if let Some(trace) = &mut connection.trace {
-        trace.dialed(address);
-    }
-    Ok(connection)
+    Ok((stream, peer))
 }
 
-/// Sends our hello and checks the answer.
+/// Sends our hello, followed by `request`, and checks the answer.
 pub(crate) async fn greet(
     address: &str,
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ours: Hello,
+    request: &[u8],
 ) -> Result<Hello, ConnectError> {
     // If writing fails, the acceptor's answer may still say why.
-    let sent = stream.write_all(&ours.encode(Status::Welcome)).await;
+    let sent = stream.write_all(&[&ours.encode(Status::Welcome)[..], request].concat()).await;
     let limit = Instant::now() + Duration::from_millis(HELLO_TIMEOUT_MS);
     let heard = timeout_at(limit, hello::read_hello(stream)).await;
     let heard = heard.map_err(|_| ConnectError::timed_out(address, HELLO_TIMEOUT_MS))?;
@@ -372,6 +407,10 @@ fn refusal(address: &str, status: Status, ours: &Hello, found: DiskId) -> Connec
             "{address} serves {service} to machines only; issue a machine certificate for this one \
              with `quorate certs issue`"
         ),
+        Status::NotRelayable => format!(
+            "{address} serves no machine or observer through a relay; connect to it directly, or use \
+             a user's certificate, such as root's from `quorate certs issue --client`"
+        ),
         Status::Revoked => return ConnectError::Revoked,
         // The acceptor's own hello contradicts these.
         Status::Welcome | Status::OtherVersion | Status::OtherCluster | Status::WrongPassword => {
@@ -395,7 +434,7 @@ mod tests {
     async fn answer_to(bytes: &[u8]) -> Result<Hello, ConnectError> {
         let (mut dialer, mut acceptor) = duplex(1024);
         acceptor.write_all(bytes).await.unwrap();
-        greet("there:1", &mut dialer, ours()).await
+        greet("there:1", &mut dialer, ours(), &[]).await
     }
 
     fn with(change: impl FnOnce(&mut Hello), status: Status) -> [u8; HELLO_BYTES] {
@@ -461,7 +500,7 @@ mod tests {
             }
             panic!("the whole hello was waited for");
         });
-        let outcome = greet("there:1", &mut dialer, ours()).await;
+        let outcome = greet("there:1", &mut dialer, ours(), &[]).await;
         assert_eq!(outcome, Err(ConnectError::timed_out("there:1", HELLO_TIMEOUT_MS)));
         drop(dialer);
         trickle.await.unwrap();
@@ -472,7 +511,7 @@ mod tests {
         let (mut dialer, mut acceptor): (DuplexStream, _) = duplex(1024);
         acceptor.write_all(&with(|_| (), Status::Welcome)[..20]).await.unwrap();
         drop(acceptor);
-        let outcome = greet("there:1", &mut dialer, ours()).await;
+        let outcome = greet("there:1", &mut dialer, ours(), &[]).await;
         assert_eq!(outcome, Err(ConnectError::hung_up("there:1")));
     }
 
@@ -480,7 +519,7 @@ mod tests {
     async fn the_hello_is_encoded_as_documented() {
         let (mut dialer, mut acceptor) = duplex(1024);
         let mut sent = [0; HELLO_BYTES];
-        let greeting = greet("there:1", &mut dialer, ours());
+        let greeting = greet("there:1", &mut dialer, ours(), &[]);
         let hearing = async {
             acceptor.read_exact(&mut sent).await.unwrap();
             drop(acceptor);

@@ -112,7 +112,12 @@ impl Hello {
     ) -> Option<Result<Self, u8>> {
         let (theirs, _) = read_hello(stream).await.ok()?;
         let policy = HelloPolicy { cluster: KnownCluster::new(cluster), disk_id, served };
-        Some(policy.check(&theirs).map(|()| theirs).map_err(|status| status as u8))
+        Some(
+            policy
+                .check(&theirs, Route::Direct { relays: true })
+                .map(|()| theirs)
+                .map_err(|status| status as u8),
+        )
     }
 }
 
@@ -137,6 +142,8 @@ pub(crate) enum Status {
     Revoked = 9,
     /// There is no such user, or the password is wrong.
     WrongPassword = 10,
+    /// The connection is relayed, and the dialer is a machine or an observer.
+    NotRelayable = 11,
 }
 
 impl Status {
@@ -254,9 +261,31 @@ pub(crate) struct HelloPolicy {
     pub(crate) served: &'static [Service],
 }
 
+/// The way by which a hello has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Route {
+    /// `relays` says whether the listener has a relay.
+    Direct {
+        relays: bool,
+    },
+    Relayed,
+}
+
 impl HelloPolicy {
+    fn serves(&self, service: Service, route: Route) -> bool {
+        let is_of_machine = [Service::OF_SERVER, Service::OF_NODE].contains(&self.served);
+        match (route, service) {
+            (Route::Direct { relays }, Service::Relay) => is_of_machine && relays,
+            (Route::Direct { .. }, Service::Relayed) => is_of_machine,
+            (Route::Direct { .. }, _) | (Route::Relayed, Service::Kv | Service::Registry) => {
+                self.served.contains(&service)
+            }
+            (Route::Relayed, _) => false,
+        }
+    }
+
     /// Accepts a dialer's hello, or returns the status to refuse it with.
-    pub(crate) fn check(&self, theirs: &Hello) -> Result<(), Status> {
+    pub(crate) fn check(&self, theirs: &Hello, route: Route) -> Result<(), Status> {
         let cluster = self.cluster.id();
         if !supports(theirs.version) {
             return Err(Status::OtherVersion);
@@ -264,14 +293,15 @@ impl HelloPolicy {
         if clusters_conflict(cluster, theirs.cluster) {
             return Err(Status::OtherCluster);
         }
-        if !self.served.contains(&theirs.service) {
+        if !self.serves(theirs.service, route) {
             return Err(Status::NotServed);
         }
-        if theirs.service.is_for_peers() {
-            // The disk comes first: from this refusal the server learns that the old node is gone.
-            if theirs.disk_id != self.disk_id {
-                return Err(Status::OtherDisk);
-            }
+        let is_for_peers = theirs.service.is_for_peers();
+        // The disk comes first: from this refusal the server learns that the old node is gone.
+        if is_for_peers && theirs.disk_id != self.disk_id {
+            return Err(Status::OtherDisk);
+        }
+        if is_for_peers || theirs.service == Service::Relayed || route == Route::Relayed {
             if cluster == ClusterId::default() {
                 return Err(Status::NotRegistered);
             }

@@ -78,7 +78,8 @@
 //! * [`wrong_port`]: tells a client that it has dialed a gateway's port.
 //! * `rate_limit`: the rate limit of a client.
 //! * [`dial`]: opening connections.
-//! * [`port`], [`accept`]: accepting them.
+//! * [`relay`]: opening them through another machine; [`relaying`]: that machine's part; `relayed`: the target's part.
+//! * [`port`], [`accept`]: accepting them; `socket`: the TCP connection below an accepted one.
 //! * [`serve`]: the server side of a connection.
 //! * [`link`]: the client side: calls, and connections for them as needed.
 //! * [`stub`]: tarpc's typed clients over a link.
@@ -92,6 +93,11 @@
 //! | --- | --- | --- |
 //! | a hello | [`HELLO_BYTES`](hello::HELLO_BYTES), [`HELLO_TIMEOUT_MS`](hello::HELLO_TIMEOUT_MS) | the connection ends |
 //! | handshakes in progress | [`HANDSHAKES_MAX`](port::HANDSHAKES_MAX) | the oldest is aborted |
+//! | relayed handshakes in progress at a target | [`RELAYED_HANDSHAKES_MAX`](relaying::RELAYED_HANDSHAKES_MAX) | the oldest of the client address with the most is aborted |
+//! | connections of a relay | [`TARGET_CONNECTIONS_MAX`](relaying::TARGET_CONNECTIONS_MAX) to one target, [`connections_max`](relaying::connections_max) in all | the new one is refused |
+//! | a relay's handshakes with one target | [`TARGET_DIALS_MAX`](relaying::TARGET_DIALS_MAX) | further clients wait |
+//! | clients that wait for a relay's lookup | [`WAITING_MAX`](relaying::WAITING_MAX), for [`LOOKUP_TIMEOUT`](relaying::LOOKUP_TIMEOUT) | they are refused |
+//! | a relay's lookups | each question to each process once per [`LOOKUP_PAUSE`](relaying::LOOKUP_PAUSE); [`LOOKUPS_MAX`](relaying::LOOKUPS_MAX) for other shards | the last answers are used |
 //! | client connections | [`CLIENT_CONNECTIONS_MAX`](connection_limit::CLIENT_CONNECTIONS_MAX) | one of the user who has most is closed; if that is the new one's user and none is idle, it is refused as `Busy` |
 //! | unanswered requests of a user | [`USER_BYTES_MAX`](connection_limit::USER_BYTES_MAX) | that user's connections are not read |
 //! | peer connections | [`PEER_CONNECTIONS_MAX`](connection_limit::PEER_CONNECTIONS_MAX) | the new one is refused as `Busy` |
@@ -129,6 +135,10 @@ pub mod browser;
 pub mod wrong_port;
 mod rate_limit;
 pub mod dial;
+pub mod relay;
+mod socket;
+pub mod relaying;
+mod relayed;
 pub mod port;
 pub mod accept;
 pub mod serve;

@@ -52,12 +52,12 @@ pub struct AcceptError(String);
 
 impl AcceptError {
     /// A failure that does not belong in the audit log, such as a port scan or a peer of another version.
-    pub(crate) fn new(dialer: SocketAddr, why: impl Display) -> Self {
+    pub(crate) fn new(dialer: impl Display, why: impl Display) -> Self {
         Self(format!("turned {dialer} away: {why}"))
     }
 
     /// Writes a refusal to the audit log, and returns it.
-    pub(crate) fn audit(dialer: SocketAddr, why: impl Display) -> Self {
+    pub(crate) fn audit(dialer: impl Display, why: impl Display) -> Self {
         let error = Self::new(dialer, why);
         audit::refusal(&Principal::Stranger, &error);
         error
@@ -237,7 +237,7 @@ async fn serve_audience<S: Future<Output = ()> + Send + 'static>(
 /// If the dialer is refused, is too slow, or hangs up.
 pub(crate) async fn secure(
     stream: TcpStream,
-    dialer: SocketAddr,
+    dialer: impl Display + Copy,
     tls: Option<&Tls>,
     audience: Audience,
 ) -> Result<(Socket, Option<Principal>), AcceptError> {
@@ -261,7 +261,7 @@ pub(crate) async fn secure(
 
 /// Limits the time of one step of a handshake.
 pub(crate) async fn in_time<T>(
-    dialer: SocketAddr,
+    dialer: impl Display,
     step: impl Future<Output = T>,
 ) -> Result<T, AcceptError> {
     let late = |_| AcceptError::audit(dialer, format!("no hello within {HELLO_TIMEOUT_MS} ms"));

@@ -26,11 +26,15 @@ pub enum Service {
     Source = 8,
     /// The calls of another program that uses this transport. No process of a cluster serves it.
     Extension = 9,
+    /// From a client to a machine that is to connect it to another process: see [`relay`](crate::relay).
+    Relay = 10,
+    /// From that machine to the other process. The client's own handshake follows.
+    Relayed = 11,
 }
 
 impl Service {
     /// Every known service.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Registry,
         Self::Appoint,
         Self::Replica,
@@ -40,6 +44,8 @@ impl Service {
         Self::Seat,
         Self::Source,
         Self::Extension,
+        Self::Relay,
+        Self::Relayed,
     ];
 
     /// The services of the server.
@@ -62,7 +68,9 @@ impl Service {
             | Self::Kv
             | Self::Seat
             | Self::Source
-            | Self::Extension => false,
+            | Self::Extension
+            | Self::Relay
+            | Self::Relayed => false,
         }
     }
 
@@ -84,6 +92,8 @@ impl fmt::Display for Service {
             Self::Seat => "seat",
             Self::Source => "observers",
             Self::Extension => "extension",
+            Self::Relay => "relay",
+            Self::Relayed => "relayed connections",
         })
     }
 }

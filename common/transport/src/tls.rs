@@ -67,6 +67,17 @@ pub const OURS_IS_REVOKED: &str = "our certificate is revoked, by an operator or
 /// A socket, with or without TLS.
 pub type Socket = Either<TcpStream, Box<TlsStream<RecordStream>>>;
 
+/// Drops the TLS session without closing it, and returns the connection below. No input or output may be pending.
+pub(crate) fn into_tcp(socket: Socket) -> TcpStream {
+    match socket {
+        Either::Left(tcp) => tcp,
+        Either::Right(tls) => match *tls {
+            TlsStream::Client(tls) => tls.into_inner().0.tcp,
+            TlsStream::Server(tls) => tls.into_inner().0.tcp,
+        },
+    }
+}
+
 /// Why certificates cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {

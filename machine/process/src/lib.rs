@@ -25,6 +25,6 @@ mod notify;
 
 pub use error::Error;
 pub use options::{Child, Mode, Options};
-pub use process::{Process, Role, raise_open_files};
+pub use process::{Process, Role, open_files_max, raise_open_files};
 pub use stop::Stop;
 pub use supervisor::{Fault, Supervisor, TaskError};

@@ -60,6 +60,7 @@ use quorate_protocol::rpc::source::{SourceRequest, SourceResponse};
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::{Moment, Timestamp};
 use quorate_protocol::view::{Directory as Nodes, Registration};
+use quorate_transport::relaying::Relay;
 use quorate_transport::sync::essential;
 use quorate_transport::{
     Accepted, KnownCluster, Link, OwnNode, Responder, Service, boxed, trace_context,
@@ -111,6 +112,8 @@ pub struct Config {
     pub rules_known: u32,
     /// Whether this process can run the shard recovery task. If not, it refuses the commands that make a shard.
     pub may_be_shard: bool,
+    /// Takes the clients that want to reach another process through this port. An observer has none.
+    pub relay: Option<Relay>,
 }
 
 /// Why a node ended.

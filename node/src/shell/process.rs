@@ -100,7 +100,8 @@ async fn run_once<P: Process>(
 
     let disk_id = process.shell().directory.disk_id;
     let listener = Listener::from_tcp(listener, P::SERVICES, config.cluster.clone(), disk_id)
-        .with_users(inbox.users());
+        .with_users(inbox.users())
+        .with_relay(config.relay.clone());
     let accepting = serve::accept(listener, inbox.clone(), process.heartbeat_handler());
     let connections = tokio::spawn(essential("the task that accepts connections", accepting));
     let committed: fn(EntryId) -> Option<P::Input> = P::committed;

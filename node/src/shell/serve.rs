@@ -50,7 +50,12 @@ fn route<D: Send + 'static>(
             serve(accepted, inbox, connections, call(Request::Bulk, PendingCall::Bulk));
         }
         Service::Source => serve(accepted, inbox, connections, Input::Source),
-        Service::Unknown | Service::Registry | Service::Seat | Service::Extension => drop(accepted),
+        Service::Unknown
+        | Service::Registry
+        | Service::Seat
+        | Service::Extension
+        | Service::Relay
+        | Service::Relayed => drop(accepted),
     }
 }
 

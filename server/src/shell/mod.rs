@@ -35,6 +35,7 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Moment;
 use quorate_protocol::view::Directory;
 use quorate_transport::progress::Progress;
+use quorate_transport::relaying::Relay;
 use quorate_transport::{
     Accepted, Credentials, KnownCluster, Listener, Message, Responder, Service, Tls, audit, boxed,
     serve_channel,
@@ -87,6 +88,8 @@ pub struct Config {
     pub has_node: bool,
     /// The zone of the machine. It is only reported.
     pub zone: Option<String>,
+    /// Takes the clients that want to reach another process through this port.
+    pub relay: Option<Relay>,
 }
 
 /// Why a server did not start, or stopped.
@@ -114,6 +117,7 @@ pub struct Server {
     known: KnownCluster,
     zone: Option<String>,
     progress: Progress,
+    relay: Option<Relay>,
 }
 
 impl Server {
@@ -156,6 +160,7 @@ impl Server {
             known,
             zone: config.zone.clone(),
             progress: config.progress.clone(),
+            relay: config.relay.clone(),
         })
     }
 
@@ -175,8 +180,11 @@ impl Server {
         port: TcpListener,
         stop: Pin<Box<dyn Future<Output = ()> + Send>>,
     ) -> Result<(), Error> {
-        let Self { state_file, start, known, zone, progress } = self;
-        run(start, known, zone, progress, move |record| state_file.save(record), port, stop).await
+        let Self { state_file, start, known, zone, progress, relay } = self;
+        let listener =
+            Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
+        let save = move |record: &Record| state_file.save(record);
+        run(start, known, zone, progress, save, listener.with_relay(relay), stop).await
     }
 }
 
@@ -187,11 +195,9 @@ async fn run(
     zone: Option<String>,
     progress: Progress,
     save: impl Fn(&Record) -> Result<(), StateFileError> + Send + 'static,
-    port: TcpListener,
+    mut listener: Listener,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
-    let mut listener =
-        Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
     let (inbox, mut incoming) = mpsc::unbounded_channel();
     let (done, mut written) = mpsc::unbounded_channel();
     let (asked, mut questions) = mpsc::unbounded_channel();
@@ -220,8 +226,8 @@ async fn run(
     loop {
         tokio::select! {
             () = &mut stop => return Ok(()),
-            Some((who, request, responder)) = incoming.recv() => {
-                shell.call(&who, request, responder);
+            Some((caller, request, responder)) = incoming.recv() => {
+                shell.call(&caller, request, responder);
             }
             Some((_, ask, responder)) = questions.recv() => shell.peer_call(ask, responder),
             Some(event) = answered.recv() => shell.step(event),
@@ -256,18 +262,26 @@ async fn run(
 
 /// Calls from the connections to the loop. Connections and their unanswered calls are bounded, so
 /// this queue needs no bound.
-type Inbox<Req, Resp> = mpsc::UnboundedSender<(Principal, Req, Responder<Resp>)>;
+type Inbox<Req, Resp> = mpsc::UnboundedSender<(Caller, Req, Responder<Resp>)>;
+
+/// The other end of a connection.
+#[derive(Clone)]
+struct Caller {
+    who: Principal,
+    is_relayed: bool,
+}
 
 /// Returns what the connection was for.
 async fn serve<Req: Message, Resp: Message>(
     accepted: Accepted,
     inbox: Inbox<Req, Resp>,
 ) -> Service {
-    let (address, who, service) = (accepted.address(), accepted.peer().clone(), accepted.service());
+    let (address, service) = (accepted.address(), accepted.service());
+    let caller = Caller { who: accepted.peer().clone(), is_relayed: accepted.is_relayed() };
     let connection = accepted.into_connection::<Req, Resp>();
     let served = serve_channel(connection, |request, responder| {
         // Fails only when the server stops. The caller then learns that no answer will come.
-        let _ = inbox.send((who.clone(), request, responder));
+        let _ = inbox.send((caller.clone(), request, responder));
     });
     if let Err(why) = served.await {
         debug!(%address, %why, "connection failed");
@@ -331,12 +345,14 @@ enum Logged {
 impl Shell {
     fn call(
         &mut self,
-        who: &Principal,
+        Caller { who, is_relayed }: &Caller,
         request: RegistryRequest,
         responder: Responder<RegistryResponse>,
     ) {
         let needed = request.required_authority();
-        if !has_authority(needed, who, self.known.is_machine(who))
+        // Without TLS every caller passes for a machine, but machines never call through a relay.
+        let needs_direct_connection = *is_relayed && needed == Authority::Machine;
+        if (needs_direct_connection || !has_authority(needed, who, self.known.is_machine(who)))
             && let Some(refusal) = request.refusal()
         {
             audit::refusal(

@@ -2,7 +2,9 @@
 
 use quorate_protocol::access::{Proof, Serial};
 use quorate_protocol::entry_id::Promise;
-use quorate_transport::Link;
+use quorate_protocol::rpc::registry::SettingChange;
+use quorate_transport::relay::Member;
+use quorate_transport::{Dial, Hello, Link, relaying};
 
 use super::*;
 
@@ -22,6 +24,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
         node_cluster: None,
         has_node: false,
         zone: None,
+        relay: None,
     };
     (Server::open(&config).unwrap(), port, address)
 }
@@ -30,6 +33,7 @@ async fn open(dir: &std::path::Path) -> (Server, TcpListener, String) {
 async fn a_server_whose_disk_thread_dies_stops() {
     let dir = tempfile::tempdir().unwrap();
     let (Server { start, known, progress, .. }, port, _) = open(dir.path()).await;
+    let listener = Listener::from_tcp(port, Service::OF_SERVER, known.clone(), DiskId::default());
     // It writes as soon as it takes the lead.
     let running = run(
         start,
@@ -37,7 +41,7 @@ async fn a_server_whose_disk_thread_dies_stops() {
         None,
         progress,
         |_| panic!("the disk thread dies"),
-        port,
+        listener,
         std::future::pending(),
     );
     let error = tokio::time::timeout(PATIENCE, running).await.unwrap().unwrap_err();
@@ -56,6 +60,36 @@ async fn a_server_with_lost_state_says_so_and_stops() {
     assert_eq!(answer.error(), Some(&RegistryError::LostState { epoch: Epoch(9) }));
     let error = running.await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Stopped(StopReason::LostState(_))), "{error}");
+}
+
+#[tokio::test]
+async fn without_tls_a_relayed_caller_is_an_administrator_but_no_machine() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut server, port, address) = open(dir.path()).await;
+    let (relay, work) = Relay::new(relaying::Config {
+        credentials: Credentials::machine(None),
+        servers: vec![address.clone()],
+        node: None,
+        connections_max: 1,
+    });
+    server.relay = Some(relay);
+    let hello = Hello::new(Service::Registry, server.cluster().unwrap());
+    tokio::spawn(work);
+    tokio::spawn(server.run(port, Box::pin(std::future::pending())));
+    let dial = move |address: String| async move {
+        let (address, credentials) = (&address, &Credentials::default());
+        let dial = Dial { address, hello, credentials, requires_cluster: true, timeout: PATIENCE };
+        Ok(dial.through(address, &Member::Listed(address.clone())).await.unwrap())
+    };
+    let dialer = Box::new(move || Box::pin(dial(address.clone())) as _);
+    let link = Link::with_dialer("server".to_owned(), Service::Registry, dialer);
+    let is_denied = async |request| {
+        let answer: RegistryResponse = link.call(request, PATIENCE).await.unwrap();
+        matches!(answer.error(), Some(RegistryError::Denied { .. }))
+    };
+    assert!(is_denied(RegistryRequest::CheckIn { node: NodeId(1) }).await);
+    let change = SettingChange { name: "client_rate".to_owned(), value: "5".to_owned() };
+    assert!(!is_denied(RegistryRequest::Set { change }).await);
 }
 
 #[test]

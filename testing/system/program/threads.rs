@@ -12,8 +12,8 @@ use std::time::Duration;
 use quorate_harness::{Fleet, Process, free_pairs, skip, wait_until, within};
 
 /// The threads that wait for sockets.
-const KILLED_HERE: [&str; 7] =
-    ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt"];
+const KILLED_HERE: [&str; 8] =
+    ["quorate", "server", "heartbeats", "shard-recovery", "http", "etcd", "mqtt", "relay"];
 
 /// These threads wait on a lock, which cannot be made to fail. Their panics are tested in `node/src/shell/job_thread.rs`
 /// and `server/src/shell/tests.rs`.

@@ -75,9 +75,10 @@ impl Mqtt {
                 "MQTT clients with a password also reach it at {address}, without TLS"
             ));
         }
-        // The node and the other ports need their files, too.
+        // The node, the relay and the other ports need their files, too.
         let files = getrlimit(Resource::Nofile).current.map_or(usize::MAX, |files| files as usize);
-        let spare = files.saturating_sub(4_096).max(files / 4);
+        let of_relay = 2 * quorate_transport::relaying::connections_max(files);
+        let spare = files.saturating_sub(4_096 + of_relay).max(files / 4);
         let connections_max = (spare / ports.len()).min(CONNECTIONS_MAX);
         let (connect, node) = (assembly.connector(), assembly.node.clone());
         let monitor = Monitor::default();

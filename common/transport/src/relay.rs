@@ -1,0 +1,182 @@
+//! Reaches a process through another machine, as SSH's `ProxyJump` does. This is the protocol, and the client's side of it.
+//!
+//! ```text
+//!  client                             relay                               target
+//!    │── hello (Relay), cluster, member ─▶│ looks up the address             │
+//!    │                                    │── hello (Relayed), client's ────▶│
+//!    │                                    │◀─ hello ─────────── address ─────│
+//!    │◀─ hello, answer ───────────────────│                                  │
+//!    │◀═══════════ TLS, hello, login and frames, copied byte by byte ═══════▶│
+//! ```
+//!
+//! Each of the two first legs has its own TLS session, if TLS is on. No party sends anything more until it has an answer,
+//! so all three can then drop those sessions and keep the TCP connections. The client and the target make an ordinary
+//! handshake over them. The relay therefore sees no password and no request, and cannot act for the client.
+
+use std::io;
+
+use quorate_protocol::ids::{ClusterId, NodeId};
+use quorate_protocol::since::supports;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio::time::timeout_at;
+
+use crate::Message;
+use crate::connection::ClientConnection;
+use crate::dial::{self, ConnectError, Dial, Leg};
+use crate::hello::Hello;
+use crate::service::Service;
+use crate::stub::deadline_after;
+use crate::tls::{Socket, into_tcp};
+
+/// The most bytes of a request to a relay, and of its answer.
+pub const MESSAGE_BYTES_MAX: usize = 1_024;
+
+/// A process of a cluster, as a client names it to a relay.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Member {
+    Node(NodeId),
+    /// A process by the name under which the registry or the shard map lists it. The relay only compares it with the
+    /// names that it knows itself, and never resolves or dials a name from a client.
+    Listed(String),
+    /// The node on the machine of the relay itself.
+    Beside,
+}
+
+/// Why a connection through a relay failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RelayedError {
+    /// There is no connection to the relay itself, or it is busy, or it does not know the target yet.
+    #[error("{0}")]
+    Relay(String),
+    /// The process at that address does not relay. It may run 1.0, be an observer, have `--no-relay` or other TLS
+    /// settings, or not be Quorate.
+    #[error("{0}")]
+    NoRelay(String),
+    /// The relay could not reach the target. That proves nothing about the target.
+    #[error("{0}")]
+    Target(String),
+    /// The handshake with the target failed, as it would on a direct connection.
+    #[error(transparent)]
+    EndToEnd(ConnectError),
+}
+
+/// From a client, directly after its hello: the process that it wants to reach.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Target {
+    pub(crate) cluster: ClusterId,
+    pub(crate) member: Member,
+}
+
+/// From the relay, unless it has connected the client to the target.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Refusal {
+    Busy,
+    UnknownTarget,
+    Unreachable(String),
+}
+
+impl Dial<'_> {
+    /// Connects to `member` of the cluster of [`hello`](Self::hello), through the machine at `relay`.
+    /// [`address`](Self::address) only names the target in errors. The timeout covers all steps.
+    ///
+    /// # Errors
+    /// [`RelayedError`] tells which step failed. No request was sent.
+    pub async fn through<Req: Message, Resp: Message>(
+        self,
+        relay: &str,
+        member: &Member,
+    ) -> Result<ClientConnection<Req, Resp>, RelayedError> {
+        let (socket, peer) = open(&self, relay, member).await?;
+        Ok(self.connection(socket, peer))
+    }
+}
+
+#[crate::boxed]
+async fn open<'a>(
+    dial: &'a Dial<'a>,
+    relay: &str,
+    member: &Member,
+) -> Result<(Socket, Hello), RelayedError> {
+    let dial = *dial;
+    let deadline = deadline_after(dial.timeout);
+    match attempt(dial, relay, member).await {
+        Err(RelayedError::EndToEnd(ConnectError::OtherVersion { theirs, .. }))
+            if supports(theirs) =>
+        {
+            let hello = Hello { version: theirs, ..dial.hello };
+            let timeout = deadline.saturating_duration_since(tokio::time::Instant::now());
+            attempt(Dial { hello, timeout, ..dial }, relay, member).await
+        }
+        outcome => outcome,
+    }
+}
+
+async fn attempt(
+    dial: Dial<'_>,
+    relay: &str,
+    member: &Member,
+) -> Result<(Socket, Hello), RelayedError> {
+    let (name, deadline) = (dial.address, deadline_after(dial.timeout));
+    let after_ms = u64::try_from(dial.timeout.as_millis()).unwrap_or(u64::MAX);
+    let request = encode(&Target { cluster: dial.hello.cluster, member: member.clone() });
+    // No cluster id: a load balancer may lead to a machine of any shard.
+    let hello = Hello::new(Service::Relay, ClusterId::default());
+    let to_relay = Dial { address: relay, hello, requires_cluster: false, ..dial };
+    let (mut socket, _) =
+        dial::open(to_relay, Leg::WithRequest(&request)).await.map_err(of_relay)?;
+
+    let unreachable = |why| RelayedError::Target(format!("{relay} cannot reach {name}: {why}"));
+    let answer = timeout_at(deadline, read::<Result<(), Refusal>>(&mut socket)).await;
+    let answer = answer.map_err(|_| unreachable(format!("no answer within {after_ms} ms")))?;
+    let answer = answer
+        .map_err(|error| RelayedError::Relay(format!("the relay at {relay} failed: {error}")))?;
+    answer.map_err(|refusal| match refusal {
+        Refusal::Busy => RelayedError::Relay(format!(
+            "{relay} has reached its limit of relayed connections; try again, or close some"
+        )),
+        Refusal::UnknownTarget => RelayedError::Relay(format!(
+            "{relay} does not know {name} of cluster {}",
+            dial.hello.cluster
+        )),
+        Refusal::Unreachable(why) => unreachable(why),
+    })?;
+
+    let to_target = Dial { requires_cluster: true, ..dial };
+    let handshake = dial::handshake(to_target, into_tcp(socket), Leg::Relayed);
+    let outcome = timeout_at(deadline, handshake).await;
+    let outcome = outcome.unwrap_or_else(|_| Err(ConnectError::timed_out(name, after_ms)));
+    outcome.map_err(RelayedError::EndToEnd)
+}
+
+/// Classifies a failed handshake with the relay.
+fn of_relay(error: ConnectError) -> RelayedError {
+    match error {
+        // The target would say the same.
+        ConnectError::Revoked => RelayedError::EndToEnd(error),
+        _ if error.is_rejection() => RelayedError::NoRelay(error.to_string()),
+        _ => RelayedError::Relay(error.to_string()),
+    }
+}
+
+/// Encodes a message of this protocol: its length as `u16` LE, and then its postcard encoding.
+pub(crate) fn encode(message: &impl Serialize) -> Vec<u8> {
+    let body = postcard::to_stdvec(message).expect("these messages are plain data");
+    // The receiver refuses a message that is too long.
+    let length = u16::try_from(body.len()).unwrap_or(u16::MAX);
+    [&length.to_le_bytes()[..], &body].concat()
+}
+
+/// Reads exactly one message. The caller sets the deadline.
+pub(crate) async fn read<M: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> io::Result<M> {
+    let length = usize::from(stream.read_u16_le().await?);
+    if length > MESSAGE_BYTES_MAX {
+        return Err(io::Error::other("a message of the relay protocol is too long"));
+    }
+    let mut body = vec![0; length];
+    stream.read_exact(&mut body).await?;
+    postcard::from_bytes(&body).map_err(io::Error::other)
+}

@@ -1,0 +1,79 @@
+//! The target's side of a [relay](crate::relay): the handshakes of relayed clients.
+//!
+//! They are limited separately from those of the port, so they never abort the handshake of a peer or of a direct client.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use tokio::task::{AbortHandle, JoinSet};
+
+use crate::port::AcceptError;
+use crate::relaying::RELAYED_HANDSHAKES_MAX;
+
+/// Where a connection comes from.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) address: SocketAddr,
+    /// The machine that relays the connection, and has reported `address`.
+    pub(crate) relay: Option<SocketAddr>,
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.relay {
+            None => write!(f, "{}", self.address),
+            Some(relay) => write!(f, "{} (relayed by {relay})", self.address),
+        }
+    }
+}
+
+/// The relayed handshakes in progress. Each ends in a `T`.
+pub(crate) struct Handshakes<T> {
+    tasks: JoinSet<T>,
+    /// Oldest first; some may have finished.
+    handles: Vec<(Origin, AbortHandle)>,
+}
+
+impl<T: Send + 'static> Handshakes<T> {
+    pub(crate) fn new() -> Self {
+        Self { tasks: JoinSet::new(), handles: Vec::new() }
+    }
+
+    pub(crate) fn start(
+        &mut self,
+        origin: Origin,
+        handshake: impl Future<Output = T> + Send + 'static,
+    ) {
+        self.handles.retain(|(_, task)| !task.is_finished());
+        if self.handles.len() >= RELAYED_HANDSHAKES_MAX {
+            self.abort_one();
+        }
+        self.handles.push((origin, self.tasks.spawn(handshake)));
+    }
+
+    /// The outcome of the next handshake that ends; `None` if none is in progress. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<T> {
+        loop {
+            // An aborted handshake has no outcome.
+            if let Ok(outcome) = self.tasks.join_next().await? {
+                return Some(outcome);
+            }
+        }
+    }
+
+    /// Aborts the oldest handshake of the client address that has the most.
+    fn abort_one(&mut self) {
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for (origin, _) in &self.handles {
+            *counts.entry(origin.address.ip()).or_default() += 1;
+        }
+        let most = counts.values().max();
+        let has_most = |(origin, _): &(Origin, _)| counts.get(&origin.address.ip()) == most;
+        if let Some(oldest) = self.handles.iter().position(has_most) {
+            let (origin, task) = self.handles.remove(oldest);
+            task.abort();
+            AcceptError::audit(origin, "too many relayed handshakes are in progress");
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! The relay: connects clients to other processes of the cluster, and of its shards. [`relay`](crate::relay) describes the
+//! protocol.
+//!
+//! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], whose work runs on a thread of its
+//! own. The relay cannot tell a user from an unauthenticated client, because logins are end to end. So it evicts nobody.
+//! It allows more connections to a target than the target accepts, and the target decides whom to close.
+//!
+//! * `targets`: finds the address of a target.
+//! * `pipe`: copies the bytes.
+
+mod targets;
+mod pipe;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use quorate_protocol::ids::ClusterId;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::time::timeout;
+
+use self::targets::Targets;
+pub use self::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
+use crate::cluster::{Credentials, KnownCluster};
+use crate::connection_limit::CLIENT_CONNECTIONS_MAX;
+use crate::dial::{self, Dial, Leg};
+use crate::hello::Hello;
+use crate::relay::{Refusal, Target, encode};
+use crate::service::Service;
+use crate::socket::{move_here, tcp_of};
+use crate::sync::Mutex;
+use crate::tls::{Socket, into_tcp};
+
+/// The most relayed handshakes in progress at a target.
+pub const RELAYED_HANDSHAKES_MAX: usize = 256;
+
+/// The most connections to one target. The target itself keeps fewer, so clients that only hold connections open cannot
+/// use them up.
+pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDSHAKES_MAX + 256;
+
+/// The most handshakes that a relay makes with one target at once. They share the target's limit with those of its peers.
+pub const TARGET_DIALS_MAX: usize = 8;
+
+/// The most clients that wait for the lookup of an unknown target, and the most that wait for the relay's thread.
+pub const WAITING_MAX: usize = 256;
+
+/// The time to reach a target. It is shorter than a client's dial, so that the client learns the reason.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// After a failed dial, a lookup has this long to show that the target has moved.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The time to send a client its answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The most characters of an error in an answer. Each takes at most four bytes.
+const REASON_CHARS_MAX: usize = 250;
+
+/// The most relayed connections of a process that may open this many files. Each takes two.
+#[must_use]
+pub fn connections_max(open_files_max: usize) -> usize {
+    // The node and the gateways need their files, too.
+    let spare = open_files_max.saturating_sub(4_096);
+    (spare / 4).max(open_files_max / 16).min(16_384)
+}
+
+/// The configuration of a relay.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The credentials of this machine.
+    pub credentials: Credentials,
+    /// The servers that this process was started with, including its own.
+    pub servers: Vec<String>,
+    /// The address of the node of this process, if it has one.
+    pub node: Option<String>,
+    /// The most connections to all targets together: see [`connections_max`].
+    pub connections_max: usize,
+}
+
+/// The way from the listeners of a process to its relay. Clones are the same relay.
+#[derive(Clone, Debug)]
+pub struct Relay {
+    clients: mpsc::Sender<Client>,
+    ports: Ports,
+}
+
+/// The cluster of each listener, by its services. A server that is not a registry member knows none, but its node does.
+type Ports = Arc<Mutex<BTreeMap<&'static [Service], KnownCluster>>>;
+
+/// A client that waits for its answer.
+#[derive(Debug)]
+struct Client {
+    socket: Socket,
+    address: SocketAddr,
+    target: Target,
+}
+
+impl Relay {
+    /// Returns a relay and its work. The work spawns a task for each client, and ends when all clones of the relay are gone.
+    pub fn new(config: Config) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        let (clients, mut arrivals) = mpsc::channel(WAITING_MAX);
+        let ports = Ports::default();
+        let shared = Arc::new(Shared {
+            targets: Targets::new(config.credentials.clone(), config.servers, config.node),
+            credentials: config.credentials,
+            ports: Arc::clone(&ports),
+            connections: Arc::new(Semaphore::new(config.connections_max)),
+            waiting: Semaphore::new(WAITING_MAX),
+            pools: Mutex::default(),
+        });
+        let work = async move {
+            while let Some(client) = arrivals.recv().await {
+                // An error concerns one connection, and only its client can act on it.
+                tokio::spawn(Arc::clone(&shared).serve(client));
+            }
+        };
+        (Self { clients, ports }, work)
+    }
+
+    pub(crate) fn add_port(&self, served: &'static [Service], cluster: KnownCluster) {
+        self.ports.lock().insert(served, cluster);
+    }
+
+    /// Takes over a client after its hello. If the relay's thread is too far behind, the connection is closed.
+    pub(crate) fn take(&self, socket: Socket, address: SocketAddr, target: Target) {
+        let _ = self.clients.try_send(Client { socket, address, target });
+    }
+}
+
+struct Shared {
+    credentials: Credentials,
+    targets: Arc<Targets>,
+    ports: Ports,
+    connections: Arc<Semaphore>,
+    waiting: Semaphore,
+    /// By the address of the target.
+    pools: Mutex<BTreeMap<String, Weak<Pool>>>,
+}
+
+/// The limits for one target. Each of its connections holds one reference, so their count is that of the connections.
+struct Pool {
+    dials: Semaphore,
+}
+
+/// A connection's share of the limits.
+struct Slot {
+    pool: Arc<Pool>,
+    _of_all: OwnedSemaphorePermit,
+}
+
+impl Shared {
+    async fn serve(self: Arc<Self>, client: Client) -> io::Result<()> {
+        let Client { mut socket, address, target } = client;
+        move_here(&mut socket)?;
+        let connected = tokio::select! {
+            connected = self.connect(&target, address) => connected,
+            () = pipe::closed(tcp_of(&socket)) => return Ok(()),
+        };
+        let answer = encode(&connected.as_ref().map(drop));
+        let answering = async {
+            socket.write_all(&answer).await?;
+            socket.flush().await
+        };
+        timeout(ANSWER_TIMEOUT, answering).await??;
+        match connected {
+            Ok((to_target, _slot)) => pipe::join(&into_tcp(socket), &to_target).await,
+            Err(refusal) => tracing::trace!(%address, ?target, ?refusal, "not relayed"),
+        }
+        Ok(())
+    }
+
+    async fn connect(
+        &self,
+        target: &Target,
+        client: SocketAddr,
+    ) -> Result<(TcpStream, Slot), Refusal> {
+        let home = self.home().ok_or(Refusal::UnknownTarget)?;
+        // Also for a known target, which may have moved.
+        self.targets.refresh(home, target.cluster);
+        let mut address = match self.targets.address(home, target) {
+            Some(address) => address,
+            None => {
+                let _waiting = self.waiting.try_acquire().map_err(|_| Refusal::Busy)?;
+                self.targets.look_up(home, target).await.ok_or(Refusal::UnknownTarget)?
+            }
+        };
+        // The second attempt is for a target that has moved.
+        let moved = self.targets.moved(home, target, address.clone());
+        let mut moved = std::pin::pin!(moved);
+        address = tokio::select! {
+            reached = self.reach(&address, target.cluster, client) => match reached {
+                Err(refusal @ Refusal::Unreachable(_)) => {
+                    let _waiting = self.waiting.try_acquire().map_err(|_| Refusal::Busy)?;
+                    timeout(MOVE_TIMEOUT, moved).await.map_err(|_| refusal)?
+                }
+                reached => return reached,
+            },
+            address = &mut moved => address,
+        };
+        self.reach(&address, target.cluster, client).await
+    }
+
+    /// The cluster of this process, once it knows that.
+    fn home(&self) -> Option<ClusterId> {
+        self.ports.lock().values().map(KnownCluster::id).find(|id| *id != ClusterId::default())
+    }
+
+    /// Makes this machine's own handshake with the target, which proves that it belongs to `cluster`.
+    async fn reach(
+        &self,
+        address: &str,
+        cluster: ClusterId,
+        client: SocketAddr,
+    ) -> Result<(TcpStream, Slot), Refusal> {
+        let slot = self.take_slot(address).ok_or(Refusal::Busy)?;
+        let dial = Dial {
+            address,
+            hello: Hello::new(Service::Relayed, cluster),
+            credentials: &self.credentials,
+            requires_cluster: true,
+            timeout: DIAL_TIMEOUT,
+        };
+        let dialing = async {
+            let _turn = slot.pool.dials.acquire().await;
+            dial::open(dial, Leg::WithRequest(&encode(&client))).await
+        };
+        let why = match timeout(DIAL_TIMEOUT, dialing).await {
+            Ok(Ok((socket, _))) => return Ok((into_tcp(socket), slot)),
+            Ok(Err(error)) => error.to_string().chars().take(REASON_CHARS_MAX).collect(),
+            Err(_) => format!("no answer from {address} within {} ms", DIAL_TIMEOUT.as_millis()),
+        };
+        Err(Refusal::Unreachable(why))
+    }
+
+    fn take_slot(&self, address: &str) -> Option<Slot> {
+        let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let mut pools = self.pools.lock();
+        let pool = pools.get(address).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let pool = Arc::new(Pool { dials: Semaphore::new(TARGET_DIALS_MAX) });
+            pools.retain(|_, pool| pool.strong_count() > 0);
+            pools.insert(address.to_owned(), Arc::downgrade(&pool));
+            pool
+        });
+        let has_room = Arc::strong_count(&pool) <= TARGET_CONNECTIONS_MAX;
+        has_room.then_some(Slot { pool, _of_all: of_all })
+    }
+}

@@ -1,0 +1,68 @@
+//! Copies bytes between two sockets, until one of them closes.
+
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+
+use tokio::io::Interest;
+use tokio::net::TcpStream;
+use tokio::task::coop::consume_budget;
+use tokio::time::sleep;
+
+/// The most bytes that a connection holds in each direction. An idle one holds none.
+const BUFFER_BYTES: usize = 16 << 10;
+
+/// After one side has closed, the other has this long to take the remaining bytes.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// How often a socket with unread input is checked for its end.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns when either side has closed, even if the other does not read.
+pub(super) async fn join(client: &TcpStream, target: &TcpStream) {
+    let linger = async |socket| {
+        closed(socket).await;
+        sleep(LINGER).await;
+    };
+    tokio::select! {
+        biased;
+        () = copy(target, client) => {}
+        () = copy(client, target) => {}
+        () = linger(target) => {}
+        () = linger(client) => {}
+    }
+}
+
+/// Returns when the peer has closed or reset the connection. It reads nothing.
+pub(super) async fn closed(socket: &TcpStream) {
+    while socket.ready(Interest::READABLE).await.is_ok_and(|ready| !ready.is_read_closed()) {
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn copy(from: &TcpStream, to: &TcpStream) {
+    while from.readable().await.is_ok() {
+        let mut buffer = Vec::with_capacity(BUFFER_BYTES);
+        match from.try_read_buf(&mut buffer) {
+            Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
+            Ok(0) | Err(_) => return,
+            Ok(_) => {}
+        }
+        if write_all(to, &buffer).await.is_err() {
+            // The other direction may still have that side's last answer.
+            return sleep(LINGER).await;
+        }
+        // Waiting for readiness does not yield, and one fast connection must not starve the others.
+        consume_budget().await;
+    }
+}
+
+async fn write_all(to: &TcpStream, mut bytes: &[u8]) -> io::Result<()> {
+    while !bytes.is_empty() {
+        match to.try_write(bytes) {
+            Ok(written) => bytes = &bytes[written..],
+            Err(error) if error.kind() == ErrorKind::WouldBlock => to.writable().await?,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}

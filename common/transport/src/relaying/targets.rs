@@ -1,0 +1,301 @@
+//! Finds the internal address of a relay's target.
+//!
+//! The relay asks the servers and nodes of a cluster, with the calls that clients use. It starts from the addresses of its
+//! own configuration, and for other shards from the shard map. Every address here comes from one of those, never from a
+//! client.
+//!
+//! Lookups run in the background, and only while clients arrive. Each answer counts as soon as it comes, so a process that
+//! hangs delays nothing that another one knows.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, Epoch, NodeId};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_protocol::rpc::registry::{RegistryRequest, RegistryResponse, ServerStatus};
+use quorate_protocol::shard::ShardMap;
+use quorate_protocol::view::node_beside;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::Message;
+use crate::cluster::Credentials;
+use crate::dial::Dial;
+use crate::hello::Hello;
+use crate::link::{Dialer, Link};
+use crate::relay::{Member, Target};
+use crate::service::Service;
+use crate::sync::{Mutex, essential};
+
+/// The least time between an answer and the same question to the same process.
+pub const LOOKUP_PAUSE: Duration = Duration::from_millis(500);
+
+/// The timeout of one question, and of the search for an unknown target.
+pub const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// With this many questions in progress or in their pause, no other shard is asked.
+pub const LOOKUPS_MAX: usize = 128;
+
+/// The most nodes of one cluster that are asked.
+const NODES_ASKED_MAX: usize = 8;
+
+/// For this long, an answer is not replaced by one of lower rank. Later it is, because its source may be gone.
+const PREFERRED_FOR: Duration = Duration::from_secs(3);
+
+/// The addresses that a relay knows.
+pub(super) struct Targets {
+    credentials: Credentials,
+    servers: Vec<String>,
+    node: Option<String>,
+    state: Mutex<State>,
+    /// Signals each answer.
+    answered: watch::Sender<()>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Only the relay's own cluster and those of `sites` are ever asked, so only they get an entry.
+    clusters: BTreeMap<ClusterId, Cluster>,
+    /// The addresses in the shard map, ranked by its version.
+    sites: Ranked<EntryId, BTreeMap<ClusterId, Vec<String>>>,
+    /// The lookups that are in progress or in their pause.
+    lookups: BTreeSet<Lookup>,
+}
+
+#[derive(Default)]
+struct Cluster {
+    nodes: Ranked<Authority, BTreeMap<NodeId, String>>,
+    registry: Ranked<Authority, Registry>,
+}
+
+/// The newest epoch that a process knows, and whether it is the leading server.
+type Authority = (Epoch, bool);
+
+/// The names that only a server knows.
+#[derive(Default)]
+struct Registry {
+    servers: BTreeSet<String>,
+    /// The internal address for each public address of a node.
+    public: BTreeMap<String, String>,
+}
+
+/// The best recent answer to a question.
+#[derive(Default)]
+struct Ranked<R, T> {
+    value: T,
+    source: Option<(R, Instant)>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Lookup {
+    cluster: ClusterId,
+    address: String,
+    question: Question,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Question {
+    /// To a server: the servers and the nodes.
+    Registry,
+    /// To a node: the nodes.
+    Nodes,
+    /// To a node: the shard map.
+    Shards,
+}
+
+impl Targets {
+    pub(super) fn new(
+        credentials: Credentials,
+        servers: Vec<String>,
+        node: Option<String>,
+    ) -> Arc<Self> {
+        let (state, answered) = (Mutex::default(), watch::Sender::default());
+        Arc::new(Self { credentials, servers, node, state, answered })
+    }
+
+    /// The address of a target, if it is known now. `home` is the relay's own cluster.
+    pub(super) fn address(&self, home: ClusterId, target: &Target) -> Option<String> {
+        let state = self.state.lock();
+        let is_home = target.cluster == home;
+        let site = state.sites.value.get(&target.cluster);
+        if !is_home && site.is_none() {
+            return None;
+        }
+        let cluster = state.clusters.get(&target.cluster);
+        match &target.member {
+            Member::Beside => self.node.clone().filter(|_| is_home),
+            Member::Node(node) => cluster?.nodes.value.get(node).cloned(),
+            Member::Listed(name) => {
+                let internal = cluster.and_then(|it| it.registry.value.public.get(name));
+                let mut listed = (site.into_iter().flatten())
+                    .chain(self.servers.iter().filter(|_| is_home))
+                    .chain(cluster.into_iter().flat_map(Cluster::addresses));
+                internal.or_else(|| listed.find(|it| *it == name)).cloned()
+            }
+        }
+    }
+
+    /// Asks until the target is known, for at most [`LOOKUP_TIMEOUT`].
+    pub(super) async fn look_up(
+        self: &Arc<Self>,
+        home: ClusterId,
+        target: &Target,
+    ) -> Option<String> {
+        let mut answered = self.answered.subscribe();
+        let search = async {
+            loop {
+                if let Some(address) = self.address(home, target) {
+                    return address;
+                }
+                // An answer may have named further processes to ask.
+                self.refresh(home, target.cluster);
+                let _ = timeout(LOOKUP_PAUSE / 4, answered.changed()).await;
+            }
+        };
+        timeout(LOOKUP_TIMEOUT, search).await.ok()
+    }
+
+    /// Waits until the target has another address than `old`, and returns that.
+    pub(super) async fn moved(&self, home: ClusterId, target: &Target, old: String) -> String {
+        let mut answered = self.answered.subscribe();
+        loop {
+            if let Some(address) = self.address(home, target).filter(|it| *it != old) {
+                return address;
+            }
+            answered.changed().await.expect("the sender is a field of `self`");
+        }
+    }
+
+    /// Starts those lookups for the targets in `cluster` that are neither in progress nor in their pause.
+    pub(super) fn refresh(self: &Arc<Self>, home: ClusterId, cluster: ClusterId) {
+        let mut state = self.state.lock();
+        let mut wanted = state.lookups_in(home, &self.servers, self.node.as_slice());
+        if cluster != home {
+            let of_nodes = wanted.iter().filter(|it| it.question == Question::Nodes);
+            let maps = of_nodes.map(|it| Lookup { question: Question::Shards, ..it.clone() });
+            wanted.extend(maps.collect::<Vec<_>>());
+            if let Some(site) = state.sites.value.get(&cluster) {
+                wanted.extend(state.lookups_at_site(cluster, site));
+            }
+        }
+        for lookup in wanted {
+            let has_room = lookup.cluster == home || state.lookups.len() < LOOKUPS_MAX;
+            if has_room && state.lookups.insert(lookup.clone()) {
+                tokio::spawn(essential("a lookup of the relay", Arc::clone(self).run(lookup)));
+            }
+        }
+    }
+
+    async fn run(self: Arc<Self>, lookup: Lookup) {
+        if self.ask(&lookup).await.is_some() {
+            self.answered.send_replace(());
+        }
+        sleep(LOOKUP_PAUSE).await;
+        self.state.lock().lookups.remove(&lookup);
+    }
+
+    /// Asks one question and keeps the answer. `None` if there was none.
+    async fn ask(&self, lookup: &Lookup) -> Option<()> {
+        let request = match lookup.question {
+            Question::Registry => {
+                let answer = self.call(lookup, Service::Registry, RegistryRequest::Status {});
+                let RegistryResponse::Status(status) = answer.await? else { return None };
+                self.state.lock().clusters.entry(lookup.cluster).or_default().learn(&status);
+                return Some(());
+            }
+            Question::Nodes => KvRequest::Coordinator {},
+            Question::Shards => KvRequest::Shard { user: None },
+        };
+        match self.call(lookup, Service::Kv, request).await? {
+            KvResponse::Coordinator(info) if !info.nodes.is_empty() => {
+                let mut state = self.state.lock();
+                let nodes = &mut state.clusters.entry(lookup.cluster).or_default().nodes;
+                nodes.offer((info.epoch, false), info.nodes.into_iter().collect());
+            }
+            KvResponse::Shard(Ok(Some(shard))) => self.state.lock().learn_map(shard.map),
+            _ => return None,
+        }
+        Some(())
+    }
+
+    /// Makes one call on a new connection. Only a process of the lookup's cluster gets it.
+    async fn call<Req: Message, Resp: Message>(
+        &self,
+        lookup: &Lookup,
+        service: Service,
+        request: Req,
+    ) -> Option<Resp> {
+        let (address, credentials) = (lookup.address.clone(), self.credentials.clone());
+        let hello = Hello::new(service, lookup.cluster);
+        let dialer: Dialer<Req, Resp> = Box::new(move || {
+            let (address, credentials) = (address.clone(), credentials.clone());
+            Box::pin(async move {
+                let (address, credentials, timeout) = (&address, &credentials, LOOKUP_TIMEOUT);
+                Dial { address, hello, credentials, requires_cluster: true, timeout }.direct().await
+            })
+        });
+        let link = Link::with_dialer(lookup.address.clone(), service, dialer);
+        link.call(request, LOOKUP_TIMEOUT).await.ok()
+    }
+}
+
+impl State {
+    /// The questions for these processes of a cluster, and for those that earlier answers named.
+    fn lookups_in(&self, cluster: ClusterId, servers: &[String], nodes: &[String]) -> Vec<Lookup> {
+        let known = self.clusters.get(&cluster);
+        let more_servers = known.into_iter().flat_map(|it| &it.registry.value.servers);
+        // The newest nodes are the most likely to exist still.
+        let more_nodes = known.into_iter().flat_map(|it| it.nodes.value.values().rev());
+        let servers = servers.iter().chain(more_servers).map(|at| (at, Question::Registry));
+        let nodes = nodes.iter().chain(more_nodes.take(NODES_ASKED_MAX));
+        let all = servers.chain(nodes.map(|at| (at, Question::Nodes)));
+        all.map(|(at, question)| Lookup { cluster, address: at.clone(), question }).collect()
+    }
+
+    /// The questions for another shard. Each address of its site is that of a server, or the public one of a node.
+    fn lookups_at_site(&self, cluster: ClusterId, site: &[String]) -> Vec<Lookup> {
+        let mut nodes = Vec::new();
+        if self.clusters.get(&cluster).is_none_or(|it| it.nodes.value.is_empty()) {
+            // The servers may be down.
+            nodes.extend(site.iter().filter_map(|at| node_beside(at)).chain(site.iter().cloned()));
+        }
+        self.lookups_in(cluster, site, &nodes)
+    }
+
+    fn learn_map(&mut self, map: ShardMap) {
+        let sites = map.shards.into_values().map(|site| (site.cluster, site.addresses));
+        self.sites.offer(map.version, sites.collect());
+    }
+}
+
+impl Cluster {
+    fn addresses(&self) -> impl Iterator<Item = &String> {
+        self.registry.value.servers.iter().chain(self.nodes.value.values())
+    }
+
+    fn learn(&mut self, status: &ServerStatus) {
+        let epoch = status.active.as_ref().map(|view| view.epoch).unwrap_or_default();
+        let authority = (epoch, status.leads);
+        let nodes = status.nodes.iter().map(|(node, known)| (*node, known.address.clone()));
+        self.nodes.offer(authority, nodes.collect());
+
+        let members = status.servers.iter().map(|member| &member.address);
+        let servers = members.chain(&status.listed).chain(&status.applicants);
+        let public = (status.nodes.values())
+            .filter_map(|known| Some((known.public_address.clone()?, known.address.clone())));
+        let servers = servers.chain([&status.address]).cloned().collect();
+        self.registry.offer(authority, Registry { servers, public: public.collect() });
+    }
+}
+
+impl<R: Ord, T> Ranked<R, T> {
+    fn offer(&mut self, rank: R, value: T) {
+        let is_outranked = (self.source.as_ref())
+            .is_some_and(|(best, at)| *best > rank && at.elapsed() < PREFERRED_FOR);
+        if !is_outranked {
+            *self = Self { value, source: Some((rank, Instant::now())) };
+        }
+    }
+}
