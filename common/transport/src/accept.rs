@@ -365,7 +365,8 @@ impl Accepted {
     /// The connection, with the message types of its service.
     #[must_use]
     pub fn into_connection<Req: Message, Resp: Message>(self) -> ServerConnection<Req, Resp> {
-        let mut connection = ServerConnection::new(self.stream, self.hello, Some(self.slot));
+        let mut connection = ServerConnection::new(self.stream, self.hello);
+        connection.slot = Some(self.slot);
         connection.rate_limit = self.rate_limit;
         connection
     }

@@ -15,9 +15,11 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tokio_util::io::poll_read_buf;
 
+#[cfg(feature = "server")]
 use crate::connection_limit::Slot;
 use crate::frame::{self, FrameError};
 use crate::hello::Hello;
+#[cfg(feature = "server")]
 use crate::rate_limit::RateLimit;
 use crate::tls::Socket;
 use crate::trace_context::ConnectionTrace;
@@ -72,8 +74,10 @@ pub struct Connection<In, Out, S = Socket> {
     /// Runs while a frame is incomplete.
     frame_timeout: Option<Pin<Box<Sleep>>>,
     /// Its slot in the acceptor's connection limit.
+    #[cfg(feature = "server")]
     pub(crate) slot: Option<Slot>,
     /// The rate limit for requests, if the peer is a client.
+    #[cfg(feature = "server")]
     pub(crate) rate_limit: Option<RateLimit>,
     /// The bytes that the slot holds for the frame being read.
     held_bytes: usize,
@@ -84,7 +88,7 @@ pub struct Connection<In, Out, S = Socket> {
 
 impl<In, Out, S> Connection<In, Out, S> {
     /// Wraps a stream on which the hellos are done.
-    pub(crate) fn new(stream: S, peer: Hello, slot: Option<Slot>) -> Self {
+    pub(crate) fn new(stream: S, peer: Hello) -> Self {
         Self {
             stream,
             peer,
@@ -95,7 +99,9 @@ impl<In, Out, S> Connection<In, Out, S> {
             last_frame_bytes: 0,
             read_ended: false,
             frame_timeout: None,
-            slot,
+            #[cfg(feature = "server")]
+            slot: None,
+            #[cfg(feature = "server")]
             rate_limit: None,
             held_bytes: 0,
             trace: ConnectionTrace::begin(),
@@ -116,6 +122,7 @@ impl<In, Out, S> Connection<In, Out, S> {
 
     /// Reserves memory for the incoming frame in the connection limit. `false` if there is no room. Small frames always
     /// fit: they are no longer than one read.
+    #[cfg(feature = "server")]
     fn try_hold(&mut self, cx: &Context<'_>, frame_bytes: usize) -> bool {
         let Some(slot) = self.slot.as_ref().filter(|_| self.held_bytes == 0) else { return true };
         if frame_bytes <= READ_CHUNK_BYTES {
@@ -133,6 +140,7 @@ impl<In, Out, S> Connection<In, Out, S> {
     fn finish_frame(&mut self, frame_bytes: usize) {
         self.last_frame_bytes = frame_bytes;
         self.frame_timeout = None;
+        #[cfg(feature = "server")]
         if let Some(slot) = &self.slot
             && self.held_bytes > 0
         {
@@ -228,6 +236,7 @@ where
                 Ok(Err(missing)) => missing,
                 Err(error) => return this.end_input(error),
             };
+            #[cfg(feature = "server")]
             if !this.try_hold(cx, this.input.len() + missing) {
                 this.pause_reading();
                 return Poll::Pending;
@@ -349,7 +358,7 @@ mod tests {
     type Server<S = DuplexStream> = ServerConnection<Bytes, Bytes, S>;
 
     fn connection<S>(stream: S) -> Server<S> {
-        Server::new(stream, Hello::new(Service::Kv, ClusterId(1)), None)
+        Server::new(stream, Hello::new(Service::Kv, ClusterId(1)))
     }
 
     fn request(message: Bytes) -> BytesMut {
@@ -422,7 +431,8 @@ mod tests {
         greedy.begin_call(SERVICE_BYTES_MAX);
         let (mut peer, stream) = duplex(1 << 20);
         let hello = Hello::new(Service::Kv, ClusterId(1));
-        let mut connection = Server::new(stream, hello, Some(modest));
+        let mut connection = Server::new(stream, hello);
+        connection.slot = Some(modest);
         let frame = request(Bytes::from(vec![7; SHARE_BYTES + 1]));
         peer.write_all(&frame).await.unwrap();
         assert!(futures::poll!(connection.next()).is_pending());

@@ -211,7 +211,7 @@ impl Dial<'_> {
         socket: Socket,
         peer: Hello,
     ) -> ClientConnection<Req, Resp> {
-        let mut connection = ClientConnection::new(socket, peer, None);
+        let mut connection = ClientConnection::new(socket, peer);
         if let Some(trace) = &mut connection.trace {
             trace.dialed(self.address);
         }

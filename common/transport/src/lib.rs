@@ -87,6 +87,11 @@
 //! * [`own_node`]: calls from a gateway to the node of its own process.
 //! * [`sync`]: the mutex for state that connections share.
 //!
+//! # Features
+//!
+//! * `server`: the accepting side. A client needs only the dialing side, and builds without this.
+//! * `trace`: lets a process be traced.
+//!
 //! # Bounds
 //!
 //! | what | at most | beyond that |
@@ -116,6 +121,11 @@
 //! What is deliberately absent: retries, which only the caller can decide on, and rights, which only the store decides.
 //! The transport says who calls.
 
+#![cfg_attr(
+    not(feature = "server"),
+    expect(dead_code, reason = "the modules of the handshake describe both of its sides")
+)]
+
 pub mod service;
 pub mod hello;
 pub mod tls;
@@ -128,30 +138,43 @@ pub mod wire;
 pub mod trace_context;
 mod trace_fields;
 pub mod connection;
+#[cfg(feature = "server")]
 pub mod connection_limit;
 pub mod budget;
+#[cfg(feature = "server")]
 pub mod audit;
+#[cfg(feature = "server")]
 pub mod browser;
 pub mod wrong_port;
+#[cfg(feature = "server")]
 mod rate_limit;
 pub mod dial;
 pub mod relay;
+#[cfg(feature = "server")]
 mod socket;
+#[cfg(feature = "server")]
 pub mod relaying;
+#[cfg(feature = "server")]
 mod relayed;
+#[cfg(feature = "server")]
 pub mod port;
+#[cfg(feature = "server")]
 pub mod accept;
+#[cfg(feature = "server")]
 pub mod serve;
 pub mod link;
 pub mod stub;
 pub mod leader;
+#[cfg(feature = "server")]
 pub mod own_node;
 pub mod sync;
+#[cfg(feature = "server")]
 pub mod progress;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+#[cfg(feature = "server")]
 pub use accept::{Accepted, Listener, Users};
 /// Makes an `async fn` return a boxed `dyn Future`. Write `#[boxed(?Send)]` if the future stays on its thread.
 ///
@@ -164,8 +187,11 @@ pub use dial::{ConnectError, Dial, connect};
 pub use frame::{FRAME_BYTES_MAX, FrameError, IN_FLIGHT_MAX};
 pub use hello::Hello;
 pub use link::{CallError, Link};
+#[cfg(feature = "server")]
 pub use own_node::OwnNode;
+#[cfg(feature = "server")]
 pub use port::{AcceptError, Port};
+#[cfg(feature = "server")]
 pub use serve::{Responder, serve_channel};
 pub use service::Service;
 pub use tls::{Tls, TlsError};

@@ -347,7 +347,7 @@ mod tests {
         let (client, stream) = duplex(bytes);
         let inbox = Inbox::default();
         let hello = Hello::new(Service::Kv, ClusterId(1));
-        let connection = ServerConnection::new(stream, hello, None);
+        let connection = ServerConnection::new(stream, hello);
         let arrived = Rc::clone(&inbox);
         let arrive = move |request, responder| arrived.borrow_mut().push((request, responder));
         (client, inbox, Box::pin(serve_channel(connection, arrive)))

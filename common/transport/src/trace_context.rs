@@ -273,8 +273,7 @@ mod tests {
     fn ends(a: Option<&Recorder>, b: Option<&Recorder>) -> (Dialer, Acceptor) {
         let (to_b, to_a) = duplex(1 << 16);
         let hello = Hello::new(Service::Kv, ClusterId(1));
-        let (mut dialer, mut acceptor) =
-            (Dialer::new(to_b, hello, None), Acceptor::new(to_a, hello, None));
+        let (mut dialer, mut acceptor) = (Dialer::new(to_b, hello), Acceptor::new(to_a, hello));
         dialer.trace = a.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
         acceptor.trace = b.map(|recorder| Box::new(ConnectionTrace::of(recorder.clone())));
         if let Some(trace) = &mut dialer.trace {

@@ -24,7 +24,7 @@ instructions() {
 
 count() {
     command -v valgrind >/dev/null || { apt-get update -q && apt-get install -qy --no-install-recommends valgrind; }
-    cargo build --quiet --release --locked -p quorate-transport --example calls --no-default-features
+    cargo build --quiet --release --locked -p quorate-transport --example calls --no-default-features --features server
     cp target/release/examples/calls "$scratch/without"
     cargo build --quiet --release --locked -p quorate-transport --example calls
     cp target/release/examples/calls "$scratch/with"

@@ -17,6 +17,8 @@
 //! * [`event_layer`]: a `tracing` layer that copies log messages into the event log.
 //! * [`chrome`]: writes the spans of one process.
 //!
+//! The last two need the feature `subscriber`, which is on by default.
+//!
 //! What is deliberately absent: this crate knows nothing of the store and its messages, and opens no
 //! socket.
 
@@ -24,11 +26,15 @@ pub mod clock;
 pub mod stamp;
 pub mod level;
 pub mod record;
+#[cfg(feature = "subscriber")]
 pub mod event_layer;
+#[cfg(feature = "subscriber")]
 pub mod chrome;
 
+#[cfg(feature = "subscriber")]
 pub use chrome::ChromeTrace;
 pub use clock::{BadHost, Host, VectorClock};
+#[cfg(feature = "subscriber")]
 pub use event_layer::EventLayer;
 pub use level::Level;
 pub use record::{Bounds, Fields, Identity, Options, Recorder, TraceError};

@@ -252,6 +252,7 @@ impl Recorder {
         self.0.stop();
     }
 
+    #[cfg(feature = "subscriber")]
     pub(crate) fn time(&self) -> &Time {
         &self.0.time
     }
