@@ -63,6 +63,8 @@ pub(super) struct Discovery {
     is_wanted: bool,
     /// The next round asks all known nodes.
     asks_everyone: bool,
+    /// The next round leaves out the target, unless its address was given.
+    skips_target: bool,
     may_begin_at: Moment,
     /// Follows the fastest answer of a round. Until the first answer, it doubles each time that it runs out.
     ask_timeout: Millis,
@@ -100,6 +102,7 @@ impl Discovery {
             rounds_begun: 0,
             is_wanted: true,
             asks_everyone: false,
+            skips_target: false,
             may_begin_at: Moment(0),
             ask_timeout: ASK_TIMEOUT_MIN,
         }
@@ -149,6 +152,13 @@ impl Discovery {
     pub(super) fn ask_everyone(&mut self) {
         self.is_wanted = true;
         self.asks_everyone = true;
+    }
+
+    /// A call to the target is slow. A round ends with its last answer, so one that asked a dead target would delay the
+    /// news of its successor.
+    pub(super) fn ask_all_but_target(&mut self) {
+        self.ask_everyone();
+        self.skips_target = true;
     }
 
     /// A request has failed at this target.
@@ -202,7 +212,8 @@ impl Discovery {
         // A node that is cut off from the others still answers, with old data. A server notices that it is cut off.
         let has_only_nodes = self.given.iter().all(|address| self.given_nodes.contains(address));
         if self.asks_everyone || self.is_doubted || has_only_nodes {
-            asked.extend(self.nodes.values().cloned());
+            let skipped = self.target.as_ref().filter(|_| self.skips_target).map(|it| &it.address);
+            asked.extend(self.nodes.values().filter(|address| Some(*address) != skipped).cloned());
         }
         for address in &asked {
             let is_node = !self.given.contains(address) || self.given_nodes.contains(address);
@@ -211,6 +222,7 @@ impl Discovery {
         }
         self.is_wanted = false;
         self.asks_everyone = false;
+        self.skips_target = false;
         self.rounds_begun += 1;
         self.round = Some(Round {
             began: now,

@@ -20,6 +20,8 @@ mod discovery;
 mod tokens;
 mod preferences;
 mod backoff;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,7 +179,7 @@ impl Core {
                 if now >= attempt.sent_at + CHECK_INTERVAL {
                     slow.insert(&attempt.address);
                     if waiting.follows.is_some() {
-                        self.shared.discovery.ask_everyone();
+                        self.shared.discovery.ask_all_but_target();
                     }
                 }
             }

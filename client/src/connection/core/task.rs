@@ -78,7 +78,7 @@ impl Task {
 #[derive(Debug)]
 pub(super) enum Exchange {
     Coordinator(ToCoordinator),
-    AnyNode(ToAnyNode),
+    AnyNode(Box<ToAnyNode>),
     OneNode(ToOneNode),
 }
 
@@ -87,7 +87,7 @@ impl Exchange {
         match route {
             Route::Coordinator => Self::Coordinator(ToCoordinator::new(request)),
             Route::AnyNode { timeout, max_age } => {
-                Self::AnyNode(ToAnyNode::new(request, *timeout, *max_age))
+                Self::AnyNode(Box::new(ToAnyNode::new(request, *timeout, *max_age)))
             }
             Route::OneNode { address, .. } => {
                 Self::OneNode(ToOneNode::new(request, address.clone()))
@@ -209,11 +209,12 @@ impl ChangeTask {
                 }
             }
             Ok((_, KvResponse::Change(ChangeReply::Expired { now }))) => {
+                // The index may fall: the old one may be of an abandoned history.
+                cx.shared.committed = Some(now);
                 if is_own_token && !is_uncertain {
                     // This was the only attempt that arrived, and it was not applied. The token was too old, because this
                     // client was idle while others wrote, or it is of an abandoned history.
                     cx.shared.tokens.close(token);
-                    cx.shared.committed = Some(now);
                     return match cx.is_late() {
                         true => Some(Err(Error::unavailable("its token was too old; try again"))),
                         false => self.begin(cx),

@@ -1,0 +1,229 @@
+//! Cases that the simulator does not reach, or does not judge.
+
+use quorate_protocol::command::{Command, Txn};
+use quorate_protocol::ids::{Epoch, Index};
+use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
+use quorate_protocol::rpc::registry::CoordinatorInfo;
+
+use super::*;
+use crate::error::{ConnectError, Error};
+
+const TIMEOUT: Millis = Millis(5_000);
+const OBSERVER: NodeId = NodeId(u32::MAX);
+
+/// A core, and the effects of its last step.
+struct Shell {
+    core: Core,
+    now: Moment,
+    effects: Vec<Effect>,
+    requests: u64,
+}
+
+impl Shell {
+    fn new(given: &[&str]) -> Self {
+        let core = Core::new(Config {
+            given: given.iter().copied().map(Address::from).collect(),
+            cluster: None,
+            own_node: None,
+            client: ClientId(1),
+            rng: SeededRng::new(1),
+        });
+        Self { core, now: Moment(0), effects: Vec::new(), requests: 0 }
+    }
+
+    /// Has asked the server of cluster 1, whose coordinator is `a:2`, and has issued a token.
+    fn connected() -> (Self, Delivery) {
+        let mut shell = Self::new(&["a:1"]);
+        shell.begin(Request::Token);
+        shell.found("a:1", Ok(Found { is_node: false, ..machine(1, &["a:2", "b:2"]) }));
+        shell.answer(KvResponse::Committed(Ok(Index(5))));
+        let Some(Ok(Outcome::Token(token))) = shell.outcome() else { panic!("no token") };
+        let delivery = Delivery::First(*token);
+        (shell, delivery)
+    }
+
+    fn step(&mut self, event: Event) {
+        self.effects.clear();
+        self.core.step(self.now, event, &mut self.effects);
+    }
+
+    fn begin(&mut self, request: Request) {
+        self.requests += 1;
+        let (id, deadline) = (RequestId(self.requests), self.now + TIMEOUT);
+        self.step(Event::Begin { id, request, deadline });
+    }
+
+    fn found(&mut self, address: &str, found: Result<Found, Failure>) {
+        self.step(Event::Found(address.into(), found));
+    }
+
+    fn answer(&mut self, response: KvResponse) {
+        let (call, _) = self.call().expect("a call was made");
+        self.step(Event::Answered(call, Ok(response)));
+    }
+
+    fn run_timer(&mut self) {
+        self.now = self.now.max(self.core.next_timer().expect("a timer is set"));
+        self.step(Event::Timer);
+    }
+
+    fn call(&self) -> Option<(CallId, &str)> {
+        self.effects.iter().find_map(|effect| match effect {
+            Effect::Call { call, to, .. } => Some((*call, &**to)),
+            _ => None,
+        })
+    }
+
+    fn asked(&self) -> Vec<&str> {
+        let asked = self.effects.iter().filter_map(|effect| match effect {
+            Effect::Find { to, .. } => Some(&**to),
+            _ => None,
+        });
+        asked.collect()
+    }
+
+    fn identified(&self) -> Option<ClusterId> {
+        self.effects.iter().find_map(|effect| match effect {
+            Effect::Identify(cluster) => Some(*cluster),
+            _ => None,
+        })
+    }
+
+    fn outcome(&self) -> Option<&Result<Outcome, Error>> {
+        self.effects.iter().find_map(|effect| match effect {
+            Effect::Finish(_, outcome) => Some(outcome),
+            _ => None,
+        })
+    }
+
+    /// Fails each round in the same way, until the request ends.
+    fn fail_discovery(&mut self, failure: &Failure) -> ConnectError {
+        self.begin(Request::Discover { refusals_for: Millis(300) });
+        loop {
+            if let Some(outcome) = self.outcome() {
+                let Ok(Outcome::Discovered(Err(error))) = outcome else { panic!("{outcome:?}") };
+                return error.clone();
+            }
+            match self.asked().is_empty() {
+                true => self.run_timer(),
+                false => self.found("a:1", Err(failure.clone())),
+            }
+        }
+    }
+}
+
+/// The answer of a node. The first address is the coordinator's.
+fn machine(cluster: u128, addresses: &[&str]) -> Found {
+    let nodes = (1..).map(NodeId).zip(addresses.iter().map(ToString::to_string));
+    let nodes: Vec<_> = nodes.collect();
+    let coordinator = nodes.first().cloned();
+    let info = CoordinatorInfo { coordinator, epoch: Epoch(1), electing: false, nodes };
+    Found { cluster: ClusterId(cluster), is_node: true, info }
+}
+
+fn observer(cluster: u128) -> Found {
+    let me = (OBSERVER, "0.0.0.0:2".to_owned());
+    let (coordinator, nodes) = (Some(me.clone()), vec![me]);
+    let info = CoordinatorInfo { coordinator, epoch: Epoch(9), electing: false, nodes };
+    Found { cluster: ClusterId(cluster), is_node: true, info }
+}
+
+fn write(delivery: Delivery) -> Request {
+    Request::Change { command: Command::Txn(Txn::put("k", "v")), user: None, delivery }
+}
+
+#[test]
+fn of_two_shards_the_first_address_decides() {
+    let mut shell = Shell::new(&["z:2", "a:2"]);
+    shell.begin(Request::Token);
+    let mut other = machine(2, &["a:2", "b:2"]);
+    other.info.epoch = Epoch(9);
+    shell.found("a:2", Ok(other));
+    shell.found("z:2", Ok(machine(1, &["z:2"])));
+    assert_eq!(shell.identified(), Some(ClusterId(1)));
+    assert_eq!(shell.call().unwrap().1, "z:2");
+    assert_eq!(shell.core.nodes().len(), 1);
+}
+
+#[test]
+fn an_observer_of_an_older_cluster_does_not_decide() {
+    let mut shell = Shell::new(&["o:2", "a:2"]);
+    shell.begin(Request::Token);
+    shell.found("o:2", Ok(observer(1)));
+    shell.found("a:2", Ok(machine(2, &["a:2"])));
+    assert_eq!(shell.identified(), Some(ClusterId(2)));
+    assert_eq!(shell.call().unwrap().1, "a:2");
+    assert!(!shell.core.nodes().contains_key(&OBSERVER));
+}
+
+#[test]
+fn an_answer_without_a_cluster_gives_no_addresses() {
+    let mut shell = Shell::new(&["a:2"]);
+    shell.begin(Request::Token);
+    shell.found("a:2", Ok(machine(0, &["x:2"])));
+    assert_eq!((shell.identified(), shell.call()), (None, None));
+    assert!(shell.core.nodes().is_empty());
+    shell.run_timer();
+    assert_eq!(shell.asked(), ["a:2"]);
+}
+
+#[test]
+fn discovery_waits_only_while_an_answer_may_come() {
+    let took = |failure: fn(String) -> Failure| {
+        let mut shell = Shell::new(&["a:1"]);
+        let error = shell.fail_discovery(&failure("no".to_owned()));
+        assert_eq!(error, ConnectError::Unavailable { why: "a:1: no".to_owned() });
+        shell.now.since(Moment(0))
+    };
+    assert_eq!(took(Failure::Rejected), Millis(0));
+    assert_eq!(took(Failure::NotSent), Millis(300));
+    assert_eq!(took(Failure::Silent), TIMEOUT);
+}
+
+#[test]
+fn discovery_needs_a_round_that_began_after_it() {
+    let (mut shell, _) = Shell::connected();
+    let discover = || Request::Discover { refusals_for: Millis(0) };
+    shell.begin(discover());
+    shell.run_timer();
+    shell.begin(discover());
+    let server = Found { is_node: false, ..machine(1, &["a:2"]) };
+    let is_only_end_of = |shell: &Shell, request| match shell.effects[..] {
+        [Effect::Finish(id, Ok(Outcome::Discovered(Ok(()))))] => id == RequestId(request),
+        _ => false,
+    };
+    shell.found("a:1", Ok(server.clone()));
+    assert!(is_only_end_of(&shell, 2));
+    shell.run_timer();
+    shell.found("a:1", Ok(server));
+    assert!(is_only_end_of(&shell, 3));
+}
+
+#[test]
+fn an_idle_core_has_no_timer() {
+    let (mut shell, _) = Shell::connected();
+    // The check of the last call is still due.
+    shell.run_timer();
+    assert!(shell.effects.is_empty());
+    assert_eq!(shell.core.next_timer(), None);
+}
+
+/// Otherwise an application that only sends its own tokens would get `Expired` permanently.
+#[test]
+fn the_token_after_an_expired_one_starts_from_a_newer_index() {
+    let (mut shell, delivery) = Shell::connected();
+    shell.begin(write(delivery));
+    shell.answer(KvResponse::Change(ChangeReply::Expired { now: Index(90) }));
+    assert!(matches!(shell.outcome(), Some(Err(Error::Expired { .. }))));
+    shell.begin(Request::Token);
+    assert!(matches!(shell.outcome(), Some(Ok(Outcome::Token(token))) if token.born == Index(90)));
+}
+
+/// A round ends with its last answer, so a coordinator without power would delay the news of its successor.
+#[test]
+fn the_round_for_a_slow_call_does_not_wait_for_the_same_node() {
+    let (mut shell, delivery) = Shell::connected();
+    shell.begin(write(delivery));
+    shell.run_timer();
+    assert_eq!(shell.asked(), ["a:1", "b:2"]);
+}
