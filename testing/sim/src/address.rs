@@ -1,5 +1,9 @@
 //! The addresses of simulated hosts.
 
+use quorate_client::connection::core::Address;
+
+use crate::message::Endpoint;
+
 pub(crate) fn address(name: u32) -> String {
     format!("h{name}:2")
 }
@@ -7,4 +11,26 @@ pub(crate) fn address(name: u32) -> String {
 /// The inverse of [`address`].
 pub(crate) fn host_of(address: &str) -> Option<u32> {
     address.strip_prefix('h')?.strip_suffix(":2")?.parse().ok()
+}
+
+/// The address at which clients reach a process.
+pub(crate) fn for_clients(end: Endpoint) -> Address {
+    match end {
+        Endpoint::Seat(seat) => format!("h{seat}:1").into(),
+        Endpoint::Host(host) => address(host).into(),
+        Endpoint::Observer(observer) => format!("h{observer}:3").into(),
+        Endpoint::Client(_) => unreachable!("nobody calls a client"),
+    }
+}
+
+/// The inverse of [`for_clients`].
+pub(crate) fn end_of(address: &str) -> Option<Endpoint> {
+    let (number, port) = address.strip_prefix('h')?.split_once(':')?;
+    let number = number.parse().ok()?;
+    match port {
+        "1" => Some(Endpoint::Seat(number)),
+        "2" => Some(Endpoint::Host(number)),
+        "3" => Some(Endpoint::Observer(number)),
+        _ => None,
+    }
 }

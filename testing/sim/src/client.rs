@@ -1,28 +1,31 @@
-//! Simulated clients: they read, write, watch and lock, and retry under the same token until they get an answer or
-//! time out.
+//! Simulated applications: they read, write, watch and lock, and tell the checkers the outcomes.
+//!
+//! Discovery, tokens, retries and deadlines belong to the client library's real state machine. `world::clients` is its
+//! shell.
 
-use quorate_node::driver;
+use quorate_client::connection::core::{Address, Delivery, Outcome, Request, RequestId, Route};
+use quorate_client::{Error, QueryResult};
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
     Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range,
     Relation, Target, Txn, TxnResult, WatchPosition, WatchScope,
 };
 use quorate_protocol::entry::Token;
-use quorate_protocol::ids::{ClientId, Index, LeaseId, RequestNumber, Revision};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
 use quorate_protocol::rpc::kv::{
-    Change, ChangeReply, KeepAliveReply, KvRequest, KvResponse, Level, Read, ReadReply, Refused,
-    Watch, WatchReply,
+    KeepAliveReply, KvRequest, KvResponse, Level, Read, ReadReply, Refused, Watch, WatchReply,
 };
-use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryResponse};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::time::{Millis, Moment};
 
 use crate::address;
 use crate::check::Checks;
+use crate::check::applied::ChangeId;
 use crate::check::order::{Span, Watched};
 use crate::figures::Figures;
-use crate::message::{Endpoint, Response};
+use crate::message::Endpoint;
 use crate::plan::Plan;
 use crate::rng::RngExt;
 use crate::users::Actor;
@@ -33,67 +36,58 @@ const KEEPER_TTL: Millis = Millis(400);
 const KEEPER_PAUSE_MS: u64 = 100;
 /// The administrator's longest pause between two changes.
 const ADMINISTRATOR_PAUSE_MS: u64 = 120;
+/// How long one node may take for a read or a watch. A watch waits for up to a second.
+const NODE_TIMEOUT: Millis = Millis(1_500);
 
 #[derive(Clone, Debug)]
 enum Task {
-    /// Asks for the committed index, which the tokens of changes carry as `born`.
-    Born,
-    Change(Change),
+    /// Without a `Delivery`, the application asks for a token first.
+    Change(ChangeId, Command, Option<Delivery>),
     Read(Read),
     Watch(Watch),
     KeepAlive(LeaseId),
 }
 
-/// The operation in flight.
-#[derive(Clone, Debug)]
+/// An operation of the application. A change may take several requests.
+#[derive(Debug)]
 struct Pending {
     task: Task,
     begun: u64,
     begun_at: Moment,
-    /// When the current attempt was sent.
-    sent_at: Moment,
-    /// Who sent the current attempt.
-    author: Author,
+    /// The request in flight.
+    request: Option<RequestId>,
     deadline: Moment,
-    /// The number of the current attempt. Answers to earlier ones are ignored.
-    attempt: u64,
-    /// The current attempt is a change without an answer.
-    is_unanswered: bool,
-    /// An earlier attempt may have been applied.
-    is_uncertain: bool,
-}
-
-impl Pending {
-    /// Stops waiting for the current attempt.
-    fn abandon_attempt(&mut self) {
-        self.is_uncertain |= std::mem::take(&mut self.is_unanswered);
-    }
+    author: Author,
+    is_cancelled: bool,
+    /// The last token that was sent.
+    token: Option<Token>,
+    /// The state that answered a read last. The error of a failed read does not name it.
+    served_at: Option<EntryId>,
 }
 
 pub(crate) struct Client {
-    id: ClientId,
+    number: usize,
     pub(crate) actor: Actor,
-    /// How many of its attempts go to an observer.
+    /// How many of its addresses belong to observers.
     observer_percent: u64,
-    /// The number of the next change.
-    next: u64,
-    born: Option<Index>,
-    pending: Option<Pending>,
-    attempts: u64,
-    /// The host of the coordinator, as far as the client knows.
-    coordinator: Option<u32>,
+    /// How many of its changes have a token that it has asked for.
+    own_token_percent: u64,
+    /// Each lane runs one operation at a time. Only the first one watches and uses the lease.
+    lanes: Vec<Option<Pending>>,
+    changes: u64,
+    requests: u64,
     /// The newest revision seen.
     revision: Revision,
     /// The items of the last read.
     seen: Vec<Item>,
     /// Where the next watch continues.
     watched: WatchPosition,
-    /// The last operation was a watch.
+    /// The last operation of the first lane was a watch.
     has_watched: bool,
     lease: Option<LeaseId>,
-    /// The client finishes its operation, reads everything once, and stops.
+    /// The client finishes its operations, reads everything once, and stops.
     is_finishing: bool,
-    /// The final read is still to come.
+    /// The final read has not succeeded yet.
     reads_everything: bool,
 }
 
@@ -110,33 +104,31 @@ pub(crate) struct Env<'a> {
     pub(crate) figures: &'a mut Figures,
 }
 
-/// A request to send.
-pub(crate) struct Ask {
-    /// A node or an observer. `None` is the server, which is only asked for the coordinator.
-    pub(crate) to: Option<Endpoint>,
-    pub(crate) author: Author,
-    pub(crate) request: KvRequest,
-    pub(crate) attempt: u64,
+/// A request for the state machine.
+pub(crate) struct Begin {
+    pub(crate) id: RequestId,
+    pub(crate) request: Request,
+    pub(crate) deadline: Moment,
 }
 
 impl Client {
     pub(crate) fn new(number: usize, plan: &Plan, rng: &mut SeededRng) -> Self {
         let actor = Actor::new(number, plan);
+        let is_last = number == plan.clients - 1;
         let observer_percent = match actor {
-            _ if plan.observers == 0 => 0,
-            Actor::Administrator(_) => 0,
+            _ if plan.observers == 0 || is_last => 0,
             _ if actor.is_same_through_observer() => rng.one_of(&[0, 50, 100]),
             _ => rng.one_of(&[0, 100]),
         };
+        let lanes = if number == 0 || is_last { 1 } else { rng.one_of(&[1, 1, 2, 3]) };
         Self {
-            id: ClientId(number as u128 + 1),
+            number,
             actor,
             observer_percent,
-            next: 1,
-            born: None,
-            pending: None,
-            attempts: 0,
-            coordinator: None,
+            own_token_percent: rng.one_of(&[0, 0, 0, 30]),
+            lanes: (0..lanes).map(|_| None).collect(),
+            changes: 0,
+            requests: 0,
             revision: Revision(0),
             seen: Vec::new(),
             watched: WatchPosition::default(),
@@ -147,26 +139,53 @@ impl Client {
         }
     }
 
+    /// The addresses that the client starts from. The last client has all nodes, so it can reach any majority.
+    pub(crate) fn draw_addresses(&self, plan: &Plan, rng: &mut SeededRng) -> Vec<Address> {
+        let servers = (1..=plan.seats).map(Endpoint::Seat);
+        let nodes = (1..=plan.nodes).map(Endpoint::Host);
+        let mut some_of = |all: Vec<Endpoint>| match rng.percent(60) {
+            true => vec![rng.one_of(&all)],
+            false => all,
+        };
+        let mut ends = Vec::new();
+        if self.observer_percent > 0 {
+            ends = some_of((1..=plan.observers).map(Endpoint::Observer).collect());
+        }
+        if self.number == plan.clients - 1 {
+            ends.extend(nodes);
+        } else if self.observer_percent < 100 {
+            let kinds = [some_of(servers.collect()), some_of(nodes.collect())];
+            ends.extend(if rng.percent(20) { kinds.concat() } else { rng.one_of(&kinds) });
+        }
+        ends.into_iter().map(address::for_clients).collect()
+    }
+
+    pub(crate) fn lanes(&self) -> usize {
+        self.lanes.len()
+    }
+
     pub(crate) fn is_idle(&self) -> bool {
-        self.pending.is_none() && !self.reads_everything
+        self.lanes.iter().all(Option::is_none) && !self.reads_everything
     }
 
     /// The first client does nothing but keep a lease alive. Any other request would fail at a coordinator that is
     /// cut off, and lead the client to the new one. This one stays for as long as its keepalives are confirmed.
     fn is_lease_keeper(&self) -> bool {
-        self.id == ClientId(1)
+        self.number == 0
     }
 
     fn is_administrator(&self) -> bool {
         matches!(self.actor, Actor::Administrator(_))
     }
 
-    /// How long the client waits after an answer.
-    pub(crate) fn pause_ms(&self, think_ms: u64, rng: &mut SeededRng) -> u64 {
-        match self.pending {
+    /// How long a lane waits after an outcome.
+    pub(crate) fn pause_ms(&self, lane: usize, think_ms: u64, rng: &mut SeededRng) -> u64 {
+        match &self.lanes[lane] {
             None if self.is_lease_keeper() && self.lease.is_some() => KEEPER_PAUSE_MS,
             None if self.is_administrator() => rng.below(ADMINISTRATOR_PAUSE_MS + 1),
-            _ => rng.below(think_ms + 1),
+            // Other requests get ahead of a change that is repeated.
+            Some(Pending { token: Some(_), .. }) => rng.below(100),
+            _ => rng.below(think_ms * self.lanes.len() as u64 + 1),
         }
     }
 
@@ -175,114 +194,119 @@ impl Client {
         (self.is_finishing, self.reads_everything) = (true, true);
     }
 
-    /// The next request: a retry of the operation in flight, or a new one. `None` if there is nothing to do.
-    pub(crate) fn act(&mut self, env: &mut Env<'_>) -> Option<Ask> {
-        let now = env.now;
-        if let Some(pending) = &mut self.pending {
-            pending.abandon_attempt();
-            // Look for the coordinator again now and then. One that is cut off answers too late to send us away.
-            if env.rng.percent(10) {
-                self.coordinator = None;
-            }
-            if now >= pending.deadline && !matches!(pending.task, Task::Born) {
-                self.give_up(env);
-            }
-        }
-        if self.pending.is_none() {
-            let task = self.next_task(env)?;
-            self.has_watched = matches!(task, Task::Watch(_));
-            let timeout_ms = env.rng.one_of(&[400, 3_000, 9_000]);
-            self.pending = Some(Pending {
-                task,
+    /// The next request of a lane: it continues a change, or begins an operation. `None` if there is nothing to do.
+    pub(crate) fn act(&mut self, lane: usize, env: &mut Env<'_>) -> Option<Begin> {
+        let mut pending = match self.lanes[lane].take() {
+            Some(pending) => pending,
+            None => Pending {
+                task: self.next_task(lane == 0, env)?,
                 begun: env.stamp,
-                begun_at: now,
-                sent_at: now,
-                author: Author::default(),
-                deadline: now + Millis(if self.is_finishing { 60_000 } else { timeout_ms }),
-                attempt: 0,
-                is_unanswered: false,
-                is_uncertain: false,
-            });
+                begun_at: env.now,
+                request: None,
+                deadline: env.now,
+                author: self.actor.author(),
+                is_cancelled: false,
+                token: None,
+                served_at: None,
+            },
+        };
+        let request = self.request_for(pending.task.clone(), env);
+        let timeouts_ms: &[u64] = match &request {
+            // That node may be down.
+            Request::Read { route: Route::OneNode { .. }, .. }
+            | Request::Call { route: Route::OneNode { .. }, .. } => &[40, 150],
+            _ => &[30, 400, 400, 3_000, 9_000],
+        };
+        self.requests += 1;
+        let (id, deadline) =
+            (RequestId(self.requests), env.now + Millis(env.rng.one_of(timeouts_ms)));
+        (pending.request, pending.deadline) = (Some(id), deadline);
+        // A change is repeated with the newest login, but not as the machine that does the final read.
+        if !self.is_finishing {
+            pending.author = self.actor.author();
         }
-        self.attempts += 1;
-        let attempt = self.attempts;
-        let pending = self.pending.as_mut()?;
-        let author = self.actor.author();
-        (pending.attempt, pending.sent_at, pending.author) = (attempt, now, author.clone());
-        let any_host = 1 + u32::try_from(env.rng.below(u64::from(env.hosts))).unwrap_or(0);
-        let needs_coordinator = match &pending.task {
-            Task::Read(read) => read.level == Level::Majority,
-            Task::Watch(_) => false,
-            _ => true,
-        };
-        let to = if env.rng.percent(self.observer_percent) {
-            Some(Endpoint::Observer(env.rng.between(1, env.observers.into()) as u32))
-        } else if needs_coordinator {
-            self.coordinator.map(Endpoint::Host)
-        } else {
-            Some(Endpoint::Host(any_host))
-        };
-        if to.is_none() {
-            // Ask the server for the coordinator, and sometimes a node, in case the server is down.
-            let to = attempt.is_multiple_of(3).then_some(Endpoint::Host(any_host));
-            return Some(Ask { to, author, request: KvRequest::Coordinator {}, attempt });
-        }
-        pending.is_unanswered = matches!(pending.task, Task::Change(_));
-        let request = match pending.task.clone() {
-            Task::Born => KvRequest::Committed {},
-            Task::Change(change) => KvRequest::Change { change, user: None },
-            Task::Read(read) => KvRequest::Read { read, user: None },
-            Task::Watch(watch) => KvRequest::Watch { watch, user: None },
-            Task::KeepAlive(lease) => {
-                KvRequest::KeepAlive { lease, renew: true, user: None, key: None }
-            }
-        };
-        Some(Ask { to, author, request, attempt })
+        self.lanes[lane] = Some(pending);
+        Some(Begin { id, request, deadline })
     }
 
-    fn next_task(&mut self, env: &mut Env<'_>) -> Option<Task> {
+    fn request_for(&self, task: Task, env: &mut Env<'_>) -> Request {
+        match task {
+            Task::Change(_, _, None) => Request::Token,
+            Task::Change(_, command, Some(delivery)) => {
+                Request::Change { command, user: None, delivery }
+            }
+            Task::Read(read) => {
+                let route = match read.level == Level::Majority && env.rng.percent(85) {
+                    true => Route::Coordinator,
+                    false => self.route_to_a_node(50, env),
+                };
+                Request::Read { read, user: None, route, waits_for_locks: true }
+            }
+            Task::Watch(watch) => Request::Call {
+                request: KvRequest::Watch { watch, user: None },
+                route: self.route_to_a_node(25, env),
+            },
+            Task::KeepAlive(lease) => Request::Call {
+                request: KvRequest::KeepAlive { lease, renew: true, user: None, key: None },
+                route: Route::Coordinator,
+            },
+        }
+    }
+
+    /// The library stays with a node that works. Some requests name a random one, to reach those that lag too.
+    fn route_to_a_node(&self, random_percent: u64, env: &mut Env<'_>) -> Route {
+        let rng = &mut *env.rng;
+        let max_age = rng.percent(10).then_some(Millis(200));
+        if !rng.percent(random_percent) {
+            return Route::AnyNode { timeout: NODE_TIMEOUT, max_age };
+        }
+        let end = match rng.percent(self.observer_percent) {
+            true => Endpoint::Observer(rng.between(1, env.observers.into()) as u32),
+            false => Endpoint::Host(rng.between(1, env.hosts.into()) as u32),
+        };
+        Route::OneNode { address: address::for_clients(end), max_age }
+    }
+
+    fn next_task(&mut self, is_first_lane: bool, env: &mut Env<'_>) -> Option<Task> {
         if self.is_finishing {
             // No user may read everything.
             self.actor = Actor::Machine;
-            let everything = Txn::of([Operation::Get(Get::of(Range::all()))]);
-            let reads_everything = std::mem::take(&mut self.reads_everything);
-            return reads_everything.then(|| Task::Read(Read::majority(everything)));
+            let is_due = is_first_lane && self.reads_everything;
+            return is_due.then(|| Task::Read(Read::majority(everything())));
         }
         let rng = &mut *env.rng;
+        let has_watched = is_first_lane && std::mem::take(&mut self.has_watched);
         let is_keeper = self.is_lease_keeper();
-        if let Some(lease) = self.lease.filter(|_| is_keeper || rng.percent(25)) {
+        if let Some(lease) = self.lease.filter(|_| is_first_lane && (is_keeper || rng.percent(25)))
+        {
             return Some(Task::KeepAlive(lease));
         }
         let reads = !is_keeper && !self.is_administrator();
         // Only a watch that follows another one is likely to wait, so that its right can end meanwhile.
-        let watches_on =
-            self.has_watched && matches!(self.actor, Actor::User { .. }) && rng.percent(50);
+        let watches_on = has_watched && matches!(self.actor, Actor::User { .. }) && rng.percent(50);
         if reads && !watches_on && rng.percent(40) {
             return Some(Task::Read(self.random_read(env.keys, rng)));
         }
-        if reads && (watches_on || rng.percent(15)) {
-            let range = random_range(env.keys, rng);
-            let (after, eager) = (self.watched, rng.percent(25));
-            let wants_events = self.id.0.is_multiple_of(2);
-            let scope = if wants_events { WatchScope::Events } else { WatchScope::Changes };
+        if reads && is_first_lane && (watches_on || rng.percent(15)) {
+            self.has_watched = true;
+            let wants_events = !self.number.is_multiple_of(2);
             return Some(Task::Watch(Watch {
-                range,
-                after,
+                range: random_range(env.keys, rng),
+                after: self.watched,
                 previous: true,
-                eager,
-                scope,
+                eager: rng.percent(25),
+                scope: if wants_events { WatchScope::Events } else { WatchScope::Changes },
                 tenures_seen: None,
             }));
         }
-        let Some(born) = self.born else { return Some(Task::Born) };
-        let request = RequestNumber(self.next);
-        self.next += 1;
-        let token = Token { client: self.id, request, done: request, born };
+        self.changes += 1;
+        let change = ChangeId { client: self.number, number: self.changes };
+        let delivery = (!rng.percent(self.own_token_percent)).then_some(Delivery::NewToken);
         let command = match &mut self.actor {
             Actor::Administrator(administrator) => administrator.next_command(rng),
-            _ => self.random_command(token, env),
+            _ => self.random_command(change, is_first_lane, env),
         };
-        Some(Task::Change(Change { token, command }))
+        Some(Task::Change(change, command, delivery))
     }
 
     fn random_read(&self, keys: u64, rng: &mut SeededRng) -> Read {
@@ -304,12 +328,17 @@ impl Client {
         Read { txn, level, at_least: if continues { self.revision } else { Revision(0) } }
     }
 
-    fn random_command(&mut self, token: Token, env: &mut Env<'_>) -> Command {
+    fn random_command(
+        &mut self,
+        change: ChangeId,
+        is_first_lane: bool,
+        env: &mut Env<'_>,
+    ) -> Command {
         let rng = &mut *env.rng;
         let key = key(rng.below(env.keys));
-        let value = Value::from(format!("{}.{}", self.id.0, token.request.0).as_str());
+        let value = Value::from(format!("{}.{}", change.client, change.number).as_str());
         let put = Operation::Put(Put { previous: true, ..Put::of(key.clone(), value.clone()) });
-        let lease = LeaseId((self.id.0 as u64) << 32 | token.request.0);
+        let lease = LeaseId((change.client as u64 + 1) << 32 | change.number);
         match (rng.below(100), self.lease) {
             _ if self.is_lease_keeper() => Command::Grant { lease, ttl: KEEPER_TTL, key: None },
             (0..15, _) => Command::Txn(Txn::of([Operation::Delete(Delete::of(Range::Key(key)))])),
@@ -328,6 +357,7 @@ impl Client {
                     otherwise: vec![Operation::Get(Get::of(Range::Key(key)))],
                 })
             }
+            (45..65, _) if !is_first_lane => Command::Txn(Txn::of([put])),
             (45..55, None) => {
                 Command::Grant { lease, ttl: Millis(rng.one_of(&[400, 1_000, 3_000])), key: None }
             }
@@ -348,106 +378,106 @@ impl Client {
             _ => Command::Txn(Txn::of([put])),
         }
     }
+}
 
-    /// The network delivers the last request twice. If one copy is refused, the other may still be applied.
-    pub(crate) fn request_duplicated(&mut self) {
-        if let Some(pending) = &mut self.pending {
-            pending.is_uncertain |= pending.is_unanswered;
+// Calls and outcomes.
+impl Client {
+    fn pending(&mut self, id: RequestId) -> Option<&mut Pending> {
+        self.lanes.iter_mut().flatten().find(|pending| pending.request == Some(id))
+    }
+
+    /// The library makes a call for a request. Returns who sends it.
+    pub(crate) fn note_call(
+        &mut self,
+        id: RequestId,
+        call: &KvRequest,
+        checks: &mut Checks,
+    ) -> Author {
+        let pending = self.pending(id).expect("only a request in flight makes calls");
+        if let (KvRequest::Change { change, .. }, Task::Change(id, ..)) = (call, &pending.task) {
+            pending.token = Some(change.token);
+            checks.applied.sent(*id, change.token.id());
+        }
+        pending.author.clone()
+    }
+
+    pub(crate) fn note_response(&mut self, id: RequestId, response: &KvResponse) {
+        if let KvResponse::Read(ReadReply::Served { applied, .. }) = response
+            && let Some(pending) = self.pending(id)
+        {
+            pending.served_at = Some(*applied);
         }
     }
 
-    /// Handles the response to an attempt. `None` if the call failed.
-    pub(crate) fn receive(&mut self, attempt: u64, response: Option<Response>, env: &mut Env<'_>) {
-        let Some(pending) = &mut self.pending else { return };
-        if pending.attempt != attempt {
-            return;
-        }
-        let response = match response {
-            Some(Response::Registry(answer)) => match *answer {
-                RegistryResponse::Coordinator(known) => return self.set_coordinator(known),
-                _ => None,
-            },
-            Some(Response::Node(response)) => match *response {
-                driver::Response::Kv(response) => Some(response),
-                _ => None,
-            },
-            _ => None,
-        };
-        if response.is_some() {
-            pending.is_unanswered = false;
-        }
-        if let Some(Refused::Denied(denial)) = response.as_ref().and_then(KvResponse::refused) {
-            env.figures.count("denied");
-            if matches!(denial, Denial::LoginEnded { .. }) {
-                self.actor.log_out();
-            }
-            return self.give_up(env);
-        }
-        match (response, pending.task.clone()) {
-            (Some(KvResponse::Coordinator(known)), _) => self.set_coordinator(known),
-            (Some(KvResponse::Committed(Ok(index))), Task::Born) => {
-                self.born = Some(index);
-                self.pending = None;
-            }
-            (Some(KvResponse::Committed(Err(refused))), _) => {
-                self.follow_hint(&refused);
-            }
-            (Some(KvResponse::Read(reply)), Task::Read(read)) => {
-                self.receive_read(read, reply, env);
-            }
-            (Some(KvResponse::Watch(reply)), Task::Watch(watch)) => {
-                self.receive_watch(watch, reply, env);
-            }
-            (Some(KvResponse::KeepAlive(reply)), Task::KeepAlive(lease)) => {
-                self.receive_keep_alive(lease, &reply, env);
-            }
-            (Some(KvResponse::Change(reply)), Task::Change(change)) => {
-                self.receive_change(&change, reply, env);
-            }
-            _ => {
-                pending.abandon_attempt();
-                self.coordinator = None;
-            }
+    /// The application stops waiting for a request, which must end now.
+    pub(crate) fn cancel(&mut self, id: RequestId, env: &mut Env<'_>) {
+        if let Some(pending) = self.pending(id) {
+            (pending.is_cancelled, pending.deadline) = (true, env.now);
+            env.figures.count("cancelled");
         }
     }
 
-    fn set_coordinator(&mut self, known: CoordinatorInfo) {
-        let coordinator = known.coordinator.filter(|_| !known.electing);
-        self.coordinator = coordinator.and_then(|(_, address)| address::host_of(&address));
-    }
-
-    /// A node refused a request: turns to the coordinator that it names. If that is the one already known, the client
-    /// forgets it, and asks for the coordinator next.
-    fn follow_hint(&mut self, refused: &Refused) {
-        let hint = match refused {
-            Refused::NotCoordinator { hint: Some((_, address)) } => address::host_of(address),
-            _ => None,
-        };
-        self.coordinator = hint.filter(|hint| self.coordinator != Some(*hint));
-    }
-
-    fn receive_read(&mut self, read: Read, reply: ReadReply, env: &mut Env<'_>) {
-        let (answer, applied) = match reply {
-            ReadReply::Served { answer, applied, .. } => (answer, applied),
-            ReadReply::Refused(refused) => {
-                if matches!(refused, Refused::NoMajority { .. }) {
-                    env.figures.count("no majority");
+    /// Takes the outcome of a request, and returns its lane.
+    pub(crate) fn receive(
+        &mut self,
+        id: RequestId,
+        outcome: Result<Outcome, Error>,
+        env: &mut Env<'_>,
+    ) -> usize {
+        let has_id = |it: &Option<Pending>| it.as_ref().is_some_and(|it| it.request == Some(id));
+        let lane = self.lanes.iter().position(has_id).expect("a request ends once");
+        let mut pending = self.lanes[lane].take().expect("it was just found");
+        let (now, deadline) = (env.now, pending.deadline);
+        env.checks
+            .deadlines
+            .unless(now <= deadline, || format!("{pending:?} ends at {now}, after its deadline"));
+        if let Some(next) = next_delivery(&pending, &outcome, env)
+            && let Task::Change(_, _, delivery) = &mut pending.task
+        {
+            (*delivery, pending.request) = (Some(next), None);
+            self.lanes[lane] = Some(pending);
+            return lane;
+        }
+        match (&pending.task, outcome) {
+            (Task::Change(change, command, _), Ok(Outcome::Applied((entry_id, answer, _)))) => {
+                self.changed(command, &answer, pending.begun_at, env);
+                let span = Span { begun: pending.begun, ended: env.stamp };
+                env.checks.order.changed_at(span, entry_id);
+                env.checks.applied.answered(*change, Some(entry_id), answer);
+                env.figures.acknowledged += 1;
+            }
+            (Task::Change(change, command, _), Err(Error::Failed(failure))) => {
+                let answer = Answer::Failed(failure);
+                self.changed(command, &answer, pending.begun_at, env);
+                env.checks.applied.answered(*change, None, answer);
+            }
+            (Task::Read(read), Ok(Outcome::Read(QueryResult { result, applied, .. }))) => {
+                env.checks.order.check_revision(read.at_least, result.revision);
+                self.remember(&result);
+                self.reads_everything &= read.txn != everything();
+                check_read(&pending, read, applied, Answer::Txn(result), env);
+            }
+            (Task::Read(read), Err(Error::Failed(failure))) => {
+                let applied = pending.served_at.expect("a state has answered");
+                check_read(&pending, read, applied, Answer::Failed(failure), env);
+            }
+            (Task::Watch(watch), Ok(Outcome::Response(KvResponse::Watch(reply)))) => {
+                self.receive_watch(watch.clone(), &pending.author, reply, env);
+            }
+            (Task::KeepAlive(lease), Ok(Outcome::Response(KvResponse::KeepAlive(reply)))) => {
+                match reply {
+                    KeepAliveReply::Alive { ttl } => {
+                        env.figures.count("kept alive");
+                        env.checks.leases.alive(*lease, pending.begun_at + ttl);
+                    }
+                    KeepAliveReply::Gone => self.lease = None,
+                    other => unreachable!("a keepalive without a key ends with {other:?}"),
                 }
-                return self.follow_hint(&refused);
             }
-        };
-        let Some(pending) = self.pending.take() else { return };
-        env.figures.reads += 1;
-        if let Answer::Txn(result) = &answer {
-            env.checks.order.check_revision(read.at_least, result.revision);
-            self.remember(result);
+            (task, Err(error)) => self.give_up(task, &error, env),
+            (task, Ok(outcome)) => unreachable!("{task:?} ends with {outcome:?}"),
         }
-        if read.level != Level::Weak {
-            let span = Span { begun: pending.begun, ended: env.stamp };
-            env.checks.order.read_at(span, applied);
-        }
-        env.checks.rights.read(pending.author.who, &read.txn, applied.index);
-        env.checks.order.read(applied, read.txn, answer);
+        lane
     }
 
     fn remember(&mut self, result: &TxnResult) {
@@ -457,13 +487,17 @@ impl Client {
         }
     }
 
-    fn receive_watch(&mut self, watch: Watch, reply: WatchReply, env: &mut Env<'_>) {
-        let Some(pending) = &self.pending else { return };
+    fn receive_watch(
+        &mut self,
+        watch: Watch,
+        author: &Author,
+        reply: WatchReply,
+        env: &mut Env<'_>,
+    ) {
         match reply {
-            WatchReply::Tenures { .. } => unreachable!("it does not ask for them"),
             WatchReply::Changes { changes, up_to, .. } => {
                 if let Some(last) = changes.last() {
-                    let (who, newest) = (pending.author.who.clone(), env.checks.applied.newest());
+                    let (who, newest) = (author.who.clone(), env.checks.applied.newest());
                     env.checks.rights.watched(who, watch.range.clone(), last.revision, newest);
                 }
                 env.figures.count(if changes.is_empty() { "heard nothing" } else { "heard" });
@@ -474,83 +508,88 @@ impl Client {
                 env.figures.count("compacted");
                 self.watched = WatchPosition { revision: oldest, changes: 0 };
             }
-            WatchReply::Refused(refused) => return self.follow_hint(&refused),
+            other => unreachable!("a watch ends with {other:?}"),
         }
-        self.pending = None;
     }
 
-    fn receive_keep_alive(&mut self, lease: LeaseId, reply: &KeepAliveReply, env: &mut Env<'_>) {
-        let Some(pending) = &self.pending else { return };
-        match reply {
-            KeepAliveReply::Failed(_) => unreachable!("it names no key"),
-            KeepAliveReply::Alive { ttl } => {
-                env.figures.count("kept alive");
-                env.checks.leases.alive(lease, pending.sent_at + *ttl);
+    fn changed(&mut self, command: &Command, answer: &Answer, begun_at: Moment, env: &mut Env<'_>) {
+        match (command, answer) {
+            (Command::Grant { lease, ttl, key: None }, Answer::Done) => {
+                self.lease = Some(*lease);
+                env.checks.leases.alive(*lease, begun_at + *ttl);
             }
-            KeepAliveReply::Gone => self.lease = None,
-            KeepAliveReply::Refused(refused) => return self.follow_hint(refused),
-        }
-        self.pending = None;
-    }
-
-    fn receive_change(&mut self, change: &Change, reply: ChangeReply, env: &mut Env<'_>) {
-        let Some(pending) = &mut self.pending else { return };
-        match reply {
-            ChangeReply::Applied { entry_id, answer } => {
-                let span = Span { begun: pending.begun, ended: env.stamp };
-                let (now, begun_at) = (env.now, pending.begun_at);
-                self.pending = None;
-                match (&change.command, &answer) {
-                    (Command::Grant { lease, ttl, key: None }, Answer::Done) => {
-                        self.lease = Some(*lease);
-                        env.checks.leases.alive(*lease, begun_at + *ttl);
-                    }
-                    (Command::Access(changes), _) => {
-                        if let Actor::Administrator(administrator) = &mut self.actor {
-                            administrator.answered(changes);
-                        }
-                    }
-                    (Command::Txn(txn), Answer::Txn(result)) => {
-                        self.remember(result);
-                        if let Some(lease) = self.lease
-                            && txn.first_key() == Some(lock())
-                            && result.succeeded
-                        {
-                            env.figures.count("locked");
-                            env.checks.leases.locked(lease, now);
-                        }
-                    }
-                    _ => {}
+            (Command::Access(changes), _) => {
+                if let Actor::Administrator(administrator) = &mut self.actor {
+                    administrator.answered(changes);
                 }
-                env.checks.order.changed_at(span, entry_id);
-                env.checks.applied.answered(change.token.id(), entry_id, answer);
-                env.figures.acknowledged += 1;
-                self.born = self.born.max(Some(entry_id.index));
             }
-            ChangeReply::Unknown => {
-                pending.is_uncertain = true;
-                self.coordinator = None;
+            (Command::Txn(txn), Answer::Txn(result)) => {
+                self.remember(result);
+                if let Some(lease) = self.lease
+                    && txn.first_key() == Some(lock())
+                    && result.succeeded
+                {
+                    env.figures.count("locked");
+                    env.checks.leases.locked(lease, env.now);
+                }
             }
-            ChangeReply::Expired { now } => {
-                env.figures.count("expired");
-                pending.is_uncertain = true;
-                self.born = Some(now);
-                self.give_up(env);
-            }
-            ChangeReply::Refused(refused) => self.follow_hint(&refused),
+            _ => {}
         }
     }
 
-    /// Gives the operation up. A change was certainly not applied if every attempt was refused.
-    fn give_up(&mut self, env: &mut Env<'_>) {
-        let Some(pending) = self.pending.take() else { return };
+    fn give_up(&mut self, task: &Task, error: &Error, env: &mut Env<'_>) {
         env.figures.given_up += 1;
-        if let Task::Change(change) = pending.task
-            && !pending.is_uncertain
-        {
-            env.checks.applied.refused(change.token.id());
+        match error {
+            Error::Refused(Refused::Denied(denial)) => {
+                env.figures.count("denied");
+                if matches!(denial, Denial::LoginEnded { .. }) {
+                    self.actor.log_out();
+                }
+            }
+            Error::Refused(Refused::NoMajority { .. }) => env.figures.count("no majority"),
+            Error::Expired { .. } => env.figures.count("expired"),
+            _ => {}
+        }
+        let Task::Change(change, ..) = task else { return };
+        match error {
+            Error::Unknown { .. } | Error::Expired { .. } => env.checks.applied.given_up(*change),
+            _ => env.checks.applied.refused(*change),
         }
     }
+}
+
+/// How a change continues after this outcome, if it does.
+fn next_delivery(
+    pending: &Pending,
+    outcome: &Result<Outcome, Error>,
+    env: &mut Env<'_>,
+) -> Option<Delivery> {
+    match outcome {
+        _ if pending.is_cancelled => None,
+        Ok(Outcome::Token(token)) => {
+            env.figures.count("token asked for");
+            Some(Delivery::First(*token))
+        }
+        Err(Error::Unknown { token, .. }) if env.rng.percent(60) => {
+            env.figures.count("repeated after an unknown outcome");
+            let sent = pending.token.filter(|sent| sent.id() == token.id());
+            sent.map(Delivery::Again)
+        }
+        _ => None,
+    }
+}
+
+fn check_read(pending: &Pending, read: &Read, applied: EntryId, answer: Answer, env: &mut Env<'_>) {
+    env.figures.reads += 1;
+    if read.level != Level::Weak {
+        env.checks.order.read_at(Span { begun: pending.begun, ended: env.stamp }, applied);
+    }
+    env.checks.rights.read(pending.author.who.clone(), &read.txn, applied.index);
+    env.checks.order.read(applied, read.txn.clone(), answer);
+}
+
+fn everything() -> Txn {
+    Txn::of([Operation::Get(Get::of(Range::all()))])
 }
 
 /// A condition: the key was last modified at this revision. With zero: the key does not exist.

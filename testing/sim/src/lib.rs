@@ -10,7 +10,7 @@
 //!             │  ╲
 //!             │   ╲──▶ host:    node core + coordinator core + log over a torn disk + state
 //!             │    ╲
-//!             ├─ net ╲─▶ client: operations, retries under one token, timeouts
+//!             ├─ net ╲─▶ client: an application over the client library's state machine
 //!             └─ faults
 //!  every answer, log write, applied entry and new coordinator ──▶ check: one property a file
 //! ```

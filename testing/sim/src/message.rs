@@ -1,5 +1,6 @@
 //! Calls between processes: their ends, purposes, requests and responses.
 
+use quorate_client::connection::core as connection;
 use quorate_node::{driver, observer};
 use quorate_protocol::ids::{DiskId, Epoch, NodeId};
 use quorate_protocol::rpc::heartbeat::Beat;
@@ -75,6 +76,7 @@ pub(crate) enum Purpose {
     // Calls by an observer.
     Observer(observer::Purpose),
     Find,
-    /// Calls by a client: the number of its attempt.
-    Client(u64),
+    // Calls by a client.
+    Client(connection::CallId),
+    Discovery(connection::Address),
 }

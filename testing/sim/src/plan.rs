@@ -104,7 +104,7 @@ impl Plan {
             },
             away_ms: rng.one_of(&[80, 600, 2_500]),
             faults: if loses_data { damage_faults(rng) } else { faults(rng) },
-            think_ms: rng.one_of(&[2, 10, 40]),
+            think_ms: rng.one_of(&[6, 30, 80]),
         };
         // The checker of rights knows only one history.
         if !has_users && rng.percent(if plan.observers > 0 { 40 } else { 10 }) {

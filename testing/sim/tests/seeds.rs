@@ -27,6 +27,16 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
     assert!(seen("rights of a reader checked") > 500, "{figures}");
+    for event in [
+        "late copy of a change",
+        "copy of a stalled change",
+        "repeated after an unknown outcome",
+        "token asked for",
+        "cancelled",
+        "expired",
+    ] {
+        assert!(seen(event) > 200, "{event}: {figures}");
+    }
     for answer in
         ["weak read at", "majority read at", "watch at", "change through", "keepalive through"]
     {

@@ -1,5 +1,6 @@
-//! All nodes and observers apply the same entries, with the same answers and resulting states. No request runs twice, a
-//! refused request never runs, and clients get the answers that the nodes computed.
+//! All nodes and observers apply the same entries, with the same answers and resulting states. No change of an
+//! application runs twice, whatever its tokens are. A change that was reported as not applied never runs. Applications get
+//! the answers that the nodes computed, and the cluster is not told to drop an answer that one still waits for.
 //!
 //! The applied entries form one chain. Each time the operator abandons data, it may fork once. A *history* is the path
 //! from the first entry to the end of a branch.
@@ -13,6 +14,14 @@ use quorate_protocol::ids::{Fingerprint, Index};
 use quorate_store::{ApplyResult, Store};
 
 use super::FirstViolation;
+use crate::figures::Figures;
+
+/// A change as its application sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ChangeId {
+    pub(crate) client: usize,
+    pub(crate) number: u64,
+}
 
 /// What any node applied.
 #[derive(Debug, Default)]
@@ -25,9 +34,16 @@ pub(crate) struct Applied {
     /// The last entry of each history.
     ends: BTreeSet<EntryId>,
     results: BTreeMap<EntryId, (ApplyResult, Option<Fingerprint>)>,
-    executed: BTreeMap<TokenId, EntryId>,
-    refused: BTreeSet<TokenId>,
-    answers: BTreeMap<TokenId, (EntryId, Answer)>,
+    /// The change for which each token was sent.
+    changes: BTreeMap<TokenId, ChangeId>,
+    /// The changes that were sent, and whose applications have no final outcome.
+    awaited: BTreeSet<ChangeId>,
+    /// The entries that executed each change: at most one in each history.
+    executed: BTreeMap<ChangeId, Vec<EntryId>>,
+    refused: BTreeSet<ChangeId>,
+    answers: BTreeMap<ChangeId, (Option<EntryId>, Answer)>,
+    /// How many copies of changes were ordered after their change had run.
+    late_copies: u64,
 }
 
 impl Applied {
@@ -60,24 +76,33 @@ impl Applied {
             });
         }
         self.results.insert(entry_id, seen);
-        let Some(token) = self.token_of(entry_id) else { return };
-        if !matches!(result, ApplyResult::Answer(answered) if answered.entry_id == entry_id) {
-            return;
+        let Some(change) = self.change_of(entry_id) else { return };
+        let earlier = self.executed.get(&change).map_or(&[][..], Vec::as_slice);
+        self.late_copies += u64::from(!earlier.is_empty());
+        match result {
+            ApplyResult::Answer(answered) if answered.entry_id == entry_id => {}
+            ApplyResult::Outdated => {
+                return self.wrong.unless(!self.awaited.contains(&change), || {
+                    format!("{change:?} is awaited, but its token was closed before {entry_id}")
+                });
+            }
+            _ => return,
         }
-        // If its first run was abandoned, a request may run again.
-        if let Some(first) = self.executed.insert(token, entry_id) {
-            let is_abandoned = self.back_from(entry_id).all(|entry| entry.id != first);
-            self.wrong.unless(is_abandoned, || {
-                format!("{token:?} was executed as {first} and as {entry_id}")
-            });
-        }
-        self.wrong.unless(!self.refused.contains(&token), || {
-            format!("{token:?} was refused, and executed as {entry_id}")
+        // If its first run was abandoned, a change may run again.
+        let is_first =
+            earlier.is_empty() || self.back_from(entry_id).all(|it| !earlier.contains(&it.id));
+        self.wrong.unless(is_first, || {
+            format!("{change:?} was executed as {earlier:?} and as {entry_id}")
         });
+        self.wrong.unless(!self.refused.contains(&change), || {
+            format!("{change:?} was refused, and executed as {entry_id}")
+        });
+        self.executed.entry(change).or_default().push(entry_id);
     }
 
-    fn token_of(&self, entry_id: EntryId) -> Option<TokenId> {
-        Some(self.entries.get(&entry_id)?.1.token?.id())
+    fn change_of(&self, entry_id: EntryId) -> Option<ChangeId> {
+        let token = self.entries.get(&entry_id)?.1.token?;
+        Some(*self.changes.get(&token.id()).expect("only clients have tokens"))
     }
 
     /// This entry, and all before it.
@@ -86,20 +111,32 @@ impl Applied {
         std::iter::successors(last, |(prev, _)| self.entries.get(prev)).map(|(_, entry)| entry)
     }
 
-    /// Every attempt of a request was refused, so it must never run.
-    pub(crate) fn refused(&mut self, token: TokenId) {
-        self.refused.insert(token);
-        let executed = self.executed.get(&token);
+    /// A client sends a change with this token.
+    pub(crate) fn sent(&mut self, change: ChangeId, token: TokenId) {
+        self.awaited.insert(change);
+        let first = *self.changes.entry(token).or_insert(change);
+        self.wrong.unless(first == change, || format!("{first:?} and {change:?} share {token:?}"));
+    }
+
+    /// An application was told that its change was not applied, so it must never run.
+    pub(crate) fn refused(&mut self, change: ChangeId) {
+        self.awaited.remove(&change);
+        self.refused.insert(change);
+        let executed = self.executed.get(&change);
         self.wrong.unless(executed.is_none(), || {
-            format!("{token:?} was refused, and executed as {executed:?}")
+            format!("{change:?} was refused, and executed as {executed:?}")
         });
     }
 
-    /// A client got this answer.
-    pub(crate) fn answered(&mut self, token: TokenId, entry_id: EntryId, answer: Answer) {
-        let now = (entry_id, answer);
-        let first = self.answers.entry(token).or_insert_with(|| now.clone());
-        self.wrong.unless(*first == now, || format!("{token:?} got {first:?}, and then {now:?}"));
+    /// An application accepts that the outcome is unknown.
+    pub(crate) fn given_up(&mut self, change: ChangeId) {
+        self.awaited.remove(&change);
+    }
+
+    /// An application got this answer. A failure comes without its entry.
+    pub(crate) fn answered(&mut self, change: ChangeId, entry_id: Option<EntryId>, answer: Answer) {
+        self.awaited.remove(&change);
+        self.answers.insert(change, (entry_id, answer));
     }
 
     /// The entries of each history, in order.
@@ -126,14 +163,17 @@ impl Applied {
         self.entries.len()
     }
 
-    pub(super) fn end(&mut self) {
-        for (token, (entry_id, answer)) in &self.answers {
-            let result = self.results.get(entry_id);
-            let is_same = matches!(result, Some((ApplyResult::Answer(answered), _))
-                if answered.entry_id == *entry_id && answered.answer == *answer);
-            let is_its_own = self.token_of(*entry_id) == Some(*token);
-            self.wrong.unless(is_same && is_its_own, || {
-                format!("{token:?} got {answer:?} at {entry_id}, which gave {result:?}")
+    pub(super) fn end(&mut self, figures: &mut Figures) {
+        *figures.events.entry("late copy of a change").or_default() += self.late_copies;
+        for (change, (entry_id, answer)) in &self.answers {
+            let runs = self.executed.get(change).into_iter().flatten();
+            let results: Vec<_> = runs.map(|run| &self.results[run].0).collect();
+            let is_same = |result: &&ApplyResult| {
+                matches!(result, ApplyResult::Answer(stored)
+                    if entry_id.is_none_or(|it| it == stored.entry_id) && stored.answer == *answer)
+            };
+            self.wrong.unless(results.iter().any(is_same), || {
+                format!("{change:?} got {answer:?} at {entry_id:?}, but gave {results:?}")
             });
         }
     }

@@ -1,6 +1,6 @@
 //! What must hold, one property a file. Each checker keeps the first violation that it finds.
 //!
-//! * [`applied`]: all nodes apply the same entries, with the same results; no request runs twice.
+//! * [`applied`]: all nodes apply the same entries, with the same results; no change runs twice, whatever its tokens.
 //! * [`durable`]: every acknowledged change is on the disks of a write quorum.
 //! * [`copies`]: and on those of half of the machines.
 //! * [`order`]: transactions are strictly serializable, and watches miss nothing.
@@ -88,12 +88,14 @@ pub(crate) struct Checks {
     /// A bit was flipped in the memory of a node. Only then may a node replace a state that differs from the others.
     pub(crate) may_differ: bool,
     pub(crate) fingerprints: FirstViolation,
+    /// Each request of a client ends by its deadline, or at once if it is cancelled.
+    pub(crate) deadlines: FirstViolation,
 }
 
 impl Checks {
     /// The first violation, if there is one.
     pub(crate) fn violation(&self) -> Option<Violation> {
-        let found: [(&'static str, &FirstViolation); 11] = [
+        let found: [(&'static str, &FirstViolation); 12] = [
             ("observers", &self.observers.wrong),
             ("applied", &self.applied.wrong),
             ("durable", &self.durable.wrong),
@@ -105,6 +107,7 @@ impl Checks {
             ("floors", &self.floors.wrong),
             ("epochs", &self.epochs.wrong),
             ("fingerprints", &self.fingerprints),
+            ("deadlines", &self.deadlines),
         ];
         found
             .into_iter()
@@ -127,7 +130,7 @@ impl Checks {
 
     /// Checks what can only be checked after the run. `empty` gives the initial state of a store.
     pub(crate) fn end(&mut self, empty: impl Fn() -> Store, figures: &mut Figures) {
-        self.applied.end();
+        self.applied.end(figures);
         let histories = self.applied.histories();
         if histories.len() > 1 {
             figures.count("applied entries abandoned");

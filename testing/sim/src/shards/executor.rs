@@ -68,9 +68,12 @@ impl Executor {
         }
     }
 
-    /// Drops all tasks. They refer to the owner of the executor, which would otherwise leak.
+    /// Drops all tasks. They refer to the owner of the executor, which would otherwise leak. A task may spawn another
+    /// while it is dropped.
     pub(super) fn clear(&self) {
-        drop(self.tasks.take());
+        while !self.tasks.borrow().is_empty() {
+            drop(self.tasks.take());
+        }
     }
 
     pub(super) fn sleep_until(&self, until: Moment) -> Sleep<'_> {

@@ -1,4 +1,5 @@
-//! Simulation of shards: real stores, and the client library's real routing and watcher, and the real recovery task.
+//! Simulation of shards: real stores, and the client library's real state machine, routing and watcher, and the real
+//! recovery task.
 //!
 //! Each shard's replication is a model, as the rest of this crate simulates that. Its log is linearizable, but the way to
 //! it is bad: requests and answers are lost or late, so retries arrive twice and out of order.
@@ -8,7 +9,8 @@
 //! * `cluster`: one shard's log and stores.
 //! * `check`: what must hold.
 //! * `world`: the network, and what all tasks share.
-//! * `caller`, `coordinator`: the shells around the real routing and the real steward.
+//! * `connection`, `caller`, `coordinator`: the shells around the client's real state machine, the real routing and the
+//!   real steward.
 //! * `workload`, `watch`, `operator`, `faults`: who does what.
 //! * `run`: the phases of a run.
 //! * `growth`: counts messages and bytes.
@@ -18,6 +20,7 @@ mod plan;
 mod cluster;
 mod check;
 mod world;
+mod connection;
 mod caller;
 mod coordinator;
 mod workload;

@@ -77,14 +77,25 @@ impl World {
         self.call(caller, (Endpoint::Seat(seat), NodeId(0)), request, then, timeout_ms);
     }
 
-    #[expect(clippy::needless_pass_by_value, reason = "a message is handed over when it is sent")]
     pub(super) fn call(
+        &mut self,
+        caller: Caller,
+        to: (Endpoint, NodeId),
+        request: Request,
+        then: Purpose,
+        timeout_ms: u64,
+    ) {
+        self.call_until(caller, to, request, then, self.scheduler.now() + Millis(timeout_ms));
+    }
+
+    #[expect(clippy::needless_pass_by_value, reason = "a message is handed over when it is sent")]
+    pub(super) fn call_until(
         &mut self,
         caller: Caller,
         (to, node): (Endpoint, NodeId),
         request: Request,
         then: Purpose,
-        timeout_ms: u64,
+        deadline: Moment,
     ) {
         let call = CallId(self.next_call);
         self.next_call += 1;
@@ -94,20 +105,16 @@ impl World {
         if is_awaited {
             self.open.insert(call, (context.clone(), to));
             let failure = CommandError::TimedOut;
-            let at = self.scheduler.now() + Millis(timeout_ms);
-            self.scheduler.schedule(at, Due::Fails { context: context.clone(), to, failure });
+            self.scheduler.schedule(deadline, Due::Fails { context: context.clone(), to, failure });
         }
         // A connection between peers names the disk that it is for (INV-9).
         let disk_id = self.disk_of(&context.caller, node).filter(|_| !is_for_any_disk(&request));
         let life = self.life(to);
         let generation = self.net.generation(caller.end, to);
         let mut arrivals = self.net.arrivals(self.scheduler.now(), caller.end, to, &mut self.rng);
-        // No real connection repeats a call. An observer counts on that when it passes on a refusal.
-        if is_forwarded(&request) {
+        // No real connection repeats a call. Clients and observers count on that when they report a refusal.
+        if is_forwarded(&request) || matches!(caller.end, Endpoint::Client(_)) {
             arrivals.truncate(1);
-        }
-        if let (Endpoint::Client(client), 2..) = (caller.end, arrivals.len()) {
-            self.clients[client].request_duplicated();
         }
         for at in arrivals {
             let (context, request) = (context.clone(), request.clone());
@@ -322,11 +329,7 @@ impl World {
         match context.caller.end {
             Endpoint::Seat(seat) => self.server_receives(seat, then, outcome),
             Endpoint::Observer(observer) => self.observer_receives(observer, &then, outcome),
-            Endpoint::Client(client) => {
-                if let Purpose::Client(attempt) = then {
-                    self.client_receives(client, attempt, outcome.ok());
-                }
-            }
+            Endpoint::Client(client) => self.client_receives(client, other, then, outcome),
             Endpoint::Host(host) => {
                 self.with(host, |process, checks, now, _| match (other, then) {
                     (Endpoint::Seat(_), then) => {

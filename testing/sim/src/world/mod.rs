@@ -39,6 +39,7 @@ use crate::plan::Plan;
 use crate::scheduler::Scheduler;
 use crate::server::{Server, Written};
 use crate::trace::Trace;
+use crate::world::clients::{ClientDue, Connection};
 use crate::world::observers::ObserverDue;
 use crate::world::operator::Rebuilding;
 pub(crate) use net::Net;
@@ -48,8 +49,6 @@ const SERVER_TICK_MS: u64 = 40;
 /// How long the cluster may take to recover after the last fault. A node that was evicted repeatedly waits up to
 /// 30 s before it is admitted again.
 const HEALING_MS: u64 = 90_000;
-/// How long a client waits for an answer.
-const CLIENT_TIMEOUT_MS: u64 = 1_500;
 
 /// A scheduled event.
 #[derive(Debug)]
@@ -105,7 +104,7 @@ pub(crate) enum Due {
     },
     Client {
         client: usize,
-        wake: u64,
+        due: ClientDue,
     },
     /// A gateway tells its node of a commit.
     Committed {
@@ -185,8 +184,8 @@ pub(crate) struct World {
     /// When each node sends its next heartbeat.
     next_beat: BTreeMap<u32, Moment>,
     clients: Vec<Client>,
-    /// The number of each client's latest wake-up; earlier ones are ignored.
-    wakes: Vec<u64>,
+    /// One for each client.
+    connections: Vec<Connection>,
     next_call: u64,
     /// Orders what clients did.
     stamp: u64,
@@ -247,8 +246,8 @@ impl World {
             removed_seats: 0,
             kept_down: BTreeSet::new(),
             next_beat: BTreeMap::new(),
-            clients: (0..plan.clients).map(|number| Client::new(number, &plan, &mut rng)).collect(),
-            wakes: vec![0; plan.clients],
+            clients: Vec::new(),
+            connections: Vec::new(),
             next_call: 1,
             stamp: 0,
             open: BTreeMap::new(),
@@ -269,7 +268,7 @@ impl World {
             world.after_ms(u64::from(host) * 15, Due::Start { host });
         }
         for client in 0..world.plan.clients {
-            world.wake(client, 150);
+            world.start_client(client);
         }
         world.after_ms(700, Due::Fault);
         for observer in 1..=world.plan.observers {
@@ -396,11 +395,7 @@ impl World {
                     world.carry_out_server(seat, out);
                 });
             }
-            Due::Client { client, wake } => {
-                if self.wakes[client] == wake {
-                    self.client_acts(client);
-                }
-            }
+            Due::Client { client, due } => self.client_due(client, due),
             Due::Committed { host, entry_id } => self.tell_committed(host, entry_id),
             Due::Fault => self.fault(),
             // Skipped if another loss came first: only one node may lose data at a time.
