@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 
 use crate::Message;
-use crate::cluster::{Credentials, KnownCluster};
+use crate::cluster::{Credentials, KnownCluster, Login};
 use crate::connection::{ClientConnection, prepare};
 use crate::hello::{self, HELLO_TIMEOUT_MS, Hello, HelloError, Status};
 use crate::service::Service;
@@ -192,8 +192,8 @@ pub struct Dial<'a> {
     pub timeout: Duration,
 }
 
-impl Dial<'_> {
-    /// Connects, and exchanges hellos. If a name has several addresses, it tries each.
+impl<'a> Dial<'a> {
+    /// Connects, exchanges hellos, and logs in. If a name has several addresses, it tries each.
     ///
     /// # Errors
     /// If several addresses fail, a rejection has priority. [`NoListener`](ConnectError::NoListener) means that all of
@@ -201,21 +201,63 @@ impl Dial<'_> {
     pub async fn direct<Req: Message, Resp: Message>(
         self,
     ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
-        let (socket, peer) = open(self, Leg::Direct).await?;
-        Ok(self.connection(socket, peer))
+        self.greet().await?.log_in().await
     }
 
-    /// Wraps a socket whose handshake is done.
-    pub(crate) fn connection<Req, Resp>(
-        self,
-        socket: Socket,
-        peer: Hello,
-    ) -> ClientConnection<Req, Resp> {
-        let mut connection = ClientConnection::new(socket, peer);
-        if let Some(trace) = &mut connection.trace {
-            trace.dialed(self.address);
+    /// As [`direct`](Self::direct), without the login.
+    pub async fn greet(self) -> Result<Greeted<'a>, ConnectError> {
+        let deadline = Instant::now() + self.timeout;
+        let (socket, peer) = open(self, Leg::Direct).await?;
+        Ok(Greeted { dial: self, socket, peer, deadline })
+    }
+}
+
+/// A connection after its hellos. A caller that tries several routes at once logs in on one of them only.
+#[derive(Debug)]
+pub struct Greeted<'a> {
+    pub(crate) dial: Dial<'a>,
+    pub(crate) socket: Socket,
+    pub(crate) peer: Hello,
+    pub(crate) deadline: Instant,
+}
+
+impl Greeted<'_> {
+    /// Logs in, if the credentials have a password and the service takes one.
+    ///
+    /// # Errors
+    /// If the login is refused, or the timeout of the dial ends.
+    pub async fn log_in<Req: Message, Resp: Message>(
+        mut self,
+    ) -> Result<ClientConnection<Req, Resp>, ConnectError> {
+        let Dial { address, timeout, .. } = self.dial;
+        if let Some(login) = login_of(&self.dial) {
+            let sending = timeout_at(self.deadline, send_login(address, &mut self.socket, login));
+            let after_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+            sending.await.map_err(|_| ConnectError::timed_out(address, after_ms))??;
         }
-        connection
+        let mut connection = ClientConnection::new(self.socket, self.peer);
+        if let Some(trace) = &mut connection.trace {
+            trace.dialed(address);
+        }
+        Ok(connection)
+    }
+}
+
+/// Only nodes know users.
+fn login_of<'a>(dial: &Dial<'a>) -> Option<&'a Login> {
+    dial.credentials.login.as_deref().filter(|_| dial.hello.service == Service::Kv)
+}
+
+#[crate::boxed]
+async fn send_login(address: &str, socket: &mut Socket, login: &Login) -> Result<(), ConnectError> {
+    let status = hello::log_in(socket, login).await;
+    match Status::from_byte(status.map_err(|error| ConnectError::io(address, &error))?) {
+        Some(Status::Welcome) => Ok(()),
+        Some(Status::Busy) => Err(ConnectError::busy(address)),
+        Some(Status::NotRegistered) => {
+            Err(ConnectError::NotRegistered { address: address.to_owned() })
+        }
+        _ => Err(ConnectError::WrongPassword),
     }
 }
 
@@ -284,7 +326,7 @@ async fn try_target(
     handshake(dial, stream, leg).await
 }
 
-/// Starts TLS if it is on, exchanges hellos, and logs in.
+/// Starts TLS if it is on, and exchanges hellos.
 pub(crate) async fn handshake(
     dial: Dial<'_>,
     stream: TcpStream,
@@ -295,11 +337,19 @@ pub(crate) async fn handshake(
     let mut stream = match &credentials.tls {
         None => Socket::Left(stream),
         Some(tls) => {
-            let (socket, peer) = tls.connect(stream).await.map_err(|error| match error.kind() {
+            let target = stream.peer_addr().ok().filter(|_| matches!(leg, Leg::Direct));
+            let (socket, peer) = match tls.connect(stream).await {
+                Ok(secured) => secured,
                 // A process that is stopping does this too, so it is worth another try.
-                io::ErrorKind::UnexpectedEof => ConnectError::hung_up(address),
-                _ => failed(error),
-            })?;
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(ConnectError::hung_up(address));
+                }
+                Err(error) => {
+                    let target = target.filter(|_| tls::is_plain_answer(&error));
+                    let named = name_port(address, target, hello.service).await;
+                    return Err(named.unwrap_or_else(|| failed(error)));
+                }
+            };
             // An observer must not pass for a node or a server, even at the address of one.
             let is_of_machine = credentials.is_machine && tls.owner() == Principal::Machine;
             let is_direct_kv = hello.service == Service::Kv && matches!(leg, Leg::Direct);
@@ -310,9 +360,7 @@ pub(crate) async fn handshake(
             socket
         }
     };
-    // Only nodes know users.
-    let login = credentials.login.as_ref().filter(|_| hello.service == Service::Kv);
-    if login.is_some() {
+    if login_of(&dial).is_some() {
         hello.flags |= Hello::LOGS_IN;
     }
     if credentials.is_machine {
@@ -328,18 +376,18 @@ pub(crate) async fn handshake(
     if requires_cluster && peer.cluster == ClusterId::default() {
         return Err(ConnectError::NotRegistered { address: address.to_owned() });
     }
-    if let Some(login) = login {
-        let status = hello::log_in(&mut stream, login).await.map_err(failed)?;
-        match Status::from_byte(status) {
-            Some(Status::Welcome) => {}
-            Some(Status::Busy) => return Err(ConnectError::busy(address)),
-            Some(Status::NotRegistered) => {
-                return Err(ConnectError::NotRegistered { address: address.to_owned() });
-            }
-            _ => return Err(ConnectError::WrongPassword),
-        }
-    }
     Ok((stream, peer))
+}
+
+/// Asks a port without TLS what it is. On loopback, the gateways have no TLS even if their machine has.
+async fn name_port(
+    address: &str,
+    target: Option<SocketAddr>,
+    service: Service,
+) -> Option<ConnectError> {
+    let mut stream = TcpStream::connect(target?).await.ok()?;
+    let answer = greet(address, &mut stream, Hello::new(service, ClusterId::default()), &[]).await;
+    answer.err().filter(|error| matches!(error, ConnectError::Rejected(_)))
 }
 
 /// Sends our hello, followed by `request`, and checks the answer.
@@ -360,7 +408,7 @@ pub(crate) async fn greet(
             ConnectError::not_secure(address, why)
         }
         HelloError::Garbage(start) => match wrong_port::identify(start) {
-            Some(port) => ConnectError::wrong_port(address, port),
+            Some(port) => ConnectError::wrong_port(address, &port),
             None => ConnectError::not_quorate(address),
         },
         HelloError::Closed => ConnectError::hung_up(address),

@@ -24,7 +24,7 @@ use tokio::time::timeout_at;
 
 use crate::Message;
 use crate::connection::ClientConnection;
-use crate::dial::{self, ConnectError, Dial, Leg};
+use crate::dial::{self, ConnectError, Dial, Greeted, Leg};
 use crate::hello::Hello;
 use crate::service::Service;
 use crate::stub::deadline_after;
@@ -47,9 +47,12 @@ pub enum Member {
 /// Why a connection through a relay failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RelayedError {
-    /// There is no connection to the relay itself, or it is busy, or it does not know the target yet.
+    /// There is no connection to the relay itself, or it does not know the target yet.
     #[error("{0}")]
     Relay(String),
+    /// The relay has no room at the moment.
+    #[error("{0}")]
+    Busy(String),
     /// The process at that address does not relay. It may run 1.0, be an observer, have `--no-relay` or other TLS
     /// settings, or not be Quorate.
     #[error("{0}")]
@@ -77,7 +80,7 @@ pub(crate) enum Refusal {
     Unreachable(String),
 }
 
-impl Dial<'_> {
+impl<'a> Dial<'a> {
     /// Connects to `member` of the cluster of [`hello`](Self::hello), through the machine at `relay`.
     /// [`address`](Self::address) only names the target in errors. The timeout covers all steps.
     ///
@@ -88,8 +91,18 @@ impl Dial<'_> {
         relay: &str,
         member: &Member,
     ) -> Result<ClientConnection<Req, Resp>, RelayedError> {
+        self.greet_through(relay, member).await?.log_in().await.map_err(RelayedError::EndToEnd)
+    }
+
+    /// As [`through`](Self::through), without the login.
+    pub async fn greet_through(
+        self,
+        relay: &str,
+        member: &Member,
+    ) -> Result<Greeted<'a>, RelayedError> {
+        let deadline = deadline_after(self.timeout);
         let (socket, peer) = open(&self, relay, member).await?;
-        Ok(self.connection(socket, peer))
+        Ok(Greeted { dial: self, socket, peer, deadline })
     }
 }
 
@@ -133,7 +146,7 @@ async fn attempt(
     let answer = answer
         .map_err(|error| RelayedError::Relay(format!("the relay at {relay} failed: {error}")))?;
     answer.map_err(|refusal| match refusal {
-        Refusal::Busy => RelayedError::Relay(format!(
+        Refusal::Busy => RelayedError::Busy(format!(
             "{relay} has reached its limit of relayed connections; try again, or close some"
         )),
         Refusal::UnknownTarget => RelayedError::Relay(format!(

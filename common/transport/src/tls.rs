@@ -491,6 +491,12 @@ fn identify(certificate: &CertificateDer<'_>) -> Option<(Principal, Serial)> {
     Some((owner?, serial))
 }
 
+/// Whether a handshake failed because the answer was not TLS.
+pub(crate) fn is_plain_answer(error: &io::Error) -> bool {
+    let error = error.get_ref().and_then(|error| error.downcast_ref());
+    matches!(error, Some(rustls::Error::InvalidMessage(_)))
+}
+
 /// Explains a failed handshake, if TLS is the reason.
 pub(crate) fn explain(error: &io::Error) -> Option<String> {
     let error = error.get_ref()?.downcast_ref::<rustls::Error>()?;
