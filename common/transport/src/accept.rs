@@ -23,13 +23,13 @@ use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::relay::{self, Target};
-use crate::relayed::{Handshakes, Origin};
+use crate::relayed::{Handshakes, Origin, Via};
 use crate::relaying::Relay;
 use crate::service::Service;
 use crate::socket::{move_here, tcp_of};
 use crate::tls::{Audience, Socket, into_tcp};
 use quorate_protocol::access::{Name, Principal, User};
-use quorate_protocol::ids::DiskId;
+use quorate_protocol::ids::{ClusterId, DiskId};
 use quorate_protocol::since::supports;
 
 const BUSY: &str = "there are too many connections";
@@ -60,8 +60,8 @@ enum Purpose {
     Calls(Slot, Principal),
     /// To be relayed to this target.
     Relay(Target),
-    /// To relay the client with this address to us.
-    Relayed(SocketAddr),
+    /// To relay the client with this address to us. The flag says whether the relay is crowded.
+    Relayed((SocketAddr, bool)),
 }
 
 /// The result of a handshake that succeeded.
@@ -174,8 +174,9 @@ impl Acceptor {
                 relay.take(stream, origin.address, target);
                 return Ok(Outcome::PassedToRelay);
             }
-            Purpose::Relayed(address) => {
-                let origin = Origin { address, relay: Some(origin.address) };
+            Purpose::Relayed((address, is_crowded)) => {
+                let origin =
+                    Origin { address, relay: Some(Via { address: origin.address, is_crowded }) };
                 return Ok(Outcome::Relayed(into_tcp(stream), origin));
             }
         };
@@ -216,17 +217,27 @@ impl Acceptor {
             if logs_in || request.is_some() {
                 return Ok(request);
             }
-            let slot = self.take_slot(theirs.service, &peer).ok_or(Status::Busy)?;
+            let slot = self.take_slot(theirs.service, &peer, dialer).ok_or(Status::Busy)?;
             Ok(Some(Purpose::Calls(slot, peer)))
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
         let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
-        self.policy.reply(stream, &theirs, status).await?;
+        self.policy.reply(stream, &theirs, status, self.cluster_for(&theirs)).await?;
         let purpose = match judged? {
             Some(purpose) => purpose,
             None => self.log_in(stream, dialer).await?,
         };
         Ok((theirs, purpose))
+    }
+
+    /// The cluster to name to a dialer. A server that has no registry yet tells clients that of its node, because they
+    /// follow it to the leader only if they know which cluster to expect there.
+    fn cluster_for(&self, theirs: &Hello) -> ClusterId {
+        let own = self.policy.cluster.id();
+        let is_client =
+            theirs.service == Service::Registry && theirs.flags & Hello::IS_MACHINE == 0;
+        let relay = self.relay.get().filter(|_| is_client && own == ClusterId::default());
+        relay.and_then(Relay::home).unwrap_or(own)
     }
 
     /// Identifies a dialer that may have the service of its hello, or returns the status to refuse it with.
@@ -279,7 +290,9 @@ impl Acceptor {
         let mut key = PasswordKey([0; 32]);
         stream.read_exact(&mut key.0).await?;
         let who = name.clone().zip(user).and_then(|(name, user)| key.log_in(name, &user));
-        let (status, outcome) = match who.map(|who| (self.take_slot(Service::Kv, &who), who)) {
+        let (status, outcome) = match who
+            .map(|who| (self.take_slot(Service::Kv, &who, dialer), who))
+        {
             Some((Some(slot), who)) => (Status::Welcome, Ok(Purpose::Calls(slot, who))),
             Some((None, _)) => (Status::Busy, Err(AcceptError::new(dialer, BUSY))),
             None => {
@@ -294,10 +307,10 @@ impl Acceptor {
         outcome
     }
 
-    fn take_slot(&self, service: Service, who: &Principal) -> Option<Slot> {
+    fn take_slot(&self, service: Service, who: &Principal, dialer: Origin) -> Option<Slot> {
         let is_peer = service.is_for_peers() || service == Service::Seat;
         let limit = if is_peer { &self.peers } else { &self.clients };
-        limit.take(service, who)
+        limit.take_via(service, who, dialer.relay)
     }
 }
 
@@ -386,7 +399,6 @@ mod tests {
 
     use super::hello::HELLO_BYTES;
     use super::*;
-    use quorate_protocol::ids::ClusterId;
     use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_BEFORE};
 
     const DIALER: Origin =

@@ -10,6 +10,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Instant;
@@ -17,6 +18,8 @@ use std::time::Instant;
 use quorate_protocol::access::{Name, Principal};
 
 use crate::budget::Budget;
+use crate::relayed::Via;
+use crate::relaying::CROWDED_SHARE;
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 
@@ -106,6 +109,8 @@ struct Connections {
 struct Usage {
     service: Service,
     owner: Owner,
+    /// The machine that relays it.
+    relay: Option<IpAddr>,
     /// Unanswered calls.
     calls: usize,
     held_bytes: usize,
@@ -132,7 +137,20 @@ impl ConnectionLimit {
 
     /// A slot for a connection to `service`; `None` if all are in use and none can be evicted.
     pub(crate) fn take(self: &Arc<Self>, service: Service, who: &Principal) -> Option<Slot> {
+        self.take_via(service, who, None)
+    }
+
+    /// As [`take`](Self::take), for a connection that may be relayed.
+    pub(crate) fn take_via(
+        self: &Arc<Self>,
+        service: Service,
+        who: &Principal,
+        relay: Option<Via>,
+    ) -> Option<Slot> {
         let (mut connections, owner) = (self.connections(), Owner::of(who));
+        if let Some(replaced) = relay.and_then(|relay| connections.to_replace(&owner, relay)) {
+            connections.remove(replaced);
+        }
         if connections.open.len() >= self.connections_max {
             let evicted = connections.to_evict_for(&owner).filter(|_| self.evicts)?;
             connections.remove(evicted);
@@ -143,6 +161,7 @@ impl ConnectionLimit {
         let usage = Usage {
             service,
             owner,
+            relay: relay.map(|relay| relay.address.ip()),
             calls: 0,
             held_bytes: 0,
             idle_since,
@@ -174,6 +193,17 @@ impl Connections {
             |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));
         let candidates = self.open.iter().filter(|(_, usage)| may_go(usage));
         candidates.max_by_key(|(_, usage)| rank(usage)).map(|(id, _)| *id)
+    }
+
+    /// The connection that has to go so that clients without a login take no more room at a crowded relay.
+    fn to_replace(&self, owner: &Owner, relay: Via) -> Option<u64> {
+        if !relay.is_crowded || !matches!(owner, Owner::Stranger | Owner::Unknown) {
+            return None;
+        }
+        let is_alike = |it: &Usage| it.owner == *owner && it.relay == Some(relay.address.ip());
+        let alike = self.open.iter().filter(|(_, usage)| is_alike(usage));
+        let idlest = alike.clone().max_by_key(|(_, it)| (it.calls == 0, Reverse(it.idle_since)));
+        idlest.filter(|_| alike.count() >= CROWDED_SHARE).map(|(id, _)| *id)
     }
 
     fn insert(&mut self, id: u64, usage: Usage) {

@@ -318,8 +318,9 @@ impl HelloPolicy {
         stream: &mut (impl AsyncWrite + Unpin),
         theirs: &Hello,
         status: Status,
+        cluster: ClusterId,
     ) -> io::Result<()> {
-        let mut hello = Hello::new(theirs.service, self.cluster.id()).with_disk(self.disk_id);
+        let mut hello = Hello::new(theirs.service, cluster).with_disk(self.disk_id);
         if supports(theirs.version) {
             hello.version = theirs.version;
         }

@@ -9,21 +9,29 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::port::AcceptError;
-use crate::relaying::RELAYED_HANDSHAKES_MAX;
+use crate::relaying::{CROWDED_SHARE, RELAYED_HANDSHAKES_MAX};
 
 /// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Origin {
     pub(crate) address: SocketAddr,
     /// The machine that relays the connection, and has reported `address`.
-    pub(crate) relay: Option<SocketAddr>,
+    pub(crate) relay: Option<Via>,
+}
+
+/// The relay of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Via {
+    pub(crate) address: SocketAddr,
+    /// The relay is short of room. Clients that have not logged in must then not take more of it.
+    pub(crate) is_crowded: bool,
 }
 
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.relay {
             None => write!(f, "{}", self.address),
-            Some(relay) => write!(f, "{} (relayed by {relay})", self.address),
+            Some(relay) => write!(f, "{} (relayed by {})", self.address, relay.address),
         }
     }
 }
@@ -46,7 +54,11 @@ impl<T: Send + 'static> Handshakes<T> {
         handshake: impl Future<Output = T> + Send + 'static,
     ) {
         self.handles.retain(|(_, task)| !task.is_finished());
-        if self.handles.len() >= RELAYED_HANDSHAKES_MAX {
+        let is_crowded = origin.relay.is_some_and(|relay| relay.is_crowded);
+        let own = self.handles.iter().filter(|(it, _)| it.address.ip() == origin.address.ip());
+        if self.handles.len() >= RELAYED_HANDSHAKES_MAX
+            || (is_crowded && own.count() >= CROWDED_SHARE)
+        {
             self.abort_one();
         }
         self.handles.push((origin, self.tasks.spawn(handshake)));

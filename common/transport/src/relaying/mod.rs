@@ -3,7 +3,8 @@
 //!
 //! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], whose work runs on a thread of its
 //! own. The relay cannot tell a user from an unauthenticated client, because logins are end to end. So it evicts nobody.
-//! It allows more connections to a target than the target accepts, and the target decides whom to close.
+//! It allows more connections to a target than the target accepts, and the target decides whom to close. When the
+//! relay is half full it says so, and the targets then let no more unauthenticated clients stay than they have already.
 //!
 //! * `targets`: finds the address of a target.
 //! * `pipe`: copies the bytes.
@@ -13,10 +14,11 @@ mod pipe;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use quorate_protocol::access::Principal;
 use quorate_protocol::ids::ClusterId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -25,6 +27,8 @@ use tokio::time::timeout;
 
 use self::targets::Targets;
 pub use self::targets::{LOOKUP_PAUSE, LOOKUP_TIMEOUT, LOOKUPS_MAX};
+use crate::audit;
+use crate::budget::PerKey;
 use crate::cluster::{Credentials, KnownCluster};
 use crate::connection_limit::CLIENT_CONNECTIONS_MAX;
 use crate::dial::{self, Dial, Leg};
@@ -44,6 +48,14 @@ pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDS
 
 /// The most handshakes that a relay makes with one target at once. They share the target's limit with those of its peers.
 pub const TARGET_DIALS_MAX: usize = 8;
+
+/// The most connections from one client address that wait for their turn at one target, or are being dialed. This keeps
+/// a flood from delaying the clients at other addresses, and the connections that are established.
+pub const ADDRESS_DIALS_MAX: usize = 32;
+
+/// While a relay is crowded, a target still lets its unauthenticated connections grow to this many, and so the handshakes
+/// of each client address. Any further one replaces an older one.
+pub const CROWDED_SHARE: usize = 4;
 
 /// The most clients that wait for the lookup of an unknown target, and the most that wait for the relay's thread.
 pub const WAITING_MAX: usize = 256;
@@ -91,6 +103,10 @@ pub struct Relay {
 /// The cluster of each listener, by its services. A server that is not a registry member knows none, but its node does.
 type Ports = Arc<Mutex<BTreeMap<&'static [Service], KnownCluster>>>;
 
+fn home_of(ports: &Ports) -> Option<ClusterId> {
+    ports.lock().values().map(KnownCluster::id).find(|id| *id != ClusterId::default())
+}
+
 /// A client that waits for its answer.
 #[derive(Debug)]
 struct Client {
@@ -109,6 +125,7 @@ impl Relay {
             credentials: config.credentials,
             ports: Arc::clone(&ports),
             connections: Arc::new(Semaphore::new(config.connections_max)),
+            reserve: config.connections_max / 2,
             waiting: Semaphore::new(WAITING_MAX),
             pools: Mutex::default(),
         });
@@ -125,6 +142,11 @@ impl Relay {
         self.ports.lock().insert(served, cluster);
     }
 
+    /// The cluster of this process, once it knows that.
+    pub(crate) fn home(&self) -> Option<ClusterId> {
+        home_of(&self.ports)
+    }
+
     /// Takes over a client after its hello. If the relay's thread is too far behind, the connection is closed.
     pub(crate) fn take(&self, socket: Socket, address: SocketAddr, target: Target) {
         let _ = self.clients.try_send(Client { socket, address, target });
@@ -136,6 +158,8 @@ struct Shared {
     targets: Arc<Targets>,
     ports: Ports,
     connections: Arc<Semaphore>,
+    /// With fewer free connections than this, the relay is crowded.
+    reserve: usize,
     waiting: Semaphore,
     /// By the address of the target.
     pools: Mutex<BTreeMap<String, Weak<Pool>>>,
@@ -144,6 +168,7 @@ struct Shared {
 /// The limits for one target. Each of its connections holds one reference, so their count is that of the connections.
 struct Pool {
     dials: Semaphore,
+    dials_of: PerKey<IpAddr, Semaphore>,
 }
 
 /// A connection's share of the limits.
@@ -168,6 +193,13 @@ impl Shared {
         timeout(ANSWER_TIMEOUT, answering).await??;
         match connected {
             Ok((to_target, _slot)) => pipe::join(&into_tcp(socket), &to_target).await,
+            Err(Refusal::Busy) => audit::refusal(
+                &Principal::Stranger,
+                format_args!(
+                    "did not relay {address}: it opens connections too fast, or the relay is full; a higher \
+                     limit of open files makes more room"
+                ),
+            ),
             Err(refusal) => tracing::trace!(%address, ?target, ?refusal, "not relayed"),
         }
         Ok(())
@@ -178,7 +210,7 @@ impl Shared {
         target: &Target,
         client: SocketAddr,
     ) -> Result<(TcpStream, Slot), Refusal> {
-        let home = self.home().ok_or(Refusal::UnknownTarget)?;
+        let home = home_of(&self.ports).ok_or(Refusal::UnknownTarget)?;
         // Also for a known target, which may have moved.
         self.targets.refresh(home, target.cluster);
         let mut address = match self.targets.address(home, target) {
@@ -204,11 +236,6 @@ impl Shared {
         self.reach(&address, target.cluster, client).await
     }
 
-    /// The cluster of this process, once it knows that.
-    fn home(&self) -> Option<ClusterId> {
-        self.ports.lock().values().map(KnownCluster::id).find(|id| *id != ClusterId::default())
-    }
-
     /// Makes this machine's own handshake with the target, which proves that it belongs to `cluster`.
     async fn reach(
         &self,
@@ -217,6 +244,8 @@ impl Shared {
         client: SocketAddr,
     ) -> Result<(TcpStream, Slot), Refusal> {
         let slot = self.take_slot(address).ok_or(Refusal::Busy)?;
+        let of_address = slot.pool.dials_of.get(client.ip(), || Semaphore::new(ADDRESS_DIALS_MAX));
+        let _dialing = of_address.try_acquire().map_err(|_| Refusal::Busy)?;
         let dial = Dial {
             address,
             hello: Hello::new(Service::Relayed, cluster),
@@ -226,7 +255,8 @@ impl Shared {
         };
         let dialing = async {
             let _turn = slot.pool.dials.acquire().await;
-            dial::open(dial, Leg::WithRequest(&encode(&client))).await
+            let is_crowded = self.connections.available_permits() < self.reserve;
+            dial::open(dial, Leg::WithRequest(&encode(&(client, is_crowded)))).await
         };
         let why = match timeout(DIAL_TIMEOUT, dialing).await {
             Ok(Ok((socket, _))) => return Ok((into_tcp(socket), slot)),
@@ -240,7 +270,10 @@ impl Shared {
         let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
         let mut pools = self.pools.lock();
         let pool = pools.get(address).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let pool = Arc::new(Pool { dials: Semaphore::new(TARGET_DIALS_MAX) });
+            let pool = Arc::new(Pool {
+                dials: Semaphore::new(TARGET_DIALS_MAX),
+                dials_of: PerKey::default(),
+            });
             pools.retain(|_, pool| pool.strong_count() > 0);
             pools.insert(address.to_owned(), Arc::downgrade(&pool));
             pool

@@ -229,7 +229,7 @@ async fn a_relayed_connection_gets_no_peer_service_and_no_second_hop() {
     let address: std::net::SocketAddr = relay.address.parse().unwrap();
     let requests = [
         (Service::Relay, postcard::to_stdvec(&(HOME, Member::Beside)).unwrap()),
-        (Service::Relayed, postcard::to_stdvec(&address).unwrap()),
+        (Service::Relayed, postcard::to_stdvec(&(address, false)).unwrap()),
     ];
     for (service, request) in requests {
         let mut pipe = raw_pipe(&relay).await;
@@ -288,10 +288,23 @@ async fn a_full_relay_evicts_nobody_and_a_client_that_closes_makes_room() {
     let ((relay, target, member), root) = (small_relay(&authority).await, authority.root());
     let reach = || relay.relay(&root, (HOME, &member), Service::Kv);
     let mut first = reach().await.unwrap();
-    assert!(matches!(reach().await, Err(RelayedError::Relay(_))));
+    assert!(matches!(reach().await, Err(RelayedError::Busy(_))));
     assert_eq!(answerer(&mut first).await, target.address);
     drop(first);
     wait_until(async || reach().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn clients_without_a_login_cannot_fill_a_small_relay() {
+    const ROOM: usize = 32;
+    let authority = Authority::new(false);
+    let configure = |config| Some(Config { connections_max: ROOM, ..config });
+    let relay = Process::start_with(HOME, Service::OF_NODE, authority.machine(), configure).await;
+    let (anybody, mut held, mut stalled) = (authority.root(), Vec::new(), Vec::new());
+    for _ in 0..2 * ROOM {
+        held.push(relay.relay(&anybody, (HOME, &Member::Beside), Service::Kv).await.unwrap());
+        stalled.push(raw_pipe(&relay).await);
+    }
 }
 
 #[tokio::test]
@@ -307,7 +320,7 @@ async fn revoking_at_the_target_ends_a_relayed_connection_even_if_its_client_doe
     let root = authority.root();
     let reach = || relay.relay(&root, (HOME, &member), Service::Kv);
     for _ in 0..20 {
-        assert!(matches!(reach().await, Err(RelayedError::Relay(_))));
+        assert!(matches!(reach().await, Err(RelayedError::Busy(_))));
     }
     let serial = thief.tls.unwrap().serial().unwrap();
     target.cluster.credentials().tls.as_ref().unwrap().revoke(&[serial]);
