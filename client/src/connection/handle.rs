@@ -1,0 +1,268 @@
+//! The handle of a connection.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::Command;
+use quorate_protocol::entry::Token;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, Revision, ShardId};
+use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Level, Read};
+use quorate_protocol::seeded::SeededRng;
+use quorate_protocol::shard::Site;
+use quorate_transport::stub::{self, Context, RpcError, wrap_error};
+use quorate_transport::sync::{Mutex, essential};
+use quorate_transport::{Credentials, boxed};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use super::core::{Address, Config, Core, Delivery, Outcome, Request, RequestId, Route};
+use super::links::Links;
+use super::own_node::OwnNode;
+use super::shell::{Order, Shell, stopped};
+use crate::address::parse_address;
+use crate::error::{ADDRESSES_MAX, ConnectError, Error};
+use crate::random::random;
+use crate::results::{Applied, QueryResult};
+use crate::time::{deadline_after, millis};
+
+/// The most reads and changes in flight on one connection. Further ones wait, within their deadlines.
+pub const REQUESTS_IN_FLIGHT_MAX: usize = 4_096;
+
+/// A connection to one cluster. All clones share it, and it ends with the last one.
+///
+/// It works only as long as the tokio runtime in which it was made, because its task runs there.
+#[derive(Clone, Debug)]
+pub struct Connection(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    /// Only the shell steps the core. Handles read from it.
+    core: Arc<Mutex<Core>>,
+    links: Arc<Links>,
+    /// Each caller that waits has at most two orders in it.
+    orders: mpsc::UnboundedSender<Order>,
+    last_id: AtomicU64,
+    slots: Semaphore,
+}
+
+impl Connection {
+    /// Starts a connection, and does not wait for an answer. The addresses are those of servers, nodes or observers.
+    ///
+    /// # Errors
+    /// When an address is malformed, or there is none.
+    pub fn open(
+        addresses: impl IntoIterator<Item = impl AsRef<str>>,
+        credentials: Credentials,
+        own_node: Option<Arc<dyn OwnNode>>,
+    ) -> Result<Self, ConnectError> {
+        let given = parse_addresses(addresses)?;
+        Ok(Self::start(Links::new(given, credentials, own_node), ShardId(0)))
+    }
+
+    /// Starts a connection to another shard, with the same credentials, and through the same relays if necessary.
+    ///
+    /// # Errors
+    /// When an address of the shard is malformed.
+    pub fn open_shard(&self, shard: ShardId, site: &Site) -> Result<Self, ConnectError> {
+        let given = parse_addresses(&site.addresses)?;
+        Ok(Self::start(self.0.links.for_shard(given, site.cluster), shard))
+    }
+
+    /// Its tokens end with the number `shard`, so that a request is repeated where it was first sent. Zero stands for
+    /// the addresses that the user gave.
+    fn start(links: Links, shard: ShardId) -> Self {
+        let core = Core::new(Config {
+            given: links.given().to_vec(),
+            cluster: Some(links.cluster()).filter(|cluster| *cluster != ClusterId::default()),
+            own_node: links.own_node().map(|node| node.address().into()),
+            client: ClientId(random() << u16::BITS | u128::from(shard.0)),
+            rng: SeededRng::new(random() as u64),
+        });
+        let (core, links) = (Arc::new(Mutex::new(core)), Arc::new(links));
+        let (orders, received) = mpsc::unbounded_channel();
+        let shell = Shell::new(Arc::clone(&core), Arc::clone(&links), received);
+        tokio::spawn(essential("the connection to a cluster", shell.run()));
+        let slots = Semaphore::new(REQUESTS_IN_FLIGHT_MAX);
+        Self(Arc::new(Inner { core, links, orders, last_id: AtomicU64::new(0), slots }))
+    }
+
+    /// Waits until any process answers, even if there is no coordinator yet. If all addresses refuse the connection, it
+    /// gives up after `refusals_for`.
+    ///
+    /// # Errors
+    /// Why each address failed.
+    pub async fn discover(
+        &self,
+        timeout: Duration,
+        refusals_for: Duration,
+    ) -> Result<(), ConnectError> {
+        let request = Request::Discover { refusals_for: millis(refusals_for) };
+        match self.run(request, deadline_after(timeout)).await {
+            Ok(Outcome::Discovered(outcome)) => outcome,
+            Ok(_) => unreachable!("each kind of request has its own outcome"),
+            Err(error) => Err(ConnectError::Unavailable { why: error.to_string() }),
+        }
+    }
+
+    /// Applies a command at most once.
+    pub(crate) async fn change(
+        &self,
+        command: Command,
+        user: Option<Principal>,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Applied, Error> {
+        let _slot = acquire(&self.0.slots, deadline).await?;
+        match self.run(Request::Change { command, user, delivery }, deadline).await? {
+            Outcome::Applied(applied) => Ok(applied),
+            _ => unreachable!("each kind of request has its own outcome"),
+        }
+    }
+
+    pub(crate) async fn read(
+        &self,
+        (read, user): (Read, Option<Principal>),
+        route: Route,
+        waits_for_locks: bool,
+        deadline: Instant,
+    ) -> Result<QueryResult, Error> {
+        let _slot = match self.is_local(&read) {
+            true => None,
+            false => Some(acquire(&self.0.slots, deadline).await?),
+        };
+        match self.run(Request::Read { read, user, route, waits_for_locks }, deadline).await? {
+            Outcome::Read(found) => Ok(found),
+            _ => unreachable!("each kind of request has its own outcome"),
+        }
+    }
+
+    /// Whether the own node answers at once. Such a read takes no slot: without a majority, other requests may have them all.
+    pub(crate) fn is_local(&self, read: &Read) -> bool {
+        self.0.links.own_node().is_some() && read.level == Level::Weak
+    }
+
+    pub(crate) async fn token(&self, deadline: Instant) -> Result<Token, Error> {
+        match self.run(Request::Token, deadline).await? {
+            Outcome::Token(token) => Ok(token),
+            _ => unreachable!("each kind of request has its own outcome"),
+        }
+    }
+
+    /// The typed calls of a node, for those that change nothing. They are repeated until their deadline. A refusal is
+    /// returned as an [`Error`].
+    #[must_use]
+    pub fn calls(&self, route: Route) -> KvClient<Stub<'_>> {
+        Stub { connection: self, route }.into()
+    }
+
+    /// Asks the coordinator for the newest committed index. An answer shows that the cluster is available.
+    pub async fn committed(&self, timeout: Duration) -> Result<Index, Error> {
+        let coordinator = self.calls(Route::Coordinator);
+        coordinator.committed(stub::until(deadline_after(timeout))).await?.map_err(Error::Refused)
+    }
+
+    /// The links to single processes, for calls that are made once.
+    #[must_use]
+    pub fn links(&self) -> &Links {
+        &self.0.links
+    }
+
+    /// The known nodes and observers, without a call.
+    #[must_use]
+    pub fn nodes(&self) -> Vec<(NodeId, Address)> {
+        self.0.core.lock().nodes().iter().map(|(node, at)| (*node, at.clone())).collect()
+    }
+
+    /// Whether all given addresses are known to be those of nodes or observers.
+    #[must_use]
+    pub fn has_only_nodes(&self) -> bool {
+        self.0.core.lock().has_only_nodes()
+    }
+
+    /// The newest revision in any answer, or of the own node, without a call.
+    #[must_use]
+    pub fn known_revision(&self) -> Revision {
+        let own = self.0.links.own_node().map(OwnNode::revision);
+        self.0.core.lock().revision().max(own.unwrap_or_default())
+    }
+
+    pub(crate) fn newest_entry(&self) -> EntryId {
+        self.0.core.lock().newest_entry()
+    }
+
+    #[boxed]
+    async fn run(&self, request: Request, deadline: Instant) -> Result<Outcome, Error> {
+        let id = RequestId(self.0.last_id.fetch_add(1, Ordering::Relaxed));
+        let (reply, outcome) = oneshot::channel();
+        let order = Order::Begin { id, request: Box::new(request), deadline, reply };
+        // If the shell has ended, `reply` is dropped.
+        let _ = self.0.orders.send(order);
+        let mut guard = CancelOnDrop { orders: &self.0.orders, id: Some(id) };
+        // The shell answers every request that it has begun, even when it is dropped.
+        let outcome = outcome.await.unwrap_or_else(|_| Err(stopped(None)));
+        guard.id = None;
+        outcome
+    }
+}
+
+/// Ends a request whose caller no longer waits, so that it is not tried again.
+struct CancelOnDrop<'a> {
+    orders: &'a mpsc::UnboundedSender<Order>,
+    id: Option<RequestId>,
+}
+
+impl Drop for CancelOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(id) = self.id {
+            let _ = self.orders.send(Order::Cancel(id));
+        }
+    }
+}
+
+/// Connects tarpc's typed client to a connection: see [`Connection::calls`].
+#[derive(Clone, Debug)]
+pub struct Stub<'a> {
+    connection: &'a Connection,
+    route: Route,
+}
+
+impl stub::Stub for Stub<'_> {
+    type Req = KvRequest;
+    type Resp = KvResponse;
+
+    async fn call(&self, context: Context, request: KvRequest) -> Result<KvResponse, RpcError> {
+        let request = Request::Call { request, route: self.route.clone() };
+        match self.connection.run(request, context.deadline.into()).await.map_err(wrap_error)? {
+            Outcome::Response(response) => Ok(response),
+            _ => unreachable!("each kind of request has its own outcome"),
+        }
+    }
+}
+
+/// Waits for one of a limited number of slots.
+pub(crate) async fn acquire(
+    slots: &Semaphore,
+    deadline: Instant,
+) -> Result<SemaphorePermit<'_>, Error> {
+    if let Ok(slot) = slots.try_acquire() {
+        return Ok(slot);
+    }
+    match Box::pin(timeout_at(deadline, slots.acquire())).await {
+        Ok(slot) => Ok(slot.expect("the semaphore is never closed")),
+        Err(_) => Err(Error::unavailable("too many requests of this client are under way")),
+    }
+}
+
+fn parse_addresses(
+    texts: impl IntoIterator<Item = impl AsRef<str>>,
+) -> Result<Vec<Address>, ConnectError> {
+    let parsed = texts.into_iter().map(|text| parse_address(text.as_ref()).map(Address::from));
+    let addresses = parsed.collect::<Result<Vec<_>, _>>()?;
+    if addresses.is_empty() || addresses.len() > ADDRESSES_MAX {
+        return Err(ConnectError::AddressCount(addresses.len()));
+    }
+    Ok(addresses)
+}

@@ -1,0 +1,377 @@
+//! The links to the processes of one cluster.
+//!
+//! An advertised address may belong to something else on the client's network, such as a local `quorate up`. So a process
+//! gets a login or a request only if its hello names our cluster. The one exception is a process whose address the user
+//! gave, which may have no cluster yet: it can be asked for its status, and gets an operator's commands.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_protocol::access::{Denial, Name};
+use quorate_protocol::ids::{ClusterId, NodeId};
+use quorate_protocol::rpc::kv::{KvClient, KvRequest, KvResponse, Refused};
+use quorate_protocol::rpc::registry::RegistryClient;
+use quorate_transport::leader::RegistryLink;
+use quorate_transport::stub::{
+    Context, RpcError, Stub, time_left, until, unwrap_error, wrap_error,
+};
+use quorate_transport::sync::Mutex;
+use quorate_transport::{CallError, ConnectError, Credentials, Link, Message, Service};
+use tokio::time::Instant;
+
+use super::core::{Address, Failure, Found};
+use super::own_node::OwnNode;
+use super::routes::{Destination, Routes};
+
+/// The most processes whose links are kept. Beyond that all are dropped and made again as needed; calls in flight keep
+/// theirs. A cluster has only a handful of nodes.
+const PROCESSES_MAX: usize = 256;
+
+/// The timeout of a probe. It is much longer than a stalled disk can delay the answer.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause between two probes of one node.
+const PROBE_INTERVAL: Duration = Duration::from_millis(150);
+
+type KvLink = Link<KvRequest, KvResponse>;
+
+/// The links to each process. They are made when first needed, and connect at their first call.
+#[derive(Debug)]
+pub struct Links {
+    given: Vec<Address>,
+    credentials: Credentials,
+    own_node: Option<Arc<dyn OwnNode>>,
+    routes: Arc<Routes>,
+    processes: Mutex<BTreeMap<Address, Arc<Process>>>,
+}
+
+/// The links to one server or node.
+#[derive(Debug)]
+struct Process {
+    node: KvLink,
+    /// Without the password: a node checks that only once it has caught up, and its status is needed before.
+    status: KvLink,
+    registry: RegistryLink,
+    discovery: Option<Discovery>,
+    /// When the next probe may begin; `None` while one is in flight.
+    next_probe: Mutex<Option<Instant>>,
+}
+
+/// The links on which a given address is asked for the coordinator. Each carries one call at a time, so an answer always
+/// comes from the connection that was dialed last.
+#[derive(Debug)]
+struct Discovery {
+    server: RegistryLink,
+    node: KvLink,
+    server_cluster: PeerCluster,
+    node_cluster: PeerCluster,
+}
+
+/// The cluster in the hello of a link's last connection.
+type PeerCluster = Arc<Mutex<ClusterId>>;
+
+/// The way to a node.
+#[derive(Clone, Debug)]
+pub enum NodeLink {
+    Socket(KvLink),
+    InProcess(Arc<dyn OwnNode>),
+}
+
+impl Links {
+    pub(super) fn new(
+        given: Vec<Address>,
+        credentials: Credentials,
+        own_node: Option<Arc<dyn OwnNode>>,
+    ) -> Self {
+        let routes = Arc::new(Routes::new(given.clone(), &credentials));
+        Self { given, credentials, own_node, routes, processes: Mutex::default() }
+    }
+
+    pub(super) fn for_shard(&self, given: Vec<Address>, cluster: ClusterId) -> Self {
+        Self {
+            given,
+            credentials: self.credentials.clone(),
+            own_node: None,
+            routes: Arc::new(self.routes.for_shard(cluster)),
+            processes: Mutex::default(),
+        }
+    }
+
+    /// The addresses that the connection starts from.
+    #[must_use]
+    pub fn given(&self) -> &[Address] {
+        &self.given
+    }
+
+    /// The cluster; zero until a process has named it.
+    #[must_use]
+    pub fn cluster(&self) -> ClusterId {
+        self.routes.cluster()
+    }
+
+    pub(super) fn set_cluster(&self, cluster: ClusterId) {
+        self.routes.set_cluster(cluster);
+        // A connection that was made before may be to another cluster. Discovery ignores those by itself.
+        for process in self.processes.lock().values() {
+            process.reconnect();
+        }
+    }
+
+    /// How long the first call to a process may wait for its connection on this network. A short timeout that is meant
+    /// for the process itself should be extended by this.
+    #[must_use]
+    pub fn setup_time(&self) -> Duration {
+        self.routes.setup_time()
+    }
+
+    /// Whether this client is a process of the cluster.
+    #[must_use]
+    pub fn is_machine(&self) -> bool {
+        self.credentials.is_machine
+    }
+
+    pub(crate) fn own_node(&self) -> Option<&dyn OwnNode> {
+        self.own_node.as_deref()
+    }
+
+    /// Notes the advertised addresses of nodes. A relay finds a node by its id.
+    pub fn learn<'a>(&self, nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
+        self.routes.learn(nodes);
+    }
+
+    /// The node at `address`.
+    #[must_use]
+    pub fn node(&self, address: &str) -> NodeLink {
+        self.in_process(address).unwrap_or_else(|| NodeLink::Socket(self.get(address).node.clone()))
+    }
+
+    /// The node at `address`, for calls that need no login.
+    #[must_use]
+    pub fn status(&self, address: &str) -> NodeLink {
+        let socket = || NodeLink::Socket(self.get(address).status.clone());
+        self.in_process(address).unwrap_or_else(socket)
+    }
+
+    /// The server at `address`.
+    #[must_use]
+    pub fn registry(&self, address: &str) -> RegistryLink {
+        self.get(address).registry.clone()
+    }
+
+    fn in_process(&self, address: &str) -> Option<NodeLink> {
+        let own = self.own_node.as_ref().filter(|it| it.address() == address && it.takes_calls());
+        own.cloned().map(NodeLink::InProcess)
+    }
+
+    /// Asks a process for the coordinator. Unless `is_node`, it may be a server.
+    pub(super) async fn find(
+        &self,
+        address: &str,
+        is_node: bool,
+        deadline: Instant,
+    ) -> Result<Found, Failure> {
+        let process = self.get(address);
+        let own = self.own_node().filter(|own| own.address() == address);
+        let found = match process.discovery.as_ref().filter(|_| own.is_none()) {
+            Some(discovery) => discovery.find(is_node, deadline).await,
+            None => {
+                // Any other node has proved to be of our cluster before it gets the question.
+                let cluster = own.map_or_else(|| self.cluster(), OwnNode::cluster);
+                let info = KvClient::from(self.status(address)).coordinator(until(deadline)).await;
+                info.map(|info| Found { cluster, is_node: true, info }).map_err(unwrap_error)
+            }
+        };
+        found.map_err(|error| match failure_of(&error) {
+            Failure::NotSent(why) if Instant::now() >= deadline => Failure::Silent(why),
+            failure => failure,
+        })
+    }
+
+    /// Begins a probe of a node, unless there was one just now. If nothing at all comes back, the link gives its connection
+    /// up. The result says whether a connection could be made.
+    pub(super) fn probe(&self, address: &str) -> Option<impl Future<Output = bool> + use<>> {
+        let process = self.get(address);
+        process.next_probe.lock().take_if(|at| *at <= Instant::now())?;
+        Some(async move {
+            let answer = process.node.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
+            *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
+            !answer.is_err_and(|error| error.is_undelivered())
+        })
+    }
+
+    fn get(&self, address: &str) -> Arc<Process> {
+        let mut processes = self.processes.lock();
+        let Some(process) = processes.get(address).cloned() else {
+            if processes.len() >= PROCESSES_MAX {
+                processes.clear();
+            }
+            let process = Arc::new(self.make_links(address));
+            processes.insert(address.into(), Arc::clone(&process));
+            return process;
+        };
+        drop(processes);
+        if let Some(retry) = self.routes.retry_directly(address, &self.credentials) {
+            let process = Arc::clone(&process);
+            tokio::spawn(async move {
+                if retry.await {
+                    process.reconnect();
+                }
+            });
+        }
+        process
+    }
+
+    fn make_links(&self, address: &str) -> Process {
+        let address = Address::from(address);
+        let is_own = self.own_node().is_some_and(|own| own.address() == &*address);
+        let strict = Destination {
+            address: address.clone(),
+            credentials: self.credentials.clone(),
+            requires_cluster: !is_own,
+            may_be_relayed: true,
+        };
+        let is_typed = self.routes.is_typed(&address);
+        let anonymous = Destination {
+            credentials: Credentials { login: None, ..self.credentials.clone() },
+            // A machine sees its own cluster's network, and must report on processes that have not joined yet.
+            requires_cluster: !is_typed && !self.is_machine(),
+            ..strict.clone()
+        };
+        let is_same = self.credentials.login.is_none()
+            && anonymous.requires_cluster == strict.requires_cluster;
+        let node = self.link(Service::Kv, strict).0;
+        let status =
+            if is_same { node.clone() } else { self.link(Service::Kv, anonymous.clone()).0 };
+        let discovery = self.given.contains(&address).then(|| {
+            // If the user's address fails, the nodes are asked anyway.
+            let to = Destination { may_be_relayed: !is_typed, ..anonymous.clone() };
+            let (server, server_cluster) = self.link(Service::Registry, to.clone());
+            let (node, node_cluster) = self.link(Service::Kv, to);
+            Discovery { server, node, server_cluster, node_cluster }
+        });
+        let registry = self.link(Service::Registry, anonymous).0;
+        Process { node, status, registry, discovery, next_probe: Mutex::new(Some(Instant::now())) }
+    }
+
+    fn link<Req: Message, Resp: Message>(
+        &self,
+        service: Service,
+        to: Destination,
+    ) -> (Link<Req, Resp>, PeerCluster) {
+        let (routes, peer_cluster) = (Arc::clone(&self.routes), PeerCluster::default());
+        let (address, noted) = (to.address.to_string(), Arc::clone(&peer_cluster));
+        let dialer = move || -> BoxFuture<'static, _> {
+            let (routes, to, noted) = (Arc::clone(&routes), to.clone(), Arc::clone(&noted));
+            Box::pin(async move {
+                let connection = routes.dial(&to, service).await?.log_in().await?;
+                *noted.lock() = connection.peer().cluster;
+                Ok(connection)
+            })
+        };
+        (Link::with_dialer(address, service, Box::new(dialer)), peer_cluster)
+    }
+}
+
+impl Process {
+    fn reconnect(&self) {
+        self.node.reconnect();
+        self.status.reconnect();
+        self.registry.reconnect();
+    }
+}
+
+impl Discovery {
+    async fn find(&self, is_node: bool, deadline: Instant) -> Result<Found, CallError> {
+        if !is_node {
+            let server = RegistryClient::from(self.server.clone());
+            match server.coordinator(until(deadline)).await.map_err(unwrap_error) {
+                Err(CallError::Rejected(ConnectError::NotServed { .. })) => {}
+                info => {
+                    let (info, cluster) = (info?, peer_cluster(&self.server, &self.server_cluster));
+                    return Ok(Found { cluster, is_node: false, info });
+                }
+            }
+        }
+        let node = KvClient::from(self.node.clone());
+        let info = node.coordinator(until(deadline)).await.map_err(unwrap_error::<CallError>)?;
+        Ok(Found { cluster: peer_cluster(&self.node, &self.node_cluster), is_node: true, info })
+    }
+}
+
+/// A process without a cluster may get one at any time, and tells that only in a new hello.
+fn peer_cluster<Req: Message, Resp: Message>(
+    link: &Link<Req, Resp>,
+    noted: &PeerCluster,
+) -> ClusterId {
+    let cluster = *noted.lock();
+    if cluster == ClusterId::default() {
+        link.reconnect();
+    }
+    cluster
+}
+
+impl NodeLink {
+    pub(super) async fn call(
+        &self,
+        request: KvRequest,
+        timeout: Duration,
+    ) -> Result<KvResponse, CallError> {
+        match self {
+            Self::Socket(link) => link.call(request, timeout).await,
+            Self::InProcess(node) => node.call(request, timeout).await,
+        }
+    }
+
+    pub(super) fn address(&self) -> &str {
+        match self {
+            Self::Socket(link) => link.address(),
+            Self::InProcess(node) => node.address(),
+        }
+    }
+
+    /// See [`Link::dead_connections`].
+    pub(super) fn dead_connections(&self) -> u64 {
+        match self {
+            Self::Socket(link) => link.dead_connections(),
+            Self::InProcess(_) => 0,
+        }
+    }
+}
+
+impl Stub for NodeLink {
+    type Req = KvRequest;
+    type Resp = KvResponse;
+
+    async fn call(&self, context: Context, request: KvRequest) -> Result<KvResponse, RpcError> {
+        Self::call(self, request, time_left(&context)).await.map_err(wrap_error)
+    }
+}
+
+/// Classifies the error of a link. The texts say nothing about the outcome: reads have none, and
+/// [`Error`](crate::Error) says it for changes.
+#[must_use]
+pub fn failure_of(error: &CallError) -> Failure {
+    match error {
+        CallError::Rejected(ConnectError::WrongPassword) => {
+            Failure::Refused(Denial::WrongPassword.into())
+        }
+        // Only certificates with root's permissions are refused this early.
+        CallError::Rejected(ConnectError::Revoked) => {
+            Failure::Refused(Denial::LoginEnded { user: Name::root() }.into())
+        }
+        CallError::Rejected(ConnectError::NotServed { .. }) => Failure::NotNode(error.to_string()),
+        CallError::Rejected(_) | CallError::NotSent(ConnectError::BadAddress { .. }) => {
+            Failure::Rejected(error.to_string())
+        }
+        CallError::NotSent(_) => Failure::NotSent(error.to_string()),
+        CallError::Unsendable(why) => Failure::Refused(Refused::Invalid { why: why.to_string() }),
+        CallError::TimedOut { address, after_ms } => {
+            Failure::TimedOut(format!("no answer from {address} within {after_ms} ms"))
+        }
+        CallError::Lost { address, why } => {
+            Failure::Lost(format!("{address} gave no answer ({why})"))
+        }
+    }
+}

@@ -1,0 +1,37 @@
+//! The node in the same process.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, NodeId, Revision, ShardId};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_transport::CallError;
+
+/// The node or observer in the process of a gateway. It answers all reads and watches of the gateway's connection.
+pub trait OwnNode: Debug + Send + Sync {
+    /// The address at which other processes reach it.
+    fn address(&self) -> &str;
+
+    /// Its cluster; zero until it has one.
+    fn cluster(&self) -> ClusterId;
+
+    /// The shard of its state, if it is one.
+    fn shard(&self) -> Option<ShardId>;
+
+    /// The revision of its state, a moment ago.
+    fn revision(&self) -> Revision;
+
+    /// Whether to use [`call`](Self::call). Otherwise calls go through a socket.
+    fn takes_calls(&self) -> bool;
+
+    fn call(
+        &self,
+        request: KvRequest,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<KvResponse, CallError>>;
+
+    /// The coordinator `by` has committed this entry. The node may apply it without waiting for the next append.
+    fn note_committed(&self, entry_id: EntryId, by: NodeId);
+}

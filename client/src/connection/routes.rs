@@ -1,0 +1,462 @@
+//! The routes to a process: a direct connection, or one that another machine relays.
+//!
+//! A dial tries the direct route first. It adds a relay as soon as that fails or has been silent for a moment, and then one
+//! relay after the other. The first connection wins. If the direct route is unlikely to work, the first relay starts at
+//! once. While a process is reached through a relay, the direct route is tried again from time to time.
+//!
+//! The relays are the addresses that the user gave, and the nodes. A given address may be a load balancer that leads each
+//! connection to another machine, so it is tried again while a dial is silent.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use quorate_protocol::access::Principal;
+use quorate_protocol::ids::{ClusterId, NodeId};
+use quorate_protocol::view::node_beside;
+use quorate_transport::dial::Greeted;
+use quorate_transport::link::DIAL_TIMEOUT_MS;
+use quorate_transport::relay::{Member, RelayedError};
+use quorate_transport::sync::Mutex;
+use quorate_transport::{ConnectError, Credentials, Dial, Hello, Service};
+use tokio::time::{Instant, sleep_until};
+
+use super::core::Address;
+
+/// How long a dial may be silent before the next route is added: on a fast network, and on the slowest.
+const STAGGER_MIN: Duration = Duration::from_millis(250);
+const STAGGER_MAX: Duration = Duration::from_secs(3);
+
+/// A relayed connection takes about as long as this many direct handshakes with the relay.
+const HANDSHAKES_PER_RELAYED_DIAL: u32 = 3;
+
+/// The most routes that one dial tries at the same time.
+const ATTEMPTS_MAX: usize = 6;
+
+/// The time until the direct route is tried again. It doubles with each failure.
+const RETRY_DIRECT_MIN: Duration = Duration::from_secs(1);
+const RETRY_DIRECT_MAX: Duration = Duration::from_secs(30);
+
+/// For so long, a process that does not relay is not asked again.
+const NO_RELAY_FOR: Duration = Duration::from_secs(10);
+
+/// The most addresses that are remembered. Beyond that, all are forgotten and learnt again.
+const ADDRESSES_MAX: usize = 1_024;
+
+/// The process that a link connects to, and how.
+#[derive(Clone, Debug)]
+pub(super) struct Destination {
+    pub(super) address: Address,
+    pub(super) credentials: Credentials,
+    /// The process must prove to be of our cluster.
+    pub(super) requires_cluster: bool,
+    pub(super) may_be_relayed: bool,
+}
+
+/// The knowledge of one connection about the network between the client and a cluster.
+#[derive(Debug)]
+pub(super) struct Routes {
+    /// The addresses that the user gave. They may be of another shard.
+    typed: Vec<Address>,
+    /// A machine has other permissions through a relay, and a retry must have the same as the first attempt.
+    may_relay: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    cluster: ClusterId,
+    /// The advertised addresses of nodes.
+    nodes: BTreeMap<Address, NodeId>,
+    /// A given address is an advertised one, so the client is probably on the cluster's network.
+    has_advertised_address: bool,
+    /// The advertised addresses to which a direct connection has worked.
+    direct: BTreeSet<Address>,
+    relayed: BTreeMap<Address, RetryDirect>,
+    relays: BTreeMap<Address, RelayRecord>,
+    /// The duration of the last handshake with a given address.
+    handshake: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RetryDirect {
+    at: Instant,
+    interval: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RelayRecord {
+    /// The relay that failed longest ago, or never, is tried first.
+    failed_at: Instant,
+    does_not_relay: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Way {
+    Direct,
+    Relay(Address, Member),
+}
+
+/// The routes of one dial, after the direct one.
+#[derive(Debug)]
+struct Plan {
+    /// Each is tried once, when an earlier one has failed or is silent.
+    untried: VecDeque<Way>,
+    /// After those, these are tried in turn while the dial is silent.
+    repeated: VecDeque<Way>,
+    starts_with_relay: bool,
+    was_relayed: bool,
+    is_outside: bool,
+    stagger: Duration,
+}
+
+/// Why the routes of a dial have failed so far.
+#[derive(Debug, Default)]
+struct Failures {
+    direct: Option<ConnectError>,
+    relayed: Option<(Address, RelayedError)>,
+}
+
+impl Routes {
+    pub(super) fn new(typed: Vec<Address>, credentials: &Credentials) -> Self {
+        let owner = credentials.tls.as_ref().map(|tls| tls.owner());
+        let is_process = matches!(owner, Some(Principal::Machine | Principal::Observer));
+        let state = State { has_advertised_address: credentials.is_machine, ..State::default() };
+        Self { typed, may_relay: !credentials.is_machine && !is_process, state: Mutex::new(state) }
+    }
+
+    pub(super) fn for_shard(&self, cluster: ClusterId) -> Self {
+        let own = self.state.lock();
+        let state = State {
+            cluster,
+            has_advertised_address: !own.is_outside(),
+            handshake: own.handshake,
+            ..State::default()
+        };
+        Self { typed: self.typed.clone(), may_relay: self.may_relay, state: Mutex::new(state) }
+    }
+
+    pub(super) fn is_typed(&self, address: &Address) -> bool {
+        self.typed.contains(address)
+    }
+
+    pub(super) fn cluster(&self) -> ClusterId {
+        self.state.lock().cluster
+    }
+
+    pub(super) fn setup_time(&self) -> Duration {
+        // A process may be dialed twice: as a server, and then as a node.
+        self.state.lock().relayed_dial() * 2
+    }
+
+    pub(super) fn set_cluster(&self, cluster: ClusterId) {
+        self.state.lock().cluster = cluster;
+    }
+
+    pub(super) fn learn<'a>(&self, nodes: impl IntoIterator<Item = (NodeId, &'a str)>) {
+        let mut state = self.state.lock();
+        if state.nodes.len() >= ADDRESSES_MAX {
+            let State { cluster, has_advertised_address, .. } = *state;
+            *state = State { cluster, has_advertised_address, ..State::default() };
+        }
+        for (node, address) in nodes.into_iter().filter(|(node, _)| !node.is_observer()) {
+            if state.nodes.insert(address.into(), node).is_none() {
+                let is_at = |typed: &Address| **typed == *address || is_beside(typed, address);
+                state.has_advertised_address |= self.typed.iter().any(is_at);
+            }
+        }
+    }
+
+    /// Connects by the first route that works. The caller logs in, so that a password is tried only once.
+    pub(super) async fn dial<'a>(
+        &self,
+        to: &'a Destination,
+        service: Service,
+    ) -> Result<Greeted<'a>, ConnectError> {
+        let (cluster, began) = (self.cluster(), Instant::now());
+        if to.requires_cluster && cluster == ClusterId::default() {
+            let why = format!("no given address has answered, so {} is not asked", to.address);
+            return Err(ConnectError::Failed(why));
+        }
+        let mut plan = self.plan(to);
+        let deadline = began + Duration::from_millis(DIAL_TIMEOUT_MS).max(plan.stagger * 4);
+        let attempt = |way: Way| async move {
+            let dial = Dial {
+                address: &to.address,
+                hello: Hello::new(service, cluster),
+                credentials: &to.credentials,
+                requires_cluster: to.requires_cluster,
+                timeout: deadline.saturating_duration_since(Instant::now()),
+            };
+            let (began, outcome) = (Instant::now(), try_way(dial, &way).await);
+            (way, began.elapsed(), outcome)
+        };
+        let (mut attempts, mut pending) = (FuturesUnordered::new(), Vec::new());
+        let mut failures = Failures::default();
+        let (mut next, mut next_at) = (Some(Way::Direct), began);
+        if !plan.starts_with_relay {
+            next_at += plan.stagger;
+        }
+        loop {
+            if let Some(way) = next.take().filter(|_| attempts.len() < ATTEMPTS_MAX) {
+                pending.push(way.clone());
+                attempts.push(Box::pin(attempt(way)));
+            }
+            tokio::select! {
+                biased;
+                ended = attempts.next() => {
+                    let Some((way, took, outcome)) = ended else { break };
+                    let place = pending.iter().position(|it| *it == way).expect("it was begun");
+                    pending.remove(place);
+                    let error = match outcome {
+                        Ok(connection) => {
+                            self.note_success(&to.address, &way, took, &pending[..place]);
+                            return Ok(connection);
+                        }
+                        Err(error) => error,
+                    };
+                    if let Some(verdict) = self.note_failure(to, way, error, &mut failures) {
+                        return Err(verdict);
+                    }
+                    if failures.is_conclusive(&plan, &pending) {
+                        break;
+                    }
+                    if pending.iter().all(|way| *way == Way::Direct) {
+                        next = plan.untried.pop_front();
+                        next_at = Instant::now() + plan.stagger;
+                    }
+                }
+                () = sleep_until(next_at), if next_at + plan.stagger < deadline => {
+                    next = plan.next_after_silence();
+                    next_at = Instant::now() + plan.stagger;
+                }
+            }
+        }
+        Err(failures.explain(&to.address, plan.is_outside, self.may_relay))
+    }
+
+    fn plan(&self, to: &Destination) -> Plan {
+        let (state, address) = (self.state.lock(), &to.address);
+        let is_outside = state.is_outside();
+        let was_relayed = state.relayed.contains_key(address);
+        let mut plan = Plan {
+            untried: VecDeque::new(),
+            repeated: VecDeque::new(),
+            starts_with_relay: false,
+            was_relayed,
+            is_outside: false,
+            stagger: state.relayed_dial().max(STAGGER_MIN),
+        };
+        if self.is_typed(address) && is_outside {
+            plan.repeated.push_back(Way::Direct);
+            return plan;
+        }
+        if !to.may_be_relayed || state.cluster == ClusterId::default() {
+            return plan;
+        }
+        plan.is_outside = is_outside;
+        if !self.may_relay {
+            return plan;
+        }
+        let node = state.nodes.get(address).copied();
+        let beside = self.typed.iter().find(|typed| is_beside(typed, address));
+        let member = match (node, beside) {
+            (Some(node), _) => Member::Node(node),
+            (None, Some(server)) if to.requires_cluster && is_outside => {
+                plan.untried.push_back(Way::Relay(server.clone(), Member::Beside));
+                return plan;
+            }
+            (None, _) => Member::Listed(address.to_string()),
+        };
+        let nodes = state.nodes.keys().filter(|it| !is_outside && !self.is_typed(it));
+        let mut relays: Vec<_> = self.typed.iter().chain(nodes).collect();
+        relays.retain(|relay| *relay != address && state.may_relay(relay));
+        relays.sort_by_key(|relay| state.relays.get(*relay).map(|it| it.failed_at));
+        for relay in relays.into_iter().take(ATTEMPTS_MAX) {
+            let way = Way::Relay(relay.clone(), member.clone());
+            if self.is_typed(relay) && !state.has_advertised_address {
+                plan.repeated.push_back(way.clone());
+            }
+            plan.untried.push_back(way);
+        }
+        plan.starts_with_relay = is_outside || was_relayed;
+        plan
+    }
+
+    /// `slower` are the routes that began earlier, and are still silent.
+    fn note_success(&self, address: &Address, way: &Way, took: Duration, slower: &[Way]) {
+        let (mut state, now) = (self.state.lock(), Instant::now());
+        for silent in slower {
+            if let Way::Relay(relay, _) = silent {
+                state.note_failed_relay(relay, false);
+            }
+        }
+        if let Way::Relay(..) = way {
+            state.direct.remove(address);
+            let retry = RetryDirect { at: now + RETRY_DIRECT_MIN, interval: RETRY_DIRECT_MIN };
+            state.relayed.entry(address.clone()).or_insert(retry);
+            return;
+        }
+        if self.is_typed(address) {
+            state.handshake = took;
+        }
+        state.note_direct(address);
+    }
+
+    /// Returns an error that any other route would end with too.
+    fn note_failure(
+        &self,
+        to: &Destination,
+        way: Way,
+        error: RelayedError,
+        failures: &mut Failures,
+    ) -> Option<ConnectError> {
+        match (way, error) {
+            (Way::Relay(..), RelayedError::EndToEnd(error)) if error.is_rejection() => Some(error),
+            (Way::Relay(relay, _), error) => {
+                let does_not_relay = matches!(error, RelayedError::NoRelay(_));
+                self.state.lock().note_failed_relay(&relay, does_not_relay);
+                let is_telling = |error: &RelayedError| {
+                    !matches!(error, RelayedError::Relay(_) | RelayedError::NoRelay(_))
+                };
+                if is_telling(&error) || failures.relayed.is_none() {
+                    failures.relayed = Some((relay, error));
+                }
+                None
+            }
+            (Way::Direct, RelayedError::EndToEnd(error)) => {
+                // Most other rejections may come from a foreign process at that address.
+                let is_final = match error {
+                    ConnectError::Revoked => true,
+                    ConnectError::NotServed { .. } => !to.requires_cluster,
+                    _ => false,
+                };
+                failures.direct = Some(error.clone());
+                is_final.then_some(error)
+            }
+            (Way::Direct, _) => unreachable!("a direct dial has no relay"),
+        }
+    }
+
+    /// If a process is reached through a relay and the time has come, returns a try of the direct route.
+    pub(super) fn retry_directly(
+        self: &Arc<Self>,
+        address: &str,
+        credentials: &Credentials,
+    ) -> Option<impl Future<Output = bool> + use<>> {
+        let mut state = self.state.lock();
+        let retry = state.relayed.get_mut(address).filter(|retry| retry.at <= Instant::now())?;
+        retry.interval = (retry.interval * 2).min(RETRY_DIRECT_MAX);
+        retry.at = Instant::now() + retry.interval;
+        let is_node = state.nodes.contains_key(address);
+        let service = if is_node { Service::Kv } else { Service::Registry };
+        let hello = Hello::new(service, state.cluster);
+        let credentials = Credentials { login: None, ..credentials.clone() };
+        let (routes, address) = (Arc::clone(self), Address::from(address));
+        Some(async move {
+            let dial = Dial {
+                address: &address,
+                hello,
+                credentials: &credentials,
+                requires_cluster: true,
+                timeout: Duration::from_millis(DIAL_TIMEOUT_MS),
+            };
+            let works = dial.greet().await.is_ok();
+            if works {
+                routes.state.lock().note_direct(&address);
+            }
+            works
+        })
+    }
+}
+
+async fn try_way<'a>(dial: Dial<'a>, way: &Way) -> Result<Greeted<'a>, RelayedError> {
+    match way {
+        Way::Direct => dial.greet().await.map_err(RelayedError::EndToEnd),
+        Way::Relay(relay, member) => dial.greet_through(relay, member).await,
+    }
+}
+
+fn is_beside(server: &str, node: &str) -> bool {
+    node_beside(server).is_some_and(|beside| beside == node)
+}
+
+impl State {
+    /// Whether nothing suggests that the advertised addresses work from here.
+    fn is_outside(&self) -> bool {
+        !self.has_advertised_address && self.direct.is_empty()
+    }
+
+    /// How long a dial through a relay probably takes.
+    fn relayed_dial(&self) -> Duration {
+        (self.handshake * HANDSHAKES_PER_RELAYED_DIAL).min(STAGGER_MAX)
+    }
+
+    fn may_relay(&self, relay: &Address) -> bool {
+        let is_excluded =
+            |it: &RelayRecord| it.does_not_relay && it.failed_at.elapsed() < NO_RELAY_FOR;
+        !self.relayed.contains_key(relay) && !self.relays.get(relay).is_some_and(is_excluded)
+    }
+
+    fn note_direct(&mut self, address: &Address) {
+        self.relayed.remove(address);
+        if self.nodes.contains_key(address) {
+            self.direct.insert(address.clone());
+        }
+    }
+
+    fn note_failed_relay(&mut self, relay: &Address, does_not_relay: bool) {
+        self.relays
+            .insert(relay.clone(), RelayRecord { failed_at: Instant::now(), does_not_relay });
+    }
+}
+
+impl Plan {
+    fn next_after_silence(&mut self) -> Option<Way> {
+        self.untried.pop_front().or_else(|| {
+            let way = self.repeated.pop_front()?;
+            self.repeated.push_back(way.clone());
+            Some(way)
+        })
+    }
+}
+
+impl Failures {
+    /// Whether to end the dial: a relay cannot reach the process, and the direct route is not worth the wait. The next
+    /// dial begins with another relay.
+    fn is_conclusive(&self, plan: &Plan, pending: &[Way]) -> bool {
+        let has_verdict = matches!(self.relayed, Some((_, RelayedError::Target(_))));
+        match pending {
+            [] => has_verdict,
+            [Way::Direct] => has_verdict && plan.was_relayed && plan.untried.is_empty(),
+            _ => false,
+        }
+    }
+
+    /// A relay's failure proves nothing about the process, so the result is never a rejection if one might work later.
+    fn explain(self, address: &str, is_outside: bool, may_relay: bool) -> ConnectError {
+        let directly = self.direct.as_ref().map_or("no answer".to_owned(), ToString::to_string);
+        let Some((relay, error)) = self.relayed else {
+            let direct = self.direct.expect("the direct route has ended");
+            return match (is_outside, may_relay) {
+                (true, false) => ConnectError::Failed(format!(
+                    "{directly}; a machine's certificate works only on direct connections, so use root's \
+                     or a user's through a tunnel"
+                )),
+                (true, true) => ConnectError::Failed(format!(
+                    "cannot reach {address} directly ({directly}), and no given address relays connections"
+                )),
+                (false, _) => direct,
+            };
+        };
+        let is_busy = matches!(error, RelayedError::Busy(_));
+        match self.direct {
+            Some(direct) if !is_outside && !is_busy && !direct.is_rejection() => direct,
+            _ => ConnectError::Failed(format!(
+                "cannot reach {address} through {relay} ({error}), nor directly ({directly})"
+            )),
+        }
+    }
+}
