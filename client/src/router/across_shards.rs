@@ -1,0 +1,139 @@
+//! The shards as one request reaches them, for [`shards::core`](crate::shards::core).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::command::{Command, ShardCommand, Txn};
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{AttemptId, ShardId};
+use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::shard::ShardMap;
+use quorate_protocol::time::Millis;
+use quorate_transport::boxed;
+use quorate_transport::stub::within;
+use tokio::time::{Instant, sleep};
+
+use super::clusters::{Clusters, backoff};
+use super::options::ReadOptions;
+use super::shard::Shard;
+use crate::connection::core::{Delivery, Route};
+use crate::error::Error;
+use crate::random::random;
+use crate::results::{Applied, QueryResult};
+use crate::shards::core::Shards;
+use crate::time::{deadline_after, time_left};
+
+/// How long a request waits for a map, or for a pause. It can do without them.
+const HINT_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// How long a client tries to abort a participant. After that, the participant asks the deciding shard.
+const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) struct AcrossShards<'a> {
+    own: &'a Shard,
+    clusters: &'a Clusters,
+    options: ReadOptions,
+    deadline: Instant,
+}
+
+impl<'a> AcrossShards<'a> {
+    /// Fetches the map first, if that is due. The cluster must be known to be sharded.
+    pub(super) async fn begin(
+        own: &'a Shard,
+        clusters: &'a Clusters,
+        options: ReadOptions,
+        deadline: Instant,
+    ) -> Self {
+        let request = Self { own, clusters, options, deadline };
+        if let Some(from) = clusters.due_for_refresh() {
+            request.fetch_map(from).await;
+        }
+        request
+    }
+
+    fn shard(&self, shard: ShardId) -> Result<Shard, Error> {
+        Ok(self.own.with_connection(self.clusters.connection(shard)?))
+    }
+
+    #[boxed]
+    async fn fetch_map(&self, from: ShardId) {
+        let deadline = self.deadline.min(deadline_after(HINT_TIMEOUT));
+        if let Ok(shard) = self.shard(from)
+            && let Ok(Some(status)) = shard.status(deadline).await
+        {
+            self.clusters.merge(&status);
+        }
+    }
+}
+
+/// Says which shard does not answer.
+fn name_shard(shard: ShardId, error: Error) -> Error {
+    match error {
+        Error::Unavailable { why } => Error::Unavailable { why: format!("{shard}: {why}") },
+        Error::Unknown { token, why } => Error::Unknown { token, why: format!("{shard}: {why}") },
+        error => error,
+    }
+}
+
+impl Shards for AcrossShards<'_> {
+    fn map(&self) -> Arc<ShardMap> {
+        self.clusters.map()
+    }
+
+    fn update_map<T>(&self, update: impl FnOnce(&mut ShardMap) -> T) -> T {
+        self.clusters.update_map(update)
+    }
+
+    fn local(&self) -> ShardId {
+        self.clusters.local().expect("the cluster is known to be sharded")
+    }
+
+    async fn refresh_map(&self, from: ShardId) {
+        self.fetch_map(from).await;
+    }
+
+    async fn change(&self, shard: ShardId, command: Command) -> Result<Applied, Error> {
+        let changed = self.shard(shard)?.change(command, Delivery::NewToken, self.deadline).await;
+        changed.map_err(|error| name_shard(shard, error))
+    }
+
+    async fn read(&self, shard: ShardId, txn: Txn, level: Level) -> Result<QueryResult, Error> {
+        let options = self.options.level(level);
+        let found = self.shard(shard)?.read(txn, options, false, self.deadline).await;
+        found.map_err(|error| name_shard(shard, error))
+    }
+
+    async fn born(&self, shard: ShardId) -> Result<EntryId, Error> {
+        match self.clusters.connection(shard)?.newest_entry() {
+            EntryId::ZERO => Ok(self.read(shard, Txn::default(), Level::Majority).await?.applied),
+            known => Ok(known),
+        }
+    }
+
+    async fn abort(&self, shard: ShardId, attempt: AttemptId) {
+        let finish = ShardCommand::Finish { attempt, commit: false }.into();
+        if let Ok(shard) = self.shard(shard) {
+            let _ = shard.change(finish, Delivery::NewToken, deadline_after(ABORT_TIMEOUT)).await;
+        }
+    }
+
+    async fn pause(&self, shard: ShardId, time: Millis) -> bool {
+        let Ok(shard) = self.shard(shard) else { return false };
+        let coordinator = shard.connection.calls(Route::Coordinator);
+        let answer = coordinator.pause(within(HINT_TIMEOUT), time, shard.principal()).await;
+        matches!(answer, Ok(Ok(true)))
+    }
+
+    async fn back_off(&self, round: u32, why: &str) -> Result<(), Error> {
+        let wait = backoff(round);
+        if wait >= time_left(self.deadline) {
+            return Err(Error::unavailable(why));
+        }
+        sleep(wait).await;
+        Ok(())
+    }
+
+    fn new_attempt(&self) -> AttemptId {
+        AttemptId(random())
+    }
+}

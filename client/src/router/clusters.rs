@@ -1,0 +1,100 @@
+//! A router's copy of the shard map, and its connections to the shards.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use quorate_protocol::command::ShardError;
+use quorate_protocol::ids::ShardId;
+use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::shard::{ShardMap, Site};
+use quorate_transport::sync::Mutex;
+use tokio::time::Instant;
+
+use crate::connection::Connection;
+use crate::connection::core::Backoff;
+use crate::error::Error;
+use crate::random::random;
+
+/// A map that is older than this is fetched again before it is used. A shard in it may have been removed.
+const MAP_AGE_MAX: Duration = Duration::from_secs(10);
+
+/// The wait after so many earlier ones.
+pub(crate) fn backoff(earlier: u32) -> Duration {
+    Duration::from_micros(Backoff::wait_us(earlier, random() as u64))
+}
+
+#[derive(Debug)]
+pub(super) struct Clusters {
+    /// The connection to the addresses that the user gave.
+    own: Connection,
+    /// The shard at those addresses, once it is known to be one.
+    local: OnceLock<ShardId>,
+    known: Mutex<Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    map: Arc<ShardMap>,
+    /// When the map was last asked for, and at which shard.
+    asked: Option<(Instant, ShardId)>,
+    others: BTreeMap<ShardId, (Site, Connection)>,
+}
+
+impl Clusters {
+    pub(super) fn new(own: Connection) -> Self {
+        Self { own, local: OnceLock::new(), known: Mutex::default() }
+    }
+
+    pub(super) fn local(&self) -> Option<ShardId> {
+        self.local.get().copied()
+    }
+
+    pub(super) fn map(&self) -> Arc<ShardMap> {
+        Arc::clone(&self.known.lock().map)
+    }
+
+    pub(super) fn update_map<T>(&self, update: impl FnOnce(&mut ShardMap) -> T) -> T {
+        update(Arc::make_mut(&mut self.known.lock().map))
+    }
+
+    /// Takes the status of the shard at the user's addresses.
+    pub(super) fn learn(&self, status: &ShardStatus) {
+        self.merge(status);
+        self.local.get_or_init(|| status.id);
+    }
+
+    pub(super) fn merge(&self, status: &ShardStatus) {
+        let Known { map, asked, others } = &mut *self.known.lock();
+        asked.get_or_insert((Instant::now(), status.id));
+        if status.map.version != map.version {
+            Arc::make_mut(map).merge(&status.map);
+            others.retain(|shard, (site, _)| map.shards.get(shard) == Some(site));
+        }
+    }
+
+    /// The next shard to ask for the map, if that is due.
+    pub(super) fn due_for_refresh(&self) -> Option<ShardId> {
+        let Known { map, asked, .. } = &mut *self.known.lock();
+        let (at, last) = asked.as_mut().filter(|(at, _)| at.elapsed() > MAP_AGE_MAX)?;
+        *last = *map.shards.keys().find(|shard| *shard > last).unwrap_or(&ShardId::FIRST);
+        *at = Instant::now();
+        Some(*last)
+    }
+
+    pub(super) fn connection(&self, shard: ShardId) -> Result<Connection, Error> {
+        if self.local() == Some(shard) {
+            return Ok(self.own.clone());
+        }
+        let Known { map, others, .. } = &mut *self.known.lock();
+        if let Some((_, connection)) = others.get(&shard) {
+            return Ok(connection.clone());
+        }
+        let site = map.shards.get(&shard);
+        let site = site.ok_or_else(|| Error::Failed(ShardError::NoShard(shard).into()))?;
+        let opened = self.own.open_shard(shard, site);
+        let connection = opened.map_err(|error| Error::unavailable(format!("{shard}: {error}")))?;
+        others.insert(shard, (site.clone(), connection.clone()));
+        Ok(connection)
+    }
+}

@@ -1,0 +1,53 @@
+//! The cursors of a shard.
+
+use std::time::Duration;
+
+use quorate_protocol::command::{CursorInfo, CursorName, Operation, OperationResult, Txn};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::Level;
+use quorate_transport::stub::within;
+
+use super::handle::Router;
+use super::options::ChangeOptions;
+use crate::error::Error;
+
+/// Lists and removes cursors. Each shard has its own: see [`Router::shards`].
+#[derive(Clone, Copy, Debug)]
+pub struct Cursors<'a>(&'a Router);
+
+impl<'a> Cursors<'a> {
+    #[must_use]
+    pub fn new(router: &'a Router) -> Self {
+        Self(router)
+    }
+
+    /// The cursors that the user may change, as one node has them. They may be a moment old.
+    pub async fn list(self, timeout: Duration) -> Result<Vec<CursorInfo>, Error> {
+        let found = self.0.calls(Level::Weak).cursors(within(timeout), self.0.acts_for()).await?;
+        Ok(found.map_err(Error::Refused)?.0)
+    }
+
+    /// Removes a cursor, so that it no longer holds the history back. Returns where it was.
+    ///
+    /// # Errors
+    /// `Failed` if there is no such cursor, or it has a reader.
+    pub async fn remove(
+        self,
+        name: &CursorName,
+        options: ChangeOptions,
+    ) -> Result<Revision, Error> {
+        let remove = Operation::RemoveCursor(name.clone());
+        Cursors(&self.0.pinned()).change(remove, options).await
+    }
+
+    pub(crate) async fn change(
+        self,
+        operation: Operation,
+        options: ChangeOptions,
+    ) -> Result<Revision, Error> {
+        match self.0.txn_with(Txn::of([operation]), options).await?.result.results[..] {
+            [OperationResult::Cursor(at)] => Ok(at),
+            _ => Err(Error::mismatch()),
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Lists of keys in pages, all as of one moment.
+
+use std::collections::VecDeque;
+
+use quorate_protocol::command::{Get, GetResult, Item, Range};
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::rpc::kv::Level;
+use quorate_protocol::shard::is_in_no_map;
+use quorate_protocol::time::Timestamp;
+use quorate_transport::boxed;
+use quorate_transport::stub::within;
+use tokio::time::Instant;
+
+use super::changes::Changes;
+use super::handle::Router;
+use super::options::ReadOptions;
+use crate::error::Error;
+use crate::results::QueryResult;
+use crate::shards::core::{Cut, one_revision};
+use crate::time::{deadline_after, time_left};
+
+/// The default size of a page.
+const PAGE_BYTES: u32 = 1 << 20;
+
+/// The result of a [`Get`] in pages. Only one page is in memory at a time.
+#[derive(Debug)]
+pub struct Listing {
+    router: Router,
+    /// The shard that has the next page.
+    source: Router,
+    range: Range,
+    /// The revision of the first page.
+    at: Option<Revision>,
+    /// The moment of the list, if it is of a sharded cluster.
+    cut: Option<Cut>,
+    /// The parts of the cut that come after the current one.
+    later: VecDeque<(Range, ShardId, Revision)>,
+    /// The request for the next page; `None` after the last one.
+    get: Option<Get>,
+    options: ReadOptions,
+    first: Option<QueryResult>,
+    count: Option<u64>,
+    more: bool,
+}
+
+impl Listing {
+    /// Sends nothing before the first [`next`](Self::next). The timeout applies to each page.
+    #[must_use]
+    pub fn new(router: &Router, get: Get, options: ReadOptions) -> Self {
+        Self {
+            router: router.clone(),
+            source: router.pinned(),
+            range: get.range.clone(),
+            at: None,
+            cut: None,
+            later: VecDeque::new(),
+            get: Some(get),
+            options,
+            first: None,
+            count: None,
+            more: false,
+        }
+    }
+
+    /// Lists as of the [`cut`](Self::cut) of an earlier list, whose range covers this one.
+    #[must_use]
+    pub fn as_of(self, cut: &Cut) -> Self {
+        Self { cut: Some(cut.within(&self.range)), ..self }
+    }
+
+    /// The next page; `None` after the last one. A page may be empty.
+    ///
+    /// # Errors
+    /// See [`Error`]. `Failed` with `CommandError::Compacted` if listing took so long that the history no
+    /// longer has its revision.
+    pub async fn next(&mut self) -> Result<Option<Vec<Item>>, Error> {
+        let deadline = deadline_after(self.options.timeout);
+        if self.first.is_none() && !self.router.is_sharded() {
+            match self.next_page(deadline).await {
+                Err(error) => self.router.expect_shards(error, deadline).await?,
+                page => return page,
+            }
+        }
+        if self.first.is_none() {
+            self.take_cut(deadline).await?;
+        }
+        self.next_page(deadline).await
+    }
+
+    /// Finds one moment of all shards that have a part of the range.
+    #[boxed]
+    async fn take_cut(&mut self, deadline: Instant) -> Result<(), Error> {
+        let Some(get) = self.get.clone() else { return Ok(()) };
+        if let Some(cut) = &self.cut {
+            self.later = cut.0.iter().cloned().collect();
+            self.get = self.next_part(&get)?;
+            return Ok(());
+        }
+        if is_in_no_map(&get.range) {
+            if get.system {
+                self.source = self.router.shard(ShardId::FIRST)?;
+            }
+            return Ok(());
+        }
+        let (mut found, mut cut) = self.router.cut(&get.range, self.options, deadline).await?;
+        match (get.at, &mut cut.0[..]) {
+            (None, _) => {}
+            (Some(at), [(_, _, revision)]) => (*revision, found.result.revision) = (at, at),
+            (Some(_), _) => return Err(one_revision(&get.range)),
+        }
+        self.later = cut.0.iter().cloned().collect();
+        self.get = self.next_part(&get)?;
+        (self.first, self.cut) = (Some(found), Some(cut));
+        Ok(())
+    }
+
+    /// Goes on with the next part of the cut, if there is one.
+    fn next_part(&mut self, get: &Get) -> Result<Option<Get>, Error> {
+        let part = if get.reverse { self.later.pop_back() } else { self.later.pop_front() };
+        let Some((range, shard, at)) = part.filter(|_| !self.more || get.count) else {
+            return Ok(None);
+        };
+        self.source = self.router.shard(shard)?;
+        self.options.at_least = at;
+        Ok(Some(Get { range, at: Some(at), ..get.clone() }))
+    }
+
+    #[boxed]
+    async fn next_page(&mut self, deadline: Instant) -> Result<Option<Vec<Item>>, Error> {
+        let Some(get) = self.get.clone() else { return Ok(None) };
+        let asked = Get { bytes_max: Some(get.bytes_max.unwrap_or(PAGE_BYTES)), ..get.clone() };
+        let (GetResult { items, more, count, next }, found) =
+            self.source.get(asked, self.options.timeout(time_left(deadline))).await?;
+        let at = get.at.unwrap_or(found.result.revision);
+        let is_of_observer = found.by.is_observer();
+        self.first.get_or_insert(found);
+        self.count = count.map(|count| count + self.count.unwrap_or(0));
+        self.more |= more;
+        // The next page may come from a node that lags.
+        self.options.at_least = self.options.at_least.max(at);
+        // All pages are of one revision, so they are as old as the first.
+        self.options.max_age = None;
+        if self.router.connection().links().own_node().is_some() || is_of_observer {
+            // The same state has the same revision, so there is nothing left to confirm.
+            self.options.level = Level::Weak;
+        }
+        let limit = get.limit.map(|limit| limit.saturating_sub(items.len() as u32));
+        let get = Get { at: Some(at), limit, ..get };
+        self.get = match next {
+            Some(next) => Some(Get { range: get.range.remaining(next, get.reverse), ..get }),
+            None => self.next_part(&get)?,
+        };
+        self.at.get_or_insert(at);
+        Ok(Some(items))
+    }
+
+    /// All pages at once, for lists that fit into memory.
+    pub async fn all(mut self) -> Result<Vec<Item>, Error> {
+        let mut all = Vec::new();
+        while let Some(items) = self.next().await? {
+            all.extend(items);
+        }
+        Ok(all)
+    }
+
+    /// The number of all keys, if the [`Get`] asks for it, once the last page is here.
+    #[must_use]
+    pub fn count(&self) -> Option<u64> {
+        self.count
+    }
+
+    /// The first answer, without its keys: for its revision, and the node that gave it.
+    #[must_use]
+    pub fn first(&self) -> Option<&QueryResult> {
+        self.first.as_ref()
+    }
+
+    /// The revision of each shard, once the first page is here. `None` if the cluster is not sharded.
+    #[must_use]
+    pub fn cut(&self) -> Option<&Cut> {
+        self.cut.as_ref()
+    }
+
+    /// Watches what happens in the range after the moment of this list. `None` before the first page.
+    #[must_use]
+    pub fn changes(&self) -> Option<Changes> {
+        let changes = Changes::new(&self.router, self.range.clone(), self.at?);
+        Some(match &self.cut {
+            Some(cut) => changes.after_cut(cut),
+            None => changes.of_own_cluster(),
+        })
+    }
+
+    /// Whether the last page is here.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.get.is_none()
+    }
+
+    /// Whether the range has more keys than the limit, once the last page is here.
+    #[must_use]
+    pub fn more(&self) -> bool {
+        self.more
+    }
+}
+
+/// The keys of a range that one shard has.
+#[derive(Clone, Debug)]
+pub struct Part {
+    pub range: Range,
+    /// A router for that shard only.
+    pub client: Router,
+    /// That shard's revision.
+    pub revision: Revision,
+}
+
+impl Part {
+    /// A range at one moment, cut where its owner changes. A cluster that is not sharded has one part. This needs the
+    /// permission to read the range.
+    #[boxed]
+    pub async fn all(
+        router: &Router,
+        range: Range,
+        options: ReadOptions,
+    ) -> Result<Vec<Self>, Error> {
+        let mut listing =
+            Listing::new(router, Get { limit: Some(0), ..Get::of(range.clone()) }, options);
+        listing.next().await?;
+        let Some(cut) = listing.cut() else {
+            let revision = listing.first().expect("a page was read").result.revision;
+            return Ok(vec![Self { range, client: router.pinned(), revision }]);
+        };
+        let part =
+            |(range, shard, revision)| Ok(Self { range, client: router.shard(shard)?, revision });
+        cut.0.iter().cloned().map(part).collect()
+    }
+
+    /// The revision that this shard had at a time, for [`Get::at`]. Times are those of the coordinators' clocks.
+    pub async fn revision_at(
+        &self,
+        time: Timestamp,
+        options: ReadOptions,
+    ) -> Result<Revision, Error> {
+        let node = self.client.calls(options.level);
+        let found = node.revision_at(within(options.timeout), time).await?;
+        found.map_err(Error::Refused)?.map_err(Error::Failed)
+    }
+}

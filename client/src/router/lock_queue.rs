@@ -1,0 +1,194 @@
+//! The queue of a lock or an election: keys below its name, each bound to the lease of its client.
+//!
+//! The oldest key holds the lock. Every other client waits until the key before its own is deleted, by its owner or with
+//! its lease. A client whose own key is gone has left the queue, whether it waits or holds the lock. A change of the
+//! holder's key asks it to let go.
+
+use std::time::Duration;
+
+use quorate_protocol::command::{
+    CommandError, Compare, Get, Item, KeyChange, Operation, OperationResult, Put, Range, Relation,
+    ShardError, Target, Txn,
+};
+use quorate_protocol::ids::Revision;
+use quorate_protocol::record::Key;
+use quorate_protocol::rpc::kv::Refused;
+use quorate_transport::boxed;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::changes::{Changes, wait_for_change, wait_for_key};
+use super::handle::Router;
+use super::leases::Leases;
+use super::lock_mirror::{Mirror, Place, is_in_queue};
+use super::options::{ChangeOptions, ReadOptions};
+use crate::error::Error;
+use crate::time::DEFAULT_TIMEOUT;
+
+/// How long after the end of a lease its keys are normally deleted, at most.
+const EXPIRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A shorter queue is read again. For a longer one, it is cheaper to fetch only its changes.
+const FOLLOWED_KEYS_MIN: usize = 32;
+
+/// If fetching those takes longer, the queue is read again too.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The queue of one lock or election, for programs that write its keys themselves.
+#[derive(Clone, Debug)]
+pub struct LockQueue<'a> {
+    router: &'a Router,
+    name: Key,
+}
+
+/// How the wait for a lock ended: see [`LockQueue::wait_for_turn`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Turn {
+    /// Our key is the first in the queue.
+    Ours,
+    /// Others are still before it.
+    TimedOut,
+    /// Our key was deleted, or its lease ended.
+    Lost,
+}
+
+/// The result of [`LockQueue::break_lock`].
+#[derive(Clone, Debug)]
+pub struct Broken {
+    /// The key of the holder.
+    pub holder: Item,
+    /// Whether the lock was taken from it, because it neither let go nor expired in time. It may still be at work.
+    pub is_forced: bool,
+}
+
+impl<'a> LockQueue<'a> {
+    #[must_use]
+    pub fn new(router: &'a Router, name: impl AsRef<[u8]>) -> Self {
+        Self { router, name: name.as_ref().into() }
+    }
+
+    /// The holder, and then those that wait, in order. Also returns the revision at which the queue was read.
+    pub async fn read(&self) -> Result<(Vec<Item>, Revision), Error> {
+        self.read_with(false, ReadOptions::default()).await
+    }
+
+    /// Waits until `key`, which was created at the revision `token`, is the first in the queue.
+    #[boxed]
+    pub async fn wait_for_turn(
+        &self,
+        key: &Key,
+        token: Revision,
+        until: Option<Instant>,
+    ) -> Result<Turn, Error> {
+        let shared = self.router.lock_mirror(&self.name);
+        let mut needed = token;
+        loop {
+            let mut mirror = shared.lock().await;
+            if mirror.as_of() < needed {
+                self.update(&mut mirror, needed).await?;
+            }
+            let (place, as_of) = (mirror.place(key, token), mirror.as_of());
+            drop(mirror);
+            let before = match place {
+                Place::Missing => return Ok(Turn::Lost),
+                Place::First => return Ok(Turn::Ours),
+                Place::Behind(before) => before,
+            };
+            needed = tokio::select! {
+                changed = wait_for_change(self.router, &before, as_of) => changed?,
+                changed = wait_for_change(self.router, key, as_of) => changed?,
+                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
+                    return Ok(Turn::TimedOut);
+                }
+            };
+        }
+    }
+
+    /// Takes the lock or the leadership from its holder, so that the next in the queue gets it. `None`: there is no holder.
+    ///
+    /// The holder is asked to let go. If it is cut off or dead, its lease ends. So there are never two holders, unless the
+    /// lock has to be taken by force: after `wait`, or by default after the time of the lease.
+    pub async fn break_lock(&self, wait: Option<Duration>) -> Result<Option<Broken>, Error> {
+        let Some(holder) = self.read().await?.0.into_iter().next() else { return Ok(None) };
+        let touch = Put::touch(holder.key.clone());
+        let compares = vec![held_condition(holder.key.clone(), holder.created)];
+        self.router.txn(Txn { compares, ..Txn::of([Operation::Put(touch)]) }).await?;
+        let leases = Leases::of_key(self.router, &holder.key);
+        let lease = leases.list(Some(holder.lease), DEFAULT_TIMEOUT).await?.pop();
+        let ttl = lease.map_or(Duration::ZERO, |lease| lease.ttl.into());
+        let is_gone = |item: Option<&Item>| item.is_none_or(|it| it.created != holder.created);
+        let gone = wait_for_key(self.router, &holder.key, |item| is_gone(item).then_some(()));
+        let is_forced = match timeout(wait.unwrap_or(ttl + EXPIRY_DELAY), gone).await {
+            Ok(gone) => gone.map(|()| false)?,
+            Err(_) => self.take_by_force(&holder).await.map(|()| true)?,
+        };
+        Ok(Some(Broken { holder, is_forced }))
+    }
+
+    async fn take_by_force(&self, holder: &Item) -> Result<(), Error> {
+        let leases = Leases::of_key(self.router, &holder.key);
+        match leases.revoke(holder.lease, ChangeOptions::default()).await {
+            // The lease is another user's. The permission to write its key is enough to take the lock.
+            Err(Error::Refused(Refused::Denied(_))) => {
+                let compares = vec![held_condition(holder.key.clone(), holder.created)];
+                self.router.txn(Txn { compares, ..Txn::delete(holder.key.clone()) }).await.map(drop)
+            }
+            revoked => revoked,
+        }
+    }
+
+    /// Brings the mirror to the revision `needed`, or further.
+    async fn update(&self, mirror: &mut Mirror, needed: Revision) -> Result<(), Error> {
+        if mirror.len() >= FOLLOWED_KEYS_MIN
+            && let Ok(Ok(changes)) =
+                timeout(FOLLOW_TIMEOUT, self.changes(mirror.as_of(), needed)).await
+        {
+            mirror.advance(self.name.as_bytes(), changes, needed);
+            return Ok(());
+        }
+        let (queue, as_of) = self.read_with(true, ReadOptions::default()).await?;
+        *mirror = Mirror::new(queue, as_of);
+        Ok(())
+    }
+
+    async fn changes(&self, after: Revision, last: Revision) -> Result<Vec<KeyChange>, Error> {
+        let (mut changes, mut all) = (Changes::new(self.router, self.range(), after), Vec::new());
+        while let Some(batch) = changes.next_until(last).await? {
+            all.extend(batch);
+        }
+        Ok(all)
+    }
+
+    fn range(&self) -> Range {
+        Range::prefix(&[self.name.as_bytes(), b"/"].concat().into())
+    }
+
+    pub(crate) async fn read_with(
+        &self,
+        keys_only: bool,
+        options: ReadOptions,
+    ) -> Result<(Vec<Item>, Revision), Error> {
+        let get = Operation::Get(Get { keys_only, ..Get::of(self.range()) });
+        // The order of the queue is that of its revisions, so it must be in one shard. Only then is this branch allowed.
+        let txn = Txn { otherwise: vec![get.clone()], ..Txn::of([get]) };
+        let mut found = self.router.query(txn, options).await.map_err(|error| match error {
+            Error::Failed(CommandError::Shard(why)) if matches!(*why, ShardError::Invalid(_)) => {
+                let name = String::from_utf8_lossy(self.name.as_bytes());
+                let why = format!("the keys of the lock {name} are in several shards; move the prefix {name}/ to one");
+                Error::Failed(ShardError::Invalid(why).into())
+            }
+            error => error,
+        })?;
+        let Some(OperationResult::Get(mut got)) = found.result.results.pop() else {
+            return Err(Error::mismatch());
+        };
+        got.items.retain(|item| is_in_queue(item, self.name.as_bytes()));
+        got.items.sort_by_key(|item| item.created);
+        Ok((got.items, found.result.revision))
+    }
+}
+
+/// The condition that the holder with this key and token still holds its lock.
+#[must_use]
+pub fn held_condition(key: Key, token: Revision) -> Compare {
+    Compare { range: Range::Key(key), relation: Relation::Equal, target: Target::Created(token) }
+}

@@ -1,0 +1,117 @@
+//! Options of requests.
+
+use std::time::Duration;
+
+use quorate_protocol::ids::Revision;
+use quorate_protocol::rpc::kv::Level;
+
+use crate::time::DEFAULT_TIMEOUT;
+use crate::token::Token;
+
+/// How to read.
+///
+/// ```
+/// use std::time::Duration;
+/// use quorate_client::router::{Level, ReadOptions};
+///
+/// let options = ReadOptions::default().level(Level::Weak).timeout(Duration::from_secs(1));
+/// ```
+#[derive(Clone, Copy, Debug)]
+pub struct ReadOptions {
+    pub(crate) level: Level,
+    pub(crate) at_least: Revision,
+    pub(crate) max_age: Option<Duration>,
+    pub(crate) timeout: Duration,
+}
+
+impl Default for ReadOptions {
+    fn default() -> Self {
+        Self {
+            level: Level::Majority,
+            at_least: Revision(0),
+            max_age: None,
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+}
+
+impl ReadOptions {
+    /// The consistency of the read. [`Level::Majority`] and [`Level::Nearby`] are linearizable;
+    /// [`Level::Weak`] is answered by any one node and may be stale.
+    #[must_use]
+    pub fn level(mut self, level: Level) -> Self {
+        self.level = level;
+        self
+    }
+
+    /// Waits until the answering node has this revision. Pass the revision of your last write or read,
+    /// and weak reads never go back in time. With shards, it must be a revision of the shard that has the keys.
+    #[must_use]
+    pub fn at_least(mut self, revision: Revision) -> Self {
+        self.at_least = revision;
+        self
+    }
+
+    /// Accepts a weak read only if it has every write that was acknowledged this long before the call. If no node that
+    /// answers can promise that, the read fails at once with [`Error::Unavailable`](crate::Error::Unavailable). The
+    /// other levels are never old.
+    #[must_use]
+    pub fn max_age(mut self, max_age: impl Into<Option<Duration>>) -> Self {
+        self.max_age = max_age.into();
+        self
+    }
+
+    /// How long to try.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+}
+
+/// How to write or delete.
+///
+/// The token identifies the request through all its retries. By default the client makes one. A
+/// program that must be able to repeat a request after its own restart gets a token from
+/// [`Router::token`](super::Router::token), saves it, and passes it here.
+#[derive(Clone, Debug)]
+pub struct ChangeOptions {
+    pub(crate) timeout: Duration,
+    pub(crate) token: Option<Token>,
+    pub(crate) sent_before: bool,
+}
+
+impl Default for ChangeOptions {
+    fn default() -> Self {
+        Self { timeout: DEFAULT_TIMEOUT, token: None, sent_before: false }
+    }
+}
+
+impl ChangeOptions {
+    /// How long to try.
+    #[must_use]
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
+        self
+    }
+
+    /// Uses this token for the request. It must be fresh: no request was ever sent with it.
+    #[must_use]
+    pub fn token(mut self, token: Token) -> Self {
+        self.token = Some(token);
+        self.sent_before = false;
+        self
+    }
+
+    /// Repeats the request of this token, which must have the same key and value. If it was applied
+    /// before, you get the first answer, and nothing is applied twice.
+    ///
+    /// An earlier attempt may still be in flight, so a refusal is reported as
+    /// [`Error::Unknown`](crate::Error::Unknown).
+    #[must_use]
+    pub fn again(mut self, token: Token) -> Self {
+        self.token = Some(token);
+        self.sent_before = true;
+        self
+    }
+}

@@ -1,0 +1,109 @@
+//! Requests to one shard, or to a cluster that is not sharded.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_protocol::access::Principal;
+use quorate_protocol::command::{Command, Txn};
+use quorate_protocol::rpc::kv::{Level, Read};
+use quorate_protocol::rpc::steward::ShardStatus;
+use quorate_protocol::time::Millis;
+use quorate_transport::stub::until;
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::time::Instant;
+
+use super::options::ReadOptions;
+use crate::connection::core::{Address, Delivery, Route};
+use crate::connection::{Connection, acquire};
+use crate::error::Error;
+use crate::results::{Applied, QueryResult};
+use crate::time::millis;
+
+/// How long a read waits for one node before it tries another.
+const NODE_TIMEOUT: Millis = Millis(500);
+
+/// A connection, and the user for whom it calls.
+#[derive(Clone, Debug)]
+pub(super) struct Shard {
+    pub(super) connection: Connection,
+    pub(super) user: Option<Arc<User>>,
+    /// The only address that it reads from.
+    pub(super) via: Option<Address>,
+}
+
+/// The user on whose behalf a gateway calls.
+#[derive(Debug)]
+pub(super) struct User {
+    pub(super) principal: Principal,
+    /// The user's share of the requests in flight, if that is limited.
+    pub(super) slots: Option<Arc<Semaphore>>,
+}
+
+impl Shard {
+    /// The same user at another shard.
+    pub(super) fn with_connection(&self, connection: Connection) -> Self {
+        Self { connection, user: self.user.clone(), via: None }
+    }
+
+    pub(super) fn principal(&self) -> Option<Principal> {
+        self.user.as_ref().map(|user| user.principal.clone())
+    }
+
+    pub(super) async fn change(
+        &self,
+        command: Command,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Applied, Error> {
+        let _slot = self.user_slot(deadline).await?;
+        self.connection.change(command, self.principal(), delivery, deadline).await
+    }
+
+    pub(super) async fn read(
+        &self,
+        txn: Txn,
+        options: ReadOptions,
+        waits_for_locks: bool,
+        deadline: Instant,
+    ) -> Result<QueryResult, Error> {
+        let ReadOptions { mut level, at_least, max_age, .. } = options;
+        let route = self.route(level, max_age);
+        // A nearby read is as linearizable, and needs no coordinator at that address.
+        if level == Level::Majority && route != Route::Coordinator {
+            level = Level::Nearby;
+        }
+        let read = Read { txn, level, at_least };
+        let _slot = match self.connection.is_local(&read) {
+            true => None,
+            false => self.user_slot(deadline).await?,
+        };
+        self.connection.read((read, self.principal()), route, waits_for_locks, deadline).await
+    }
+
+    pub(super) async fn status(&self, deadline: Instant) -> Result<Option<ShardStatus>, Error> {
+        let node = self.connection.calls(self.route(Level::Weak, None));
+        let found = node.shard(until(deadline), self.principal()).await?;
+        Ok(found.map_err(Error::Refused)?.map(|status| *status))
+    }
+
+    /// The process that answers a read of this level.
+    pub(super) fn route(&self, level: Level, max_age: Option<Duration>) -> Route {
+        let max_age = max_age.map(millis);
+        match self.via.clone().or_else(|| self.own_node()) {
+            Some(address) => Route::OneNode { address, max_age },
+            None if level == Level::Majority => Route::Coordinator,
+            None => Route::AnyNode { timeout: NODE_TIMEOUT, max_age },
+        }
+    }
+
+    pub(super) fn own_node(&self) -> Option<Address> {
+        self.connection.links().own_node().map(|node| node.address().into())
+    }
+
+    async fn user_slot(&self, deadline: Instant) -> Result<Option<SemaphorePermit<'_>>, Error> {
+        match self.user.as_ref().and_then(|user| user.slots.as_ref()) {
+            Some(slots) => acquire(slots, deadline).await.map(Some),
+            None => Ok(None),
+        }
+    }
+}
