@@ -29,11 +29,11 @@ use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-use quorate_client::Client;
 use quorate_client::Error;
-use quorate_client::Listing;
-use quorate_client::ReadOptions;
-use quorate_client::json::{item_json, put_from_json, take_bytes, to_json};
+use quorate_client::router::{Listing, ReadOptions, Router};
+
+use crate::Operator;
+use crate::json::{item_json, put_from_json, take_bytes, to_json};
 
 /// How long a backup waits for the settings. The servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,7 +105,7 @@ pub fn left_out(expiring: u64) -> String {
 /// A backup under way.
 #[derive(Debug)]
 pub struct Backup {
-    client: Client,
+    client: Router,
     options: ReadOptions,
     listing: Listing,
     stage: Stage,
@@ -153,12 +153,12 @@ pub struct BackupSetup {
 impl Backup {
     /// Makes a backup of these keys, as of `at`, or else of the first call to [`Backup::next`].
     #[must_use]
-    pub fn new(client: &Client, range: Range, at: Option<Revision>, options: ReadOptions) -> Self {
+    pub fn new(client: &Router, range: Range, at: Option<Revision>, options: ReadOptions) -> Self {
         Self {
             client: client.clone(),
             options,
             has_all_keys: range == Range::all(),
-            listing: client.list(Get { at, ..Get::of(range) }, options),
+            listing: Listing::new(client, Get { at, ..Get::of(range) }, options),
             stage: Stage::Keys,
             revision: at,
             revisions: BTreeMap::new(),
@@ -206,9 +206,11 @@ impl Backup {
             // With shards, the users are the first one's, as they are now.
             let at = self.revision.filter(|_| self.listing.cut().is_none());
             let users = Get { at, ..Get::system(SystemKey::all()) };
-            self.listing = self
-                .client
-                .list(users, self.options.at_least(at.unwrap_or_default()).max_age(None));
+            self.listing = Listing::new(
+                &self.client,
+                users,
+                self.options.at_least(at.unwrap_or_default()).max_age(None),
+            );
             self.stage = match (self.is_plain, self.has_all_keys) {
                 (true, _) => Stage::Done,
                 (false, true) => Stage::Users,
@@ -231,7 +233,7 @@ impl Backup {
                 // Each shard has settings of its own. A backup has those of the first.
                 let first =
                     self.client.shard(ShardId::FIRST).unwrap_or_else(|_| self.client.clone());
-                if let Ok(settings) = first.settings(SETTINGS_TIMEOUT).await {
+                if let Ok(settings) = Operator::new(&first).settings(SETTINGS_TIMEOUT).await {
                     self.has_settings = true;
                     self.writer.settings(&settings);
                 }
@@ -246,7 +248,7 @@ impl Backup {
         Ok(())
     }
 
-    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](quorate_client::QueryResult).
+    /// For a backup by weak reads: how old it may be, as in [`QueryResult`](quorate_client::router::QueryResult).
     #[must_use]
     pub fn heard_ms_ago(&self) -> Option<u64> {
         self.age_ms

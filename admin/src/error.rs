@@ -2,7 +2,8 @@
 
 use std::fmt::Display;
 
-use quorate_client::{ConnectError, Error, OperatorError};
+use quorate_client::{ConnectError, Error};
+use quorate_protocol::rpc::registry::RegistryError;
 
 /// Why a procedure failed, and what the operator can do about it.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +38,50 @@ pub enum ErrorKind {
     Connect(#[from] ConnectError),
     #[error(transparent)]
     Registry(#[from] OperatorError),
+}
+
+/// Why a call of an [`Operator`](crate::Operator) failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OperatorError {
+    /// The server refused the call.
+    #[error("{0}")]
+    Refused(String),
+    /// No process answered, and nothing was changed.
+    #[error("unavailable: {why}")]
+    Unavailable { why: String },
+    /// The call was sent, but not answered. It is safe to repeat it.
+    #[error("no answer, so it may or may not have been done: {why}")]
+    Unknown { why: String },
+}
+
+impl From<RegistryError> for OperatorError {
+    fn from(error: RegistryError) -> Self {
+        Self::Refused(error.to_string())
+    }
+}
+
+/// Why there is no status of a server.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NoServer {
+    #[error(transparent)]
+    Unreachable(ConnectError),
+    /// Nodes of 1.0 do not say where their servers are.
+    #[error("only addresses of nodes were given")]
+    OnlyNodes,
+    /// Observers know only themselves.
+    #[error(
+        "this needs a machine of the cluster, not an observer; give the address of one with --server"
+    )]
+    OnlyObservers,
+}
+
+impl From<NoServer> for ErrorKind {
+    fn from(why: NoServer) -> Self {
+        match why {
+            NoServer::Unreachable(error) => Self::Connect(error),
+            NoServer::OnlyNodes | NoServer::OnlyObservers => Self::Unavailable(why.to_string()),
+        }
+    }
 }
 
 impl AdminError {

@@ -3,15 +3,19 @@
 //! The registry changes one seat at a time. So each command handles one machine after the other, and waits for each.
 //! All commands may be repeated.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, Credentials, OperatorError};
+use quorate_client::router::Router;
 use quorate_protocol::access::Serial;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::registry::{AdminCommand, SeatStatus, ServerStatus};
+use quorate_protocol::shard::Site;
 use quorate_protocol::view::{Members, node_beside};
 use quorate_transport::boxed;
 
+use crate::Operator;
+use crate::OperatorError;
 use crate::health::Health;
 use crate::{AdminError, Progress, users};
 
@@ -107,7 +111,7 @@ impl Certificate {
 
 /// The registry of a cluster, as an operator uses it.
 pub struct Registry<'a> {
-    client: Client,
+    client: Router,
     /// The time for each machine.
     timeout: Duration,
     has_tls: bool,
@@ -115,21 +119,18 @@ pub struct Registry<'a> {
 }
 
 impl<'a> Registry<'a> {
-    /// Connects to all servers that `given` knows of, because its own `addresses` may be the ones to remove.
+    /// Connects to all servers that `given` knows of, because its own addresses may be the ones to remove.
     pub async fn connect(
-        given: Client,
-        addresses: &[String],
-        credentials: Credentials,
+        given: &Router,
+        has_tls: bool,
         timeout: Duration,
         progress: &'a dyn Progress,
     ) -> Result<Self, AdminError> {
-        let (_, status) = given.status(STATUS_TIMEOUT).await.server?;
-        let mut addresses = addresses.to_vec();
-        addresses.extend(status.servers.into_iter().map(|seat| seat.address));
-        addresses.sort();
-        addresses.dedup();
-        let has_tls = credentials.tls.is_some();
-        let client = Client::connect_lazily(&addresses, credentials)?;
+        let (_, status) = Operator::new(given).status(STATUS_TIMEOUT).await.server?;
+        let own = given.connection().links().given().iter().map(ToString::to_string);
+        let all: BTreeSet<_> = own.chain(status.servers.into_iter().map(|it| it.address)).collect();
+        let site = Site { cluster: status.cluster, addresses: all.into_iter().collect() };
+        let client = given.open_site(&site)?;
         Ok(Self { client, timeout, has_tls, progress })
     }
 
@@ -139,7 +140,7 @@ impl<'a> Registry<'a> {
     }
 
     async fn status(&self) -> Result<ServerStatus, AdminError> {
-        let (_, status) = self.client.status(STATUS_TIMEOUT).await.server?;
+        let (_, status) = Operator::new(&self.client).status(STATUS_TIMEOUT).await.server?;
         Ok(status)
     }
 
@@ -148,7 +149,7 @@ impl<'a> Registry<'a> {
     async fn command(&self, command: AdminCommand) -> Result<(), OperatorError> {
         let deadline = Instant::now() + self.timeout;
         loop {
-            match self.client.admin(command.clone(), self.timeout).await {
+            match Operator::new(&self.client).admin(command.clone(), self.timeout).await {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(RETRY_INTERVAL).await,
                 outcome => return outcome,
             }
@@ -248,7 +249,7 @@ impl<'a> Registry<'a> {
         let Some(certificate) = certificate else { return Ok(()) };
         self.progress.message(&certificate.fate());
         let Certificate::Own(serial) = certificate else { return Ok(()) };
-        let health = self.client.status(STATUS_TIMEOUT).await;
+        let health = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
         if !health.nodes.iter().any(|it| it.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
             return Ok(());
         }
@@ -308,7 +309,9 @@ impl<'a> Registry<'a> {
             )));
         }
         if let Some(node) = node {
-            self.client.admin(AdminCommand::DrainNode { node, to: None }, self.timeout).await?;
+            Operator::new(&self.client)
+                .admin(AdminCommand::DrainNode { node, to: None }, self.timeout)
+                .await?;
         }
         self.progress
             .message(&format!("{name} can be stopped now; stop no other machine until it is back"));

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Error, ShardId};
+use quorate_client::Error;
+use quorate_client::router::{Router, ShardId};
 
 use crate::AdminError;
 
 /// A client for each shard, or the one client of a cluster that is not sharded.
 pub async fn each(
-    client: &Client,
+    client: &Router,
     timeout: Duration,
-) -> Result<Vec<(Option<ShardId>, Client)>, Error> {
+) -> Result<Vec<(Option<ShardId>, Router)>, Error> {
     let shards = client.shards(timeout).await?;
     Ok(match shards.is_empty() {
         true => vec![(None, client.clone())],

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_client::{ChangeOptions, Client, Error};
+use quorate_client::Error;
+use quorate_client::router::{ChangeOptions, Router};
 use quorate_protocol::access::{AccessChange, Serial};
 use quorate_protocol::rpc::registry::AdminCommand;
 
+use crate::{Access, Operator};
 use crate::{AdminError, ErrorKind, Progress};
 
 /// How long a change of users waits for the other shards.
@@ -13,13 +15,13 @@ const USERS_WAIT: Duration = Duration::from_secs(2);
 
 /// Changes users and roles, and warns of the shards that do not have the change soon.
 pub async fn change_access(
-    client: &Client,
+    client: &Router,
     changes: Vec<AccessChange>,
     timeout: Duration,
     progress: &dyn Progress,
 ) -> Result<(), Error> {
     let options = ChangeOptions::default().timeout(timeout);
-    for shard in client.change_access_everywhere(changes, options, USERS_WAIT).await? {
+    for shard in Access::new(client).change_everywhere(changes, options, USERS_WAIT).await? {
         progress.message(&format!(
             "warning: {shard} does not have this change yet, and goes by the old rights until it \
              gets it from the first shard; see `quorate status`"
@@ -32,12 +34,12 @@ pub async fn change_access(
 ///
 /// Each shard has a registry of its own. Ours comes first, because that needs no node.
 pub async fn revoke_at_servers(
-    client: &Client,
+    client: &Router,
     serial: Serial,
     timeout: Duration,
     progress: &dyn Progress,
 ) -> Result<(), AdminError> {
-    client.admin(AdminCommand::Revoke { serial }, timeout).await?;
+    Operator::new(client).admin(AdminCommand::Revoke { serial }, timeout).await?;
     let all = client.shards(timeout).await.unwrap_or_else(|why| {
         progress.message(&format!(
             "warning: no node says whether this cluster has other shards; if it has, run this again later: {why}"
@@ -46,7 +48,9 @@ pub async fn revoke_at_servers(
     });
     let mut missed = Vec::new();
     for (id, shard) in all {
-        if let Err(why) = shard.admin(AdminCommand::Revoke { serial }, timeout).await {
+        if let Err(why) =
+            Operator::new(&shard).admin(AdminCommand::Revoke { serial }, timeout).await
+        {
             missed.push(format!("{id} may still accept certificate {serial}: {why}"));
         }
     }

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::time::Duration;
 
-use quorate_client::{Client, ClusterStatus};
+use quorate_admin::{ClusterStatus, Operator};
+use quorate_client::router::Router;
 use rustix::process::Signal;
 
 use crate::args::{Control, LocalCluster, Start, Up};
@@ -89,7 +90,7 @@ fn run(args: &Start) -> Result<Code, Failure> {
             }
         };
         lock.close_on_exec();
-        print_addresses(&cluster, &client.status(cluster::ASK_TIMEOUT).await);
+        print_addresses(&cluster, &Operator::new(&client).status(cluster::ASK_TIMEOUT).await);
         shards.print(&cluster, &client).await;
         print_next_step(args.launch.detach, &args.launch.data);
         if args.launch.detach {
@@ -173,7 +174,7 @@ async fn start(
     shards: &mut Shards,
     nodes: u32,
     args: &Start,
-) -> Result<Client, Failure> {
+) -> Result<Router, Failure> {
     let _lock = control::lock(&cluster.dir).await?;
     let port_lock = ports::lock().await;
     let client = cluster.start(nodes, args.alphanumeric).await?;

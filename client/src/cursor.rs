@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use quorate_protocol::command::{
-    CommandError, CursorError, CursorName, KeyChange, Operation, OperationResult, Range, SetCursor,
-    Txn,
+    CommandError, CursorError, CursorName, KeyChange, Operation, Range, SetCursor,
 };
 use quorate_protocol::ids::Revision;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::client::Client;
-use crate::error::{Error, MISMATCH};
+use crate::data::Change;
+use crate::error::Error;
 use crate::lease::Lease;
-use crate::options::{ChangeOptions, DEFAULT_TIMEOUT};
-use crate::transaction::Transaction;
-use crate::watch::{Changes, POLL_TIMEOUT};
+use crate::requester::Requester;
+use crate::router::{Changes, Cursors, POLL_TIMEOUT};
+use crate::transaction::{self, Transaction};
 
 /// The least time between two moves that the caller has not asked for.
 const MOVE_INTERVAL: Duration = Duration::from_secs(10);
@@ -30,11 +29,11 @@ const IDLE_REVISIONS_MIN: u64 = 100;
 /// How often a reader that stands by checks whether the cursor is free.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The only reader of a cursor: see [`Client::cursor`]. If it is dropped without [`close`](Self::close), the next reader
+/// The only reader of a cursor: see [`Client::cursor`](crate::Client::cursor). If it is dropped without [`close`](Self::close), the next reader
 /// waits until its lease has expired.
 #[derive(Debug)]
 pub struct CursorReader {
-    client: Client,
+    requester: Requester,
     name: CursorName,
     range: Range,
     lease: Lease,
@@ -49,7 +48,7 @@ pub struct CursorReader {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     /// All changes of the range at one revision.
-    Changes { revision: Revision, changes: Vec<KeyChange> },
+    Changes { revision: Revision, changes: Vec<Change> },
     /// The history outgrew its limit and dropped these revisions. They may have had changes of the range. The reader goes
     /// on after them.
     Lost { first: Revision, last: Revision },
@@ -69,71 +68,41 @@ struct Progress {
     searched: Revision,
 }
 
-impl Client {
-    /// Takes a cursor, and stands by while another reader has it. A new cursor begins now. If this process dies, the next
-    /// reader waits for `ttl`. Goes on through outages.
-    ///
-    /// This counts each visit exactly once, however many copies of it run or crash:
-    ///
-    /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-    /// use quorate_client::{Delivery, Error, command::Range};
-    ///
-    /// let (name, ttl) = ("counter".parse()?, std::time::Duration::from_secs(10));
-    /// let mut reader = client.cursor(&name, &Range::Key("visit".into()), ttl).await?.with_events();
-    /// loop {
-    ///     let visits = match reader.next().await? {
-    ///         Delivery::Changes { changes, .. } => changes.len(),
-    ///         Delivery::Lost { .. } => 0,
-    ///         Delivery::Ended => break,
-    ///     };
-    ///     let count = reader.transaction(|t| async move {
-    ///         let before = t.get("visits").await?.and_then(|it| it.as_str().ok()?.parse().ok());
-    ///         t.put("visits", (before.unwrap_or(0) + visits).to_string());
-    ///         Ok::<_, Error>(())
-    ///     });
-    ///     count.await?;
-    /// }
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// `Failed` if the cursor follows another range, or there are too many. `Refused` without the right to read the range
-    /// or to use leases.
-    pub async fn cursor(
-        &self,
+impl CursorReader {
+    /// Takes a cursor, and stands by while another reader has it.
+    pub(crate) async fn take(
+        requester: &Requester,
         name: &CursorName,
         range: &Range,
         ttl: Duration,
-    ) -> Result<CursorReader, Error> {
+    ) -> Result<Self, Error> {
         loop {
-            match self.try_cursor(name, range, ttl).await {
+            match Self::try_take(requester, name, range, ttl).await {
                 Ok(Some(reader)) => return Ok(reader),
                 Ok(None) | Err(Error::Failed(CommandError::NoLease { .. })) => {}
                 Err(error) if is_outage(&error) => {}
                 Err(error) => return Err(error),
             }
-            self.stand_by(name, range).await?;
+            stand_by(requester, name, range).await?;
         }
     }
 
-    /// As [`cursor`](Self::cursor), but tries once. `None` if another reader has it.
-    pub async fn try_cursor(
-        &self,
+    pub(crate) async fn try_take(
+        requester: &Requester,
         name: &CursorName,
         range: &Range,
         ttl: Duration,
-    ) -> Result<Option<CursorReader>, Error> {
-        let lease = self.lease_for(range.first().clone(), ttl).await?;
+    ) -> Result<Option<Self>, Error> {
+        let lease = Lease::grant(requester, ttl, |_| Some(range.first().clone())).await?;
         let (name, range) = (name.clone(), range.clone());
         let holder = lease.id();
         let take =
             SetCursor { name: name.clone(), range: range.clone(), holder, from: None, to: None };
         let take = Operation::SetCursor(Box::new(take));
-        match self.change_cursor(take, ChangeOptions::default()).await {
-            Ok(at) => Ok(Some(CursorReader {
-                client: self.clone(),
-                changes: self.changes(range.clone(), at),
+        match Cursors::new(&requester.router).change(take, requester.change_options()).await {
+            Ok(at) => Ok(Some(Self {
+                requester: requester.clone(),
+                changes: Changes::new(&requester.router, range.clone(), at),
                 name,
                 range,
                 lease,
@@ -152,49 +121,6 @@ impl Client {
         }
     }
 
-    /// Removes a cursor, so that it no longer holds the history back. Returns where it was. Each shard has its own
-    /// cursors: see [`shards`](Self::shards).
-    ///
-    /// # Errors
-    /// `Failed` if there is no such cursor, or it has a reader.
-    pub async fn remove_cursor(
-        &self,
-        name: &CursorName,
-        options: ChangeOptions,
-    ) -> Result<Revision, Error> {
-        self.pinned().change_cursor(Operation::RemoveCursor(name.clone()), options).await
-    }
-
-    async fn change_cursor(
-        &self,
-        operation: Operation,
-        options: ChangeOptions,
-    ) -> Result<Revision, Error> {
-        match self.txn_with(Txn::of([operation]), options).await?.result.results[..] {
-            [OperationResult::Cursor(at)] => Ok(at),
-            _ => Err(Error::Unavailable { why: MISMATCH.to_owned() }),
-        }
-    }
-
-    /// Waits until a cursor seems to be free. Only reads, so that waiting adds nothing to the log.
-    async fn stand_by(&self, name: &CursorName, range: &Range) -> Result<(), Error> {
-        loop {
-            sleep(STANDBY_INTERVAL).await;
-            let owner = match self.router().filter(|_| self.is_sharded()) {
-                Some(router) => self.shard(router.map().shard_of(range.first()))?,
-                None => self.pinned(),
-            };
-            match owner.cursors(DEFAULT_TIMEOUT).await {
-                Ok(all) if all.iter().any(|it| it.cursor.name == *name && it.is_held) => {}
-                Ok(_) => return Ok(()),
-                Err(error) if is_outage(&error) => {}
-                Err(error) => return Err(error),
-            }
-        }
-    }
-}
-
-impl CursorReader {
     /// Also delivers the events of the range. Without it, the cursor moves past them.
     #[must_use]
     pub fn with_events(mut self) -> Self {
@@ -256,7 +182,7 @@ impl CursorReader {
             return None;
         }
         let count = self.fetched.partition_point(|change| change.revision == revision);
-        let changes = self.fetched.drain(..count).collect();
+        let changes = self.fetched.drain(..count).map(Change::from).collect();
         self.progress.deliver(revision);
         self.note_searched();
         Some(Delivery::Changes { revision, changes })
@@ -284,13 +210,13 @@ impl CursorReader {
         self.move_to(self.progress.finished()).await
     }
 
-    /// Runs code as [`Client::transaction`] does, and moves the cursor past all deliveries in the same transaction. So its
+    /// Runs code as [`Client::transaction`](crate::Client::transaction) does, and moves the cursor past all deliveries in the same transaction. So its
     /// writes are applied exactly once for them.
     ///
     /// After an unknown outcome, call it again before [`next`](Self::next). It returns `None` if the first one was applied.
     ///
     /// # Errors
-    /// As [`Client::transaction`]. `Failed` if the lease has ended.
+    /// As [`Client::transaction`](crate::Client::transaction). `Failed` if the lease has ended.
     pub async fn transaction<T, E, Running>(
         &mut self,
         run: impl Fn(Transaction) -> Running,
@@ -302,7 +228,7 @@ impl CursorReader {
         let to = self.progress.delivered;
         let mut result = None;
         while self.progress.stored < to {
-            match self.client.transaction_and(&[self.move_operation(to)], &run).await? {
+            match transaction::run(&self.requester, &[self.move_operation(to)], &run).await? {
                 Ok(applied) => {
                     result = Some(applied);
                     self.progress.stored = to;
@@ -334,8 +260,8 @@ impl CursorReader {
     async fn move_to(&mut self, to: Revision) -> Result<(), Error> {
         while self.progress.stored < to {
             self.moved_at = Instant::now();
-            let (operation, options) = (self.move_operation(to), ChangeOptions::default());
-            let moved = self.client.change_cursor(operation, options).await;
+            let (operation, options) = (self.move_operation(to), self.requester.change_options());
+            let moved = Cursors::new(&self.requester.router).change(operation, options).await;
             self.progress.stored = moved.or_else(moved_to)?;
         }
         Ok(())
@@ -349,6 +275,20 @@ impl CursorReader {
             from: Some(self.progress.stored),
             to: Some(to),
         }))
+    }
+}
+
+/// Waits until a cursor seems to be free. Only reads, so that waiting adds nothing to the log.
+async fn stand_by(requester: &Requester, name: &CursorName, range: &Range) -> Result<(), Error> {
+    loop {
+        sleep(STANDBY_INTERVAL).await;
+        let owner = requester.router.known_owner(range.first())?;
+        match Cursors::new(&owner).list(requester.timeout).await {
+            Ok(all) if all.iter().any(|it| it.cursor.name == *name && it.is_held) => {}
+            Ok(_) => return Ok(()),
+            Err(error) if is_outage(&error) => {}
+            Err(error) => return Err(error),
+        }
     }
 }
 

@@ -1,27 +1,20 @@
 //! Errors, sorted by what the caller must do.
 
-use quorate_protocol::command::CommandError;
-use quorate_protocol::entry::Token;
+use quorate_protocol::command::{CommandError, ShardError};
 use quorate_protocol::ids::Revision;
+use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
-use quorate_protocol::rpc::registry::RegistryError;
 use quorate_transport::stub::{RpcError, unwrap_error};
 
 use crate::address::BadAddress;
+use crate::token::Token;
 
-/// Why a request failed.
+/// Why a request failed. [`kind`](Self::kind) sorts errors by what the caller can do about them.
 ///
-/// | kind | was it applied? | what to do |
-/// | --- | --- | --- |
-/// | `Refused` | certainly not | change the request |
-/// | `Failed` | certainly not | fix the cause that it names |
-/// | `Compacted` | only watches fail like this | read the range, and watch from that revision |
-/// | `Unavailable` | certainly not | try again later |
-/// | `Unknown` | perhaps | ask again with the same token, or read and see |
-/// | `Expired` | perhaps, and the cluster no longer knows | read and see |
-///
-/// Requests that change nothing never fail with the last two.
+/// Only [`Unknown`](Self::Unknown) and [`Expired`](Self::Expired) leave open whether a change was applied. After any other
+/// error it certainly was not.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The cluster does not accept this request. It was certainly not applied.
     #[error("refused: {0}")]
@@ -29,6 +22,23 @@ pub enum Error {
     /// The data does not allow the request: a lease is missing, for example.
     #[error(transparent)]
     Failed(CommandError),
+    /// A conditional write or delete has found the key at another revision.
+    #[error("the condition does not hold: {}", describe_revision(*.current))]
+    Conflict {
+        /// The revision of the key's last change; `None` if there is no such key.
+        current: Option<Revision>,
+    },
+    /// A transaction has required a lock that is no longer held.
+    #[error("not applied: the lock is lost")]
+    LockLost,
+    /// A value cannot be converted from or to JSON.
+    #[error("the value of {key} is not the expected JSON: {why}")]
+    Json {
+        /// The key of the value.
+        key: Key,
+        /// The message of `serde_json`.
+        why: String,
+    },
     /// The history no longer has the changes that the watch needs next.
     #[error(
         "the history begins with revision {oldest}; read the range again, and watch from there"
@@ -43,10 +53,10 @@ pub enum Error {
         /// Why the last attempt failed.
         why: String,
     },
-    /// The change may or may not have been applied. [`ChangeOptions::again`] with this token repeats
+    /// The change may or may not have been applied. [`WriteOptions::again`] with this token repeats
     /// it without the risk of applying it twice.
     ///
-    /// [`ChangeOptions::again`]: crate::ChangeOptions::again
+    /// [`WriteOptions::again`]: crate::WriteOptions::again
     #[error("outcome unknown, it may or may not have been applied: {why}")]
     Unknown {
         /// Identifies the request.
@@ -66,7 +76,65 @@ pub enum Error {
 pub(crate) const MISMATCH: &str =
     "the answer does not fit the request; do both ends run the same release?";
 
+/// The category of an [`Error`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The request or a value is invalid, or exceeds a limit. Repeating it does not help.
+    Invalid,
+    /// The login is wrong, or the user lacks a permission.
+    PermissionDenied,
+    /// The store has reached its memory limit. Deletes still work.
+    StoreFull,
+    /// The condition of a write or a delete does not hold. Read the key again.
+    Conflict,
+    /// A lease has expired or was revoked, or a lock was lost.
+    LeaseEnded,
+    /// The history no longer has the revision that a watch or a list needs. List the keys again.
+    Compacted,
+    /// The cluster is unavailable, and nothing was changed. Try again later.
+    Unavailable,
+    /// A change may or may not have been applied. Repeat it with its token, or read the key.
+    OutcomeUnknown,
+}
+
+fn describe_revision(current: Option<Revision>) -> String {
+    match current {
+        Some(revision) => format!("the key has revision {revision}"),
+        None => "there is no such key".to_owned(),
+    }
+}
+
 impl Error {
+    /// The category of this error.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        match self {
+            Self::Refused(Refused::Denied(_)) => ErrorKind::PermissionDenied,
+            Self::Refused(Refused::Full { .. }) => ErrorKind::StoreFull,
+            Self::Refused(refused) if refused.is_permanent() => ErrorKind::Invalid,
+            Self::Json { .. } => ErrorKind::Invalid,
+            Self::Refused(_) | Self::Unavailable { .. } => ErrorKind::Unavailable,
+            Self::Conflict { .. } => ErrorKind::Conflict,
+            Self::Failed(CommandError::NoLease { .. }) | Self::LockLost => ErrorKind::LeaseEnded,
+            Self::Failed(CommandError::Compacted { .. }) | Self::Compacted { .. } => {
+                ErrorKind::Compacted
+            }
+            Self::Failed(CommandError::Locked | CommandError::Moved(_)) => ErrorKind::Unavailable,
+            Self::Failed(CommandError::Shard(why))
+                if matches!(**why, ShardError::Suspended(_) | ShardError::TooLate) =>
+            {
+                ErrorKind::Unavailable
+            }
+            Self::Failed(_) => ErrorKind::Invalid,
+            Self::Unknown { .. } | Self::Expired { .. } => ErrorKind::OutcomeUnknown,
+        }
+    }
+
+    pub(crate) fn invalid(why: impl Into<String>) -> Self {
+        Self::Refused(Refused::Invalid { why: why.into() })
+    }
+
     pub(crate) fn unavailable(why: impl Into<String>) -> Self {
         Self::Unavailable { why: why.into() }
     }
@@ -76,37 +144,10 @@ impl Error {
     }
 }
 
-/// For the stubs in `route`.
+/// For the typed calls of a connection, whose errors pass through tarpc.
 impl From<RpcError> for Error {
     fn from(error: RpcError) -> Self {
         unwrap_error(error)
-    }
-}
-
-/// Why an operator's call failed. See the methods of [`Client`](crate::Client) that look at or
-/// change the cluster itself.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OperatorError {
-    /// The server refused the call.
-    #[error("{0}")]
-    Refused(String),
-    /// No server answered, and nothing was changed.
-    #[error("unavailable: {why}")]
-    Unavailable {
-        /// Why there was no answer.
-        why: String,
-    },
-    /// The call was sent, but not answered. It is safe to repeat it.
-    #[error("no answer, so it may or may not have been done: {why}")]
-    Unknown {
-        /// Why there was no answer.
-        why: String,
-    },
-}
-
-impl From<RegistryError> for OperatorError {
-    fn from(error: RegistryError) -> Self {
-        Self::Refused(error.to_string())
     }
 }
 
@@ -115,6 +156,7 @@ pub const ADDRESSES_MAX: usize = 64;
 
 /// Why a client could not connect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ConnectError {
     /// An address is malformed.
     #[error(transparent)]
@@ -128,15 +170,10 @@ pub enum ConnectError {
         /// Why each address failed.
         why: String,
     },
+    /// The certificates cannot be read.
+    #[error("{0}")]
+    Tls(String),
     /// The cluster refuses our certificate.
     #[error("{}", quorate_transport::tls::OURS_IS_REVOKED)]
     CertificateRevoked,
-    /// From [`Client::status`](crate::Client::status): nodes do not know where the server is.
-    #[error("only addresses of nodes were given")]
-    OnlyNodes,
-    /// From [`Client::status`](crate::Client::status): observers know only themselves.
-    #[error(
-        "this needs a machine of the cluster, not an observer; give the address of one with --server"
-    )]
-    OnlyObservers,
 }

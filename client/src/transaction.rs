@@ -1,8 +1,11 @@
 //! Transactions as code, with optimistic concurrency.
 //!
-//! Reads are recorded with their revisions, and writes are buffered. At the end all of it is sent as one
-//! [`Txn`], with the condition that nothing that was read has changed. If something has, the code runs
-//! again. So transactions are serializable.
+//! Reads are recorded with their revisions, and writes are buffered. At the end all of it is sent as one [`Txn`], with the
+//! condition that nothing that was read has changed. If something has, the code runs again. So transactions are
+//! serializable.
+//!
+//! Without shards, all reads are of one revision, so a transaction that only reads needs no check. With shards, each read
+//! is of the present. If the check of such reads fails, the next run reads the same keys as of one moment of all shards.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,240 +16,327 @@ use quorate_protocol::command::{
 };
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Key, Value};
-use quorate_transport::sync::{Mutex, MutexGuard};
+use quorate_transport::boxed;
+use quorate_transport::sync::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use crate::backoff::Backoff;
-use crate::client::Client;
-use crate::error::{Error, MISMATCH};
-use crate::options::{DEFAULT_TIMEOUT, ReadOptions};
+use crate::data::{Keys, from_json, to_json};
+use crate::error::{Error, ErrorKind};
+use crate::lease::Lease;
+use crate::lock::Lock;
+use crate::requester::Requester;
+use crate::router::{Cut, Listing, ReadOptions, backoff};
+use crate::shards::core::cut_of_ranges;
+use crate::time::{deadline_after, time_left};
 
-/// A transaction under way: see [`Client::transaction`].
+/// One run of a transaction's code: see [`Client::transaction`](crate::Client::transaction).
 #[derive(Clone, Debug)]
-pub struct Transaction {
-    client: Client,
-    recorded: Arc<Mutex<ReadWriteSet>>,
+pub struct Transaction(Arc<Run>);
+
+#[derive(Debug)]
+struct Run {
+    requester: Requester,
+    /// Without shards: the revision of the first read. That read holds the lock, so that concurrent ones wait for it.
+    revision: tokio::sync::Mutex<Option<Revision>>,
+    /// With shards: one moment of the ranges that the last run has read.
+    cut: Cut,
+    recorded: Mutex<Recorded>,
 }
 
 #[derive(Debug, Default)]
-struct ReadWriteSet {
-    /// The revision of the first read. All others read the same, so the code never sees half a change. With shards
-    /// it may: each read is of the present.
-    as_of: Option<Revision>,
-    /// Each key that was read, with the revision of its last change; zero if there is no such key.
-    read: BTreeMap<Key, Revision>,
-    /// Each range that was read, and at which revision.
-    ranges: Vec<(Range, Revision)>,
+struct Recorded {
     /// All that was read, each with the revision of its shard.
     seen: Vec<(Range, Revision)>,
+    /// For keys that were read without shards: the revision of the last change, or zero. This check needs no history.
+    modified: BTreeMap<Key, Revision>,
+    /// The number of reads that each have a moment of their own.
+    fresh_reads: usize,
+    /// A read was of `Run::revision` or `Run::cut`.
+    has_used_snapshot: bool,
+    /// The history has dropped the revision of a read.
+    is_outdated: bool,
     /// The buffered writes; `None` deletes the key.
     written: BTreeMap<Key, Option<(Value, LeaseId)>>,
-    /// The buffered events, in order.
     published: Vec<Publish>,
+    /// The conditions of locks.
+    held: Vec<Compare>,
 }
 
-impl Client {
-    /// Runs code as a transaction: all its writes are applied, or none, and nobody else's writes come
-    /// in between. The code may run several times, so it should have no other effects. Its result is
-    /// returned once its writes are committed.
-    ///
-    /// ```no_run
-    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// let number = |value: Option<quorate_client::Value>| -> u64 {
-    ///     value.and_then(|value| value.as_str().ok()?.parse().ok()).unwrap_or(0)
-    /// };
-    /// let count = client.transaction(|t| async move {
-    ///     let next = number(t.get("visits").await?) + 1;
-    ///     t.put("visits", next.to_string().as_str());
-    ///     Ok::<_, quorate_client::Error>(next)
-    /// });
-    /// println!("visit number {}", count.await?);
-    /// # Ok(()) }
-    /// ```
-    ///
-    /// # Errors
-    /// Any error of the code; or see [`Error`]. `Unavailable` if each attempt conflicted with other
-    /// writes, for [`DEFAULT_TIMEOUT`].
-    pub async fn transaction<T, E, Running>(
-        &self,
-        run: impl Fn(Transaction) -> Running,
-    ) -> Result<T, E>
-    where
-        E: From<Error>,
-        Running: Future<Output = Result<T, E>>,
-    {
-        Ok(self.transaction_and(&[], run).await??)
-    }
+/// The end of one run.
+enum Verdict {
+    Valid,
+    /// Run again. With shards, it begins with one moment of these ranges.
+    Conflict(Vec<Range>),
+}
 
-    /// The same, with more operations at the end. The outer error is that of the code, the inner one that of the commit.
-    pub(crate) async fn transaction_and<T, E, Running>(
-        &self,
-        more: &[Operation],
-        run: impl Fn(Transaction) -> Running,
-    ) -> Result<Result<T, Error>, E>
-    where
-        Running: Future<Output = Result<T, E>>,
-    {
-        let deadline = Instant::now() + DEFAULT_TIMEOUT;
-        let mut backoff = Backoff::new();
-        loop {
-            let transaction = Transaction { client: self.clone(), recorded: Arc::default() };
-            match run(transaction.clone()).await {
-                Ok(result) => match transaction.commit(more).await {
-                    Ok(true) => return Ok(Ok(result)),
-                    Ok(false) => {}
-                    Err(error) => return Ok(Err(error)),
-                },
-                // Its error may come from having seen half a change.
-                Err(failure) => match transaction.was_consistent().await {
-                    Ok(true) => return Err(failure),
-                    Ok(false) => {}
-                    Err(error) => return Ok(Err(error)),
-                },
-            }
-            if Instant::now() >= deadline {
-                let why = "others changed what the transaction had read, each time".to_owned();
-                return Ok(Err(Error::Unavailable { why }));
-            }
-            sleep(backoff.wait()).await;
+/// Runs code as a transaction, with `more` operations at its end. The outer error is that of the code, the inner one that of
+/// the commit.
+pub(crate) async fn run<T, E, Running>(
+    requester: &Requester,
+    more: &[Operation],
+    code: impl Fn(Transaction) -> Running,
+) -> Result<Result<T, Error>, E>
+where
+    Running: Future<Output = Result<T, E>>,
+{
+    let deadline = deadline_after(requester.timeout);
+    let (mut ranges, mut conflicts) = (Vec::new(), 0);
+    loop {
+        let transaction = match Transaction::begin(requester, ranges).await {
+            Ok(transaction) => transaction,
+            Err(error) => return Ok(Err(error)),
+        };
+        let result = code(transaction.clone()).await;
+        let verdict = match &result {
+            Ok(_) => transaction.commit(more).await,
+            // The error may come from having seen half a change.
+            Err(_) => transaction.check_reads().await,
+        };
+        ranges = match verdict {
+            Ok(Verdict::Valid) => return result.map(Ok),
+            Ok(Verdict::Conflict(ranges)) => ranges,
+            Err(error) => return Ok(Err(error)),
+        };
+        let wait = backoff(conflicts);
+        if wait >= time_left(deadline) {
+            let why = "others changed what the transaction had read, each time";
+            return Ok(Err(Error::unavailable(why)));
         }
+        sleep(wait).await;
+        conflicts += 1;
     }
 }
 
 impl Transaction {
-    fn recorded(&self) -> MutexGuard<'_, ReadWriteSet> {
-        self.recorded.lock()
-    }
-
-    /// Reads a key, own writes included.
+    /// Reads a key, or this transaction's own write of it.
     ///
     /// # Errors
-    /// See [`Error`]. Return it from the code to end the transaction.
-    pub async fn get(&self, key: impl Into<Key>) -> Result<Option<Value>, Error> {
+    /// Return the error from the code to end the transaction.
+    pub async fn read(&self, key: impl Into<Key>) -> Result<Option<Value>, Error> {
         let key = key.into();
-        if let Some(written) = self.recorded().written.get(&key) {
+        if let Some(written) = self.0.recorded.lock().written.get(&key) {
             return Ok(written.as_ref().map(|(value, _)| value.clone()));
         }
-        let item = self.read(Range::Key(key.clone())).await?.0.pop();
-        let modified = item.as_ref().map_or(Revision(0), |item| item.modified);
-        // Keeps the revision of the first read: if the key has changed since, the commit must fail.
-        self.recorded().read.entry(key).or_insert(modified);
-        Ok(item.map(|item| item.value))
+        Ok(self.fetch(Range::Key(key)).await?.pop().map(|item| item.value))
     }
 
-    /// Reads a range, without own writes.
-    pub async fn range(&self, range: Range) -> Result<Vec<Item>, Error> {
-        let (items, as_of) = self.read(range.clone()).await?;
-        let mut recorded = self.recorded();
-        for item in &items {
-            recorded.read.entry(item.key.clone()).or_insert(item.modified);
-        }
-        recorded.ranges.push((range, as_of));
-        drop(recorded);
-        Ok(items)
+    /// As [`read`](Self::read), and parses the value as JSON.
+    pub async fn read_json<T: DeserializeOwned>(
+        &self,
+        key: impl Into<Key>,
+    ) -> Result<Option<T>, Error> {
+        let key = key.into();
+        self.read(key.clone()).await?.map(|value| from_json(&key, &value)).transpose()
     }
 
-    /// Reads a range. Also returns at which revision.
-    async fn read(&self, range: Range) -> Result<(Vec<Item>, Revision), Error> {
-        let options = ReadOptions::default();
-        if !self.client.is_sharded() {
-            let at = self.recorded().as_of;
-            match self.client.pinned().get(Get { at, ..Get::of(range.clone()) }, options).await {
-                Ok((got, found)) => {
-                    let as_of = at.unwrap_or(found.result.revision);
-                    let mut recorded = self.recorded();
-                    recorded.as_of.get_or_insert(as_of);
-                    recorded.seen.push((range, as_of));
-                    return Ok((got.items, as_of));
-                }
-                Err(error) => self.client.expect_shards(error, options.timeout).await?,
-            }
+    /// Reads keys in order, with this transaction's own writes and deletes. Any change among these keys, also a new one,
+    /// counts as a conflict.
+    pub async fn list(&self, keys: Keys) -> Result<Vec<(Key, Value)>, Error> {
+        let items = self.fetch(keys.0.clone()).await?;
+        let mut all: BTreeMap<_, _> = items.into_iter().map(|it| (it.key, it.value)).collect();
+        for (key, written) in self.0.recorded.lock().written.range(keys.0.bounds()) {
+            match written {
+                Some((value, _)) => all.insert(key.clone(), value.clone()),
+                None => all.remove(key),
+            };
         }
-        let txn = Txn::of([Operation::Get(Get::of(range))]);
-        let (mut found, cut) = self.client.read_in_shards(&txn, options).await?;
-        self.recorded()
-            .seen
-            .extend(cut.0.into_iter().map(|(range, _, revision)| (range, revision)));
-        match found.result.results.pop() {
-            Some(OperationResult::Get(got)) => Ok((got.items, found.result.revision)),
-            _ => Err(Error::Unavailable { why: MISMATCH.to_owned() }),
-        }
-    }
-
-    /// Whether all that was read was there at one moment.
-    async fn was_consistent(&self) -> Result<bool, Error> {
-        let seen = std::mem::take(&mut self.recorded().seen);
-        if seen.len() <= 1 || !self.client.is_sharded() {
-            return Ok(true);
-        }
-        let txn = Txn { compares: unchanged(seen), ..Txn::default() };
-        Ok(self.client.query(txn, ReadOptions::default()).await?.result.succeeded)
+        Ok(all.into_iter().collect())
     }
 
     /// Writes a key when the transaction commits.
-    pub fn put(&self, key: impl Into<Key>, value: impl Into<Value>) {
-        self.put_with(key, value, LeaseId::NONE);
+    pub fn write(&self, key: impl Into<Key>, value: impl Into<Value>) {
+        self.buffer(key.into(), Some((value.into(), LeaseId::NONE)));
     }
 
-    /// As [`put`](Self::put), but the key is deleted when the lease ends.
-    pub fn put_with(&self, key: impl Into<Key>, value: impl Into<Value>, lease: LeaseId) {
-        self.recorded().written.insert(key.into(), Some((value.into(), lease)));
+    /// As [`write`](Self::write), with the value as JSON.
+    ///
+    /// # Errors
+    /// [`Error::Json`] if JSON cannot express the value.
+    pub fn write_json(
+        &self,
+        key: impl Into<Key>,
+        value: &(impl Serialize + ?Sized),
+    ) -> Result<(), Error> {
+        let key = key.into();
+        to_json(&key, value).map(|value| self.write(key, value))
+    }
+
+    /// As [`write`](Self::write), but the key is deleted when the lease ends.
+    pub fn write_leased(&self, key: impl Into<Key>, value: impl Into<Value>, lease: &Lease) {
+        self.buffer(key.into(), Some((value.into(), lease.id())));
     }
 
     /// Deletes a key when the transaction commits.
     pub fn delete(&self, key: impl Into<Key>) {
-        self.recorded().written.insert(key.into(), None);
+        self.buffer(key.into(), None);
     }
 
     /// Publishes an event when the transaction commits. Events come after the writes, in the order of these calls.
     pub fn publish(&self, key: impl Into<Key>, value: impl Into<Value>) {
-        self.recorded().published.push(Publish::of(key.into(), value.into()));
+        self.0.recorded.lock().published.push(Publish::of(key.into(), value.into()));
     }
 
-    /// Applies the writes if nothing that was read has changed. Returns whether it did.
-    async fn commit(&self, more: &[Operation]) -> Result<bool, Error> {
-        let ReadWriteSet { read, ranges, seen, written, published, .. } =
-            std::mem::take(&mut *self.recorded());
-        let keys = read.into_iter().map(|(key, modified)| Compare {
-            range: Range::Key(key),
-            relation: Relation::Equal,
-            target: Target::Modified(modified),
-        });
-        // No key of the range is new or changed. Deleted ones fail the conditions above.
-        let ranges = ranges.into_iter().map(|(range, revision)| Compare {
-            range,
-            relation: Relation::Less,
-            target: Target::Modified(revision.next()),
-        });
-        let writes = written.into_iter().map(|(key, written)| match written {
-            Some((value, lease)) => {
-                Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) })
-            }
-            None => Operation::Delete(Delete::of(Range::Key(key))),
-        });
-        let events = published.into_iter().map(Operation::Publish);
-        let txn = Txn {
-            compares: if self.client.is_sharded() {
-                unchanged(seen)
-            } else {
-                keys.chain(ranges).collect()
-            },
-            then: writes.chain(events).chain(more.iter().cloned()).collect(),
-            otherwise: Vec::new(),
+    /// Commits only while this lock is held. Otherwise the transaction fails with [`Error::LockLost`].
+    pub fn require(&self, lock: &Lock) {
+        self.0.recorded.lock().held.push(lock.held_condition());
+    }
+
+    fn buffer(&self, key: Key, written: Option<(Value, LeaseId)>) {
+        self.0.recorded.lock().written.insert(key, written);
+    }
+
+    #[boxed]
+    async fn begin(requester: &Requester, ranges: Vec<Range>) -> Result<Self, Error> {
+        let mut cut = Cut::default();
+        if !ranges.is_empty() && requester.router.is_sharded() {
+            let (txn, deadline) = (cut_of_ranges(ranges), deadline_after(requester.timeout));
+            cut =
+                requester.router.read_in_shards(&txn, requester.read_options(), deadline).await?.1;
+        }
+        let (requester, revision, recorded) = (requester.clone(), None.into(), Mutex::default());
+        Ok(Self(Arc::new(Run { requester, revision, cut, recorded })))
+    }
+
+    /// Reads a range, and records that.
+    #[boxed]
+    async fn fetch(&self, range: Range) -> Result<Vec<Item>, Error> {
+        let deadline = deadline_after(self.0.requester.timeout);
+        let router = &self.0.requester.router;
+        let mut found = Ok(None);
+        if !router.is_sharded() {
+            found = match self.fetch_unsharded(&range).await {
+                Ok(items) => Ok(Some(items)),
+                Err(error) => router.expect_shards(error, deadline).await.map(|()| None),
+            };
+        }
+        let found = match found {
+            Ok(Some(items)) => Ok(items),
+            Ok(None) => self.fetch_from_shards(range, deadline).await,
+            Err(error) => Err(error),
         };
-        let succeeded = match (txn.is_read(), txn.compares.len()) {
-            // A single read is consistent by itself.
-            (true, 0 | 1) => true,
-            (true, _) => self.client.query(txn, ReadOptions::default()).await?.result.succeeded,
-            (false, _) => self.client.txn(txn).await?.result.succeeded,
+        if found.as_ref().is_err_and(|error| error.kind() == ErrorKind::Compacted) {
+            self.0.recorded.lock().is_outdated = true;
+        }
+        found
+    }
+
+    async fn fetch_unsharded(&self, range: &Range) -> Result<Vec<Item>, Error> {
+        let Run { requester, revision, recorded, .. } = &*self.0;
+        let mut first_read = Some(revision.lock().await);
+        let at = first_read.take_if(|known| known.is_some()).and_then(|known| *known);
+        let get = Get { at, ..Get::of(range.clone()) };
+        let mut listing = Listing::new(&requester.router.pinned(), get, requester.read_options());
+        let mut items = listing.next().await?.unwrap_or_default();
+        let at = at.unwrap_or_else(|| listing.first().expect("a page was read").result.revision);
+        if let Some(mut revision) = first_read {
+            *revision = Some(at);
+        }
+        items.extend(listing.all().await?);
+        let mut recorded = recorded.lock();
+        if let Range::Key(key) = range {
+            let modified = items.first().map_or(Revision(0), |item| item.modified);
+            recorded.modified.insert(key.clone(), modified);
+        }
+        recorded.seen.push((range.clone(), at));
+        recorded.has_used_snapshot = true;
+        Ok(items)
+    }
+
+    async fn fetch_from_shards(&self, range: Range, deadline: Instant) -> Result<Vec<Item>, Error> {
+        let Run { requester: Requester { router, .. }, cut, recorded, .. } = &*self.0;
+        let options = ReadOptions::default().timeout(time_left(deadline));
+        let (get, is_in_cut) = (Get::of(range.clone()), cut.covers(&range));
+        let (items, moment) = if matches!(range, Range::Key(_)) && !is_in_cut {
+            let txn = Txn::of([Operation::Get(get)]);
+            let (mut found, moment) = router.read_in_shards(&txn, options, deadline).await?;
+            let Some(OperationResult::Get(got)) = found.result.results.pop() else {
+                return Err(Error::mismatch());
+            };
+            (got.items, moment)
+        } else {
+            let listing = Listing::new(router, get, options);
+            let mut listing = if is_in_cut { listing.as_of(cut) } else { listing };
+            let mut items = listing.next().await?.unwrap_or_default();
+            let moment = listing.cut().cloned().unwrap_or_default();
+            items.extend(listing.all().await?);
+            (items, moment)
         };
-        Ok(succeeded)
+        let mut recorded = recorded.lock();
+        recorded.seen.extend(moment.0.into_iter().map(|(range, _, revision)| (range, revision)));
+        recorded.has_used_snapshot |= is_in_cut;
+        recorded.fresh_reads += usize::from(!is_in_cut);
+        Ok(items)
+    }
+
+    /// Checks that all that was read was there at one moment.
+    #[boxed]
+    async fn check_reads(&self) -> Result<Verdict, Error> {
+        let recorded = std::mem::take(&mut *self.0.recorded.lock());
+        let moments = recorded.fresh_reads + usize::from(recorded.has_used_snapshot);
+        let (requester, seen) = (&self.0.requester, recorded.seen);
+        let is_valid = match moments {
+            _ if recorded.is_outdated => false,
+            0 | 1 => true,
+            // Only conditions on the history also notice a key that came and went.
+            _ => self.holds(unchanged(seen.clone(), &BTreeMap::new())).await?,
+        };
+        let ranges =
+            seen.into_iter().map(|(range, _)| range).filter(|_| requester.router.is_sharded());
+        Ok(if is_valid { Verdict::Valid } else { Verdict::Conflict(ranges.collect()) })
+    }
+
+    /// Applies the writes if nothing that was read has changed.
+    #[boxed]
+    async fn commit(&self, more: &[Operation]) -> Result<Verdict, Error> {
+        let (txn, held, is_outdated) = {
+            let recorded = &mut *self.0.recorded.lock();
+            let writes = std::mem::take(&mut recorded.written).into_iter().map(write_operation);
+            let events =
+                std::mem::take(&mut recorded.published).into_iter().map(Operation::Publish);
+            let then = writes.chain(events).chain(more.iter().cloned()).collect();
+            let mut compares = unchanged(recorded.seen.clone(), &recorded.modified);
+            compares.extend(recorded.held.iter().cloned());
+            (Txn { compares, then, ..Txn::default() }, recorded.held.clone(), recorded.is_outdated)
+        };
+        let requester = &self.0.requester;
+        if is_outdated || (txn.then.is_empty() && held.is_empty()) {
+            return self.check_reads().await;
+        }
+        if requester.router.txn_with(txn, requester.change_options()).await?.result.succeeded {
+            return Ok(Verdict::Valid);
+        }
+        match held.is_empty() || self.holds(held).await? {
+            true => Ok(Verdict::Conflict(Vec::new())),
+            false => Err(Error::LockLost),
+        }
+    }
+
+    async fn holds(&self, compares: Vec<Compare>) -> Result<bool, Error> {
+        let (requester, txn) = (&self.0.requester, Txn { compares, ..Txn::default() });
+        Ok(requester.router.query(txn, requester.read_options()).await?.result.succeeded)
     }
 }
 
-/// The conditions for what was read from shards. They go by the history, so they also notice a key that came and went.
-fn unchanged(mut seen: Vec<(Range, Revision)>) -> Vec<Compare> {
+fn write_operation((key, written): (Key, Option<(Value, LeaseId)>)) -> Operation {
+    match written {
+        Some((value, lease)) => Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) }),
+        None => Operation::Delete(Delete::of(Range::Key(key))),
+    }
+}
+
+/// One condition for each range that was read, however many keys it has.
+fn unchanged(mut seen: Vec<(Range, Revision)>, modified: &BTreeMap<Key, Revision>) -> Vec<Compare> {
+    // The oldest read of a range decides.
     seen.sort();
-    seen.dedup();
-    seen.into_iter().map(|(range, revision)| Compare::unchanged(range, revision)).collect()
+    seen.dedup_by(|later, first| later.0 == first.0);
+    let condition = |(range, revision)| match &range {
+        Range::Key(key) if modified.contains_key(key) => {
+            let target = Target::Modified(modified[key]);
+            Compare { range, relation: Relation::Equal, target }
+        }
+        _ => Compare::unchanged(range, revision),
+    };
+    seen.into_iter().map(condition).collect()
 }

@@ -9,6 +9,6 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let machine = Machine::new("127.0.0.1:4747", data.path()).start()?;
     let client = Client::connect([machine.address()]).await?;
     client.write("colour", "green").await?;
-    assert_eq!(client.read("colour").await?.value, Some("green".into()));
+    assert_eq!(client.read("colour").await?, Some("green".into()));
     Ok(machine.stop()?)
 }

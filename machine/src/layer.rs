@@ -3,10 +3,11 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
-use quorate_client::{Client, ConnectError};
+use quorate_client::ConnectError;
+use quorate_client::router::Router;
 use quorate_http::Extension;
 use quorate_process::{Error, Process};
-use quorate_transport::{Credentials, OwnNode};
+use quorate_transport::{KnownCluster, OwnNode};
 
 /// An optional part of a machine, which runs beside its node or observer and uses the store as a client.
 pub trait Layer: Send {
@@ -25,8 +26,8 @@ pub struct Assembly<'a> {
     pub node: OwnNode,
     /// The addresses that a client in this process starts from.
     pub servers: Vec<String>,
-    /// The credentials of this machine.
-    pub credentials: Credentials,
+    /// The cluster and the credentials of this machine.
+    pub cluster: KnownCluster,
     pub is_observer: bool,
     pub(crate) added: Additions,
 }
@@ -40,12 +41,12 @@ pub(crate) struct Additions {
 }
 
 impl Assembly<'_> {
-    /// Returns a function that makes a client with the machine's permissions, which reaches the node without a socket.
-    /// Call it on the thread that uses the client.
-    pub fn connector(&self) -> impl Fn() -> Result<Client, ConnectError> + Send + use<> {
-        let (servers, credentials) = (self.servers.clone(), self.credentials.clone());
+    /// Returns a function that makes a router with the machine's permissions, which reaches the node without a socket.
+    /// Call it on the thread that uses the router.
+    pub fn connector(&self) -> impl Fn() -> Result<Router, ConnectError> + Send + use<> {
+        let (servers, cluster) = (self.servers.clone(), self.cluster.clone());
         let node = self.node.clone();
-        move || Client::for_gateway(&servers, credentials.clone(), &node)
+        move || quorate_gateway::connect(&servers, &cluster, &node)
     }
 
     /// Adds metrics and a section of the dashboard.

@@ -64,14 +64,13 @@ pub(crate) fn run(
     adapt_stop: Box<dyn FnOnce(Stop) -> Stop>,
 ) -> Result<(), Error> {
     let Placement { is_observer, address, public_address, servers, data, relay } = placement;
-    let credentials = Credentials::machine(process.tls());
-    let cluster = KnownCluster::with_credentials(credentials.clone());
+    let cluster = KnownCluster::with_credentials(Credentials::machine(process.tls()));
     let mut assembly = Assembly {
         process,
         // The gateways of an observer know only the observer itself.
         servers: if is_observer { vec![address.clone()] } else { servers.clone() },
         node: OwnNode::new(address, process.progress()),
-        credentials,
+        cluster: cluster.clone(),
         is_observer,
         added: Additions::default(),
     };

@@ -6,8 +6,9 @@ use std::future::pending;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use quorate_client::command::ShardCommand;
-use quorate_client::{ChangeOptions, Client, Refused, ShardId};
+use quorate_client::Client;
+use quorate_client::router::command::ShardCommand;
+use quorate_client::router::{ChangeOptions, Refused, ShardId};
 use quorate_machine::{Assembly, Error, Layer, Machine, RunningMachine};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::shard::{ShardMap, Site};
@@ -46,7 +47,7 @@ async fn an_embedded_machine_keeps_its_data_across_a_restart() {
 
     let machine = Machine::new(&address(7_100), data.path()).start().unwrap();
     let reading = connect(&machine).await.read("colour").await.unwrap();
-    assert_eq!(reading.value, Some("green".into()));
+    assert_eq!(reading, Some("green".into()));
     machine.stop().unwrap();
 }
 
@@ -120,7 +121,7 @@ async fn a_machine_without_the_shards_layer_refuses_to_become_a_shard() {
     let client = connect(&machine).await;
     let sync = ShardCommand::Sync { you: ShardId(2), map: ShardMap::default(), users: None };
     for command in [add_shard(&machine), sync] {
-        match client.command(command.into(), ChangeOptions::default()).await {
+        match client.router().command(command.into(), ChangeOptions::default()).await {
             Err(quorate_client::Error::Refused(Refused::Invalid { why })) => {
                 assert!(why.contains("shards layer"), "{why}");
             }
@@ -138,7 +139,7 @@ async fn a_machine_without_the_shards_layer_stops_if_its_state_is_a_shard() {
     machine.node.layers.push(Box::new(AllowsShards));
     let machine = machine.start().unwrap();
     let client = connect(&machine).await;
-    client.command(add_shard(&machine).into(), ChangeOptions::default()).await.unwrap();
+    client.router().command(add_shard(&machine).into(), ChangeOptions::default()).await.unwrap();
     machine.stop().unwrap();
 
     let error = failure(Machine::new(&address(7_130), data.path()).start().unwrap());

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde_json::Value as Json;
 
 use super::{Health, Observer};
-use quorate_client::json::to_json;
+use crate::json::to_json;
 
 #[derive(Serialize)]
 struct HealthJson<'a> {

@@ -26,8 +26,10 @@ use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::View;
 use quorate_transport::boxed;
 
-use quorate_client::Client;
-use quorate_client::{ClusterStatus, NodeReport};
+use quorate_client::router::{Cursors, Router};
+
+use crate::Operator;
+use crate::{ClusterStatus, NodeReport};
 
 pub use margin::Warning;
 pub use observers::{Observer, ObserverState};
@@ -57,14 +59,14 @@ impl Health {
     /// A coordinator that adds or removes a member does not serve for some milliseconds. That is not an outage, so
     /// ask again.
     #[boxed]
-    pub async fn take(client: &Client, timeout: Duration) -> Self {
+    pub async fn take(client: &Router, timeout: Duration) -> Self {
         let deadline = Instant::now() + timeout;
         loop {
-            let mut health = Self::of(client.status(timeout).await);
+            let mut health = Self::of(Operator::new(client).status(timeout).await);
             if !health.takes_over() || Instant::now() >= deadline {
                 if health.has_late_cursors() {
                     // Without the right, the warning has no names.
-                    health.cursors = client.cursors(timeout).await.unwrap_or_default();
+                    health.cursors = Cursors::new(client).list(timeout).await.unwrap_or_default();
                 }
                 return health;
             }
@@ -75,7 +77,7 @@ impl Health {
     /// As [`take`](Self::take), but looks a second time if the cluster hears a node that seems to be down. By then the
     /// cluster has noticed a crash, so if it still hears the node, the fault is on the way from this client.
     #[boxed]
-    pub async fn diagnose(client: &Client, timeout: Duration) -> Self {
+    pub async fn diagnose(client: &Router, timeout: Duration) -> Self {
         let noticed_at = Instant::now() + Duration::from_millis(reach::HEARD_MS_MAX);
         let first = Self::take(client, timeout).await;
         if first.may_lack_route || !first.hears_a_silent_node() {

@@ -10,8 +10,8 @@ use serde_json::Value as Json;
 
 use super::Health;
 use super::margin::Warning;
-use quorate_client::json::to_json;
-use quorate_client::{ClusterStatus, NodeReport};
+use crate::json::to_json;
+use crate::{ClusterStatus, NodeReport};
 
 /// An observer reports about once a second. After this long without a report, it is silent.
 const SILENT_AFTER: Millis = Millis(5_000);

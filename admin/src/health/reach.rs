@@ -6,6 +6,7 @@
 
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::{Members, View};
 
 use super::{Health, Warning};
@@ -88,10 +89,23 @@ impl Health {
         let nodes = self.found.nodes.iter().filter_map(|report| report.node);
         let names = nodes.filter(|node| self.is_out_of_reach(*node)).map(|node| node.to_string());
         let names = names.collect::<Vec<_>>().join(" and ");
-        (!names.is_empty()).then(|| Warning {
+        if names.is_empty() {
+            return self.may_see_a_minority().then(|| Warning {
+                what:
+                    "this client sees the cluster through one machine, which may itself be cut off"
+                        .to_owned(),
+                remedy: "ask through another machine too".to_owned(),
+            });
+        }
+        Some(Warning {
             what: format!("this client cannot reach {names}"),
             remedy: CHECK_NETWORK.to_owned(),
         })
+    }
+
+    /// Whether all that this client knows of an outage comes from the machine at the end of its tunnel.
+    fn may_see_a_minority(&self) -> bool {
+        self.found.is_outside && self.server().is_some_and(ServerStatus::is_leaderless)
     }
 
     /// Says so if the cluster serves, but this client cannot reach its coordinator, or cannot confirm that another

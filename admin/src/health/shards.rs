@@ -13,9 +13,9 @@ use serde_json::Value as Json;
 
 use super::margin::Warning;
 use super::{CHECK_NETWORK, Health};
-use quorate_client::Client;
+use crate::json::to_json;
 use quorate_client::Error;
-use quorate_client::json::to_json;
+use quorate_client::router::Router;
 
 /// The most ranges of one shard that are named.
 const NAMED_MAX: usize = 3;
@@ -45,9 +45,10 @@ impl ShardsHealth {
     /// Asks every process of every shard. `own` is the health of the client's cluster. Returns `None`, without a call, if
     /// that is not a shard.
     #[boxed]
-    pub async fn take(client: &Client, own: &Health, timeout: Duration) -> Option<Self> {
+    pub async fn take(client: &Router, own: &Health, timeout: Duration) -> Option<Self> {
         let id = own.newest_state()?.shard?;
-        let map = match client.shard_status(timeout).await {
+        let setup = client.connection().links().setup_time();
+        let map = match client.shard_status(timeout + setup).await {
             Ok(status) => status?.map,
             Err(error) => return Some(Self { own: id, all: Err(error) }),
         };
@@ -161,7 +162,7 @@ struct ShardJson<'a> {
 
 impl ShardHealth {
     async fn take(
-        client: &Client,
+        client: &Router,
         id: ShardId,
         map: &ShardMap,
         (own_id, own): (ShardId, &Health),
@@ -173,7 +174,10 @@ impl ShardHealth {
         // The addresses of other shards come from the map, so they say nothing about where this client is.
         health.may_lack_route |= own.may_lack_route;
         let status = match health.newest_state() {
-            Some(_) => shard.shard_status(timeout).await.ok().flatten(),
+            Some(_) => {
+                let setup = shard.connection().links().setup_time();
+                shard.shard_status(timeout + setup).await.ok().flatten()
+            }
             None => None,
         };
         let mapped = map.split(&Range::all()).into_iter().filter(|(_, owner)| *owner == id);

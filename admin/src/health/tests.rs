@@ -6,7 +6,9 @@ use quorate_protocol::view::Registration;
 use serde_json::{Value as Json, json};
 
 use super::*;
-use quorate_client::{ConnectError, EntryId};
+use crate::NoServer;
+use quorate_client::ConnectError;
+use quorate_client::router::EntryId;
 
 fn view(epoch: u64, coordinator: u32) -> View {
     let members = [1, 2, 3].map(NodeId).into_iter().collect();
@@ -94,7 +96,8 @@ fn the_newest_view_of_the_current_incarnation_is_shown() {
 fn every_member_is_listed_and_a_returning_one_is_joining() {
     let joining = node(1, Role::Joining, None, 9);
     let nodes = vec![joining, node(2, Role::Member, Some(view(3, 1)), 9)];
-    let server = Err(ConnectError::Unavailable { why: "nobody listens".to_owned() });
+    let server =
+        Err(NoServer::Unreachable(ConnectError::Unavailable { why: "nobody listens".to_owned() }));
     let (cluster, silent) = (None, Default::default());
     let health = Health::of(ClusterStatus {
         cluster,
@@ -384,7 +387,7 @@ fn an_observer_alone_says_whether_it_follows() {
     let alone = |problem: Option<&str>| {
         let report = ObserverReport { problem: problem.map(str::to_owned), ..report(1, 0) };
         let nodes = vec![reporting(report.observer, Role::Observer, vec![report])];
-        let server = Err(ConnectError::OnlyObservers);
+        let server = Err(NoServer::OnlyObservers);
         Health::of(ClusterStatus { server, ..health(None, None, nodes).found })
     };
     let following = alone(None);

@@ -10,8 +10,9 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Command, Compare, Get, Operation, Put, Range, Txn};
-use quorate_client::{ChangeOptions, Client, Error, ReadOptions, Refused, Revision};
+use quorate_client::router::command::{Command, Compare, Get, Operation, Put, Range, Txn};
+use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router};
+use quorate_client::{Error, Revision};
 use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, left_out};
@@ -33,7 +34,7 @@ const REVISION_GAP: u64 = 1_000_000_000;
 
 /// The destination and the options of a restore.
 pub struct Restore<'a> {
-    pub client: &'a Client,
+    pub client: &'a Router,
     /// The time for each request.
     pub timeout: Duration,
     /// Whether the cluster may have keys already.
@@ -155,7 +156,7 @@ impl Restore<'_> {
         let txn = Txn { compares: self.fence.clone(), ..Txn::of(puts) };
         let options = ChangeOptions::default().timeout(self.timeout);
         let outcome = loop {
-            match self.client.txn_with(txn.clone(), options).await {
+            match self.client.txn_with(txn.clone(), options.clone()).await {
                 Err(Error::Refused(_)) if Instant::now() < limits_hold => {
                     tokio::time::sleep(RETRY_INTERVAL).await;
                 }

@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use crate::Operator;
 use crate::backup::BackupSetup;
-use quorate_client::Client;
+use quorate_client::router::Router;
 use quorate_protocol::access::{ACCESS_CHANGES_MAX, AccessChange, Name, SystemKey};
 use quorate_protocol::command::COMMAND_BYTES_MAX;
 use quorate_protocol::rpc::registry::AdminCommand;
@@ -23,7 +24,7 @@ const LIMITS: [&str; 4] = ["log_bytes_max", "state_bytes_max", "key_bytes_max", 
 const RECORD_OVERHEAD: usize = 16;
 
 pub(super) struct Setup<'a> {
-    client: &'a Client,
+    client: &'a Router,
     wanted: BackupSetup,
     timeout: Duration,
     progress: &'a dyn Progress,
@@ -31,7 +32,7 @@ pub(super) struct Setup<'a> {
 
 impl<'a> Setup<'a> {
     pub(super) fn new(
-        client: &'a Client,
+        client: &'a Router,
         wanted: BackupSetup,
         timeout: Duration,
         progress: &'a dyn Progress,
@@ -52,8 +53,8 @@ impl<'a> Setup<'a> {
         has_raised
     }
 
-    async fn raise_limits_of(&self, client: &Client) -> bool {
-        let Ok(mut now) = client.settings(self.timeout).await else { return false };
+    async fn raise_limits_of(&self, client: &Router) -> bool {
+        let Ok(mut now) = Operator::new(client).settings(self.timeout).await else { return false };
         let version = now.version;
         for limit in LIMITS {
             let Some((_, value)) = self.wanted.settings.iter().find(|(name, _)| name == limit)
@@ -61,7 +62,8 @@ impl<'a> Setup<'a> {
                 continue;
             };
             if now.get(limit).is_ok_and(|has| bytes_allowed(value) > bytes_allowed(&has))
-                && let Ok(raised) = client.set_setting(limit, value, self.timeout).await
+                && let Ok(raised) =
+                    Operator::new(client).set_setting(limit, value, self.timeout).await
             {
                 now = raised;
             }
@@ -95,13 +97,16 @@ impl<'a> Setup<'a> {
         for (id, shard) in shards::each(self.client, self.timeout).await? {
             let failed = shards::failed_in(id);
             let place = id.map(|id| format!(" in {id}")).unwrap_or_default();
-            let now = shard.settings(self.timeout).await.map_err(&failed)?;
+            let now = Operator::new(&shard).settings(self.timeout).await.map_err(&failed)?;
             for (name, value) in steps(now.clone(), &self.wanted.settings) {
-                shard.set_setting(name, value, self.timeout).await.map_err(&failed)?;
+                Operator::new(&shard)
+                    .set_setting(name, value, self.timeout)
+                    .await
+                    .map_err(&failed)?;
                 self.progress.message(&format!("the setting {name} is now '{value}'{place}"));
             }
             for &serial in self.wanted.revoked.iter().filter(|it| !now.revoked.contains(it)) {
-                shard
+                Operator::new(&shard)
                     .admin(AdminCommand::Revoke { serial }, self.timeout)
                     .await
                     .map_err(&failed)?;

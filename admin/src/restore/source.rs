@@ -6,12 +6,13 @@ use std::io::{self, BufRead, BufReader, Seek};
 use std::iter::Enumerate;
 use std::path::Path;
 
-use quorate_client::command::Put;
-use quorate_client::{Value, put_from_json};
+use quorate_client::Value;
+use quorate_client::router::command::Put;
 use serde_json::Value as Json;
 
 use super::{BATCH_BYTES, BATCH_KEYS};
 use crate::backup::{BackupReader, BadBackup};
+use crate::json::put_from_json;
 use crate::{AdminError, Progress};
 
 /// A file that can be restored.

@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::builder::{
     ArgPredicate, FalseyValueParser, PossibleValue, PossibleValuesParser, TypedValueParser,
 };
-use clap::{Args, ValueEnum};
-use quorate_client::Level;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, FromArgMatches, ValueEnum};
+use quorate_client::router::Level;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::units::{self, TIMES};
 
@@ -24,7 +25,7 @@ pub const DATA_DEFAULT: &str = ".quorate";
 /// Which cluster to connect to.
 #[derive(Clone, Debug, Default, Args)]
 pub struct ClusterArgs {
-    /// Addresses of the servers; those of nodes and observers also work for reads, writes and `status`
+    /// Addresses of machines. One is enough, also through a tunnel or a load balancer
     /// [default: the cluster of `quorate up` in .quorate, here or in a parent directory, which must run; else the
     /// current context; else 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_SERVER", value_name = "ADDR[,ADDR]", value_delimiter = ',')]
@@ -47,6 +48,36 @@ pub struct ConnectArgs {
     pub context: Option<String>,
     #[command(flatten)]
     pub tracing: Tracing,
+    #[command(flatten)]
+    pub timeout_given: TimeoutGiven,
+}
+
+/// Whether the user has chosen the command's `--timeout`. It adds no argument of its own.
+///
+/// clap consumes each argument as it fills a field, so [`ConnectArgs`] must be declared before the timeout.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TimeoutGiven(pub bool);
+
+impl FromArgMatches for TimeoutGiven {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        // Some commands have no such argument.
+        let has_timeout = matches.ids().any(|id| id == "timeout");
+        Ok(Self(has_timeout && matches.value_source("timeout") != Some(ValueSource::DefaultValue)))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        Self::from_arg_matches(matches).map(|given| *self = given)
+    }
+}
+
+impl Args for TimeoutGiven {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
 }
 
 /// Tracing of this process.
@@ -194,13 +225,13 @@ pub struct Child {
 /// Arguments of every administrative command.
 #[derive(Debug, Args)]
 pub struct OperatorArgs {
+    #[command(flatten)]
+    pub connect: ConnectArgs,
     /// How long to try, such as 500ms, 10s or 1m
     #[arg(long, env = "QUORATE_TIMEOUT", value_name = "TIME", default_value = "5s")]
     #[arg(global = true)]
     #[arg(value_parser = parse_timeout)]
     pub timeout: Duration,
-    #[command(flatten)]
-    pub connect: ConnectArgs,
 }
 
 /// How connections are secured.
@@ -267,10 +298,12 @@ pub fn parse_sleep(text: &str) -> Result<u64, String> {
     }
 }
 
+const TIMEOUT_MAX: Duration = Duration::from_secs(3_600);
+
 /// Parses a timeout: as [`parse_duration`], but at most an hour.
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     match parse_duration(text) {
-        Ok(time) if time > quorate_client::TIMEOUT_MAX => Err("at most 60m".to_owned()),
+        Ok(time) if time > TIMEOUT_MAX => Err("at most 60m".to_owned()),
         outcome => outcome,
     }
 }

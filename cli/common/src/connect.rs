@@ -5,20 +5,25 @@
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::time::Duration;
 
-use quorate_client::{Client, ConnectError, Credentials, DEFAULT_PORT, Login, Tls};
+use quorate_client::router::{Credentials, Login, Router, Tls};
+use quorate_client::{ConnectError, DEFAULT_PORT, REFUSALS_TIMEOUT};
 use quorate_transport::boxed;
 use rustix::process::getuid;
 
 use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
 use crate::context::Contexts;
-use crate::exit::Failure;
+use crate::exit::{Code, Failure};
 use crate::local::{self, runtime::RuntimeFile};
 use crate::password::ask_password;
 
 /// How long a command waits for the status of processes that do not answer.
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the node of `--via` is tried directly before the cluster's machines are asked to relay.
+const VIA_HEAD_START: Duration = Duration::from_secs(1);
 
 /// The cluster to connect to.
 #[derive(Clone, Debug)]
@@ -27,12 +32,17 @@ pub struct Target {
     /// What to do if no process answers.
     pub hint: &'static str,
     pub credentials: Credentials,
+    /// Try for the whole timeout even if nothing listens. By default that is reported sooner.
+    pub waits_for_listener: bool,
+    /// With `--via`: the cluster's addresses, whose machines may relay to that node.
+    pub relays: Vec<String>,
 }
 
 impl Target {
     /// A cluster without TLS or users.
     pub fn plain(addresses: Vec<String>, hint: &'static str) -> Self {
-        Self { addresses, hint, credentials: Credentials::default() }
+        let credentials = Credentials::default();
+        Self { addresses, hint, credentials, waits_for_listener: false, relays: Vec::new() }
     }
 
     /// Uses the given addresses, else the cluster in `dir`, else the default.
@@ -101,11 +111,15 @@ impl Target {
             connect.cluster.secure.tls = connect.cluster.secure.tls.or_else(|| saved.tls.clone());
             connect.user = connect.user.or_else(|| saved.user.clone());
         }
+        let mut relays = Vec::new();
         if let Some(address) = via {
+            relays = parse_addresses(&connect.cluster.server).unwrap_or_default();
             let address = quorate_client::parse_address(address).map_err(Failure::usage)?;
             connect.cluster.server = vec![address];
         }
         let mut target = Self::find(&connect.cluster, &data_dir())?;
+        target.waits_for_listener = connect.timeout_given.0;
+        target.relays = relays;
         if via.is_some() {
             target.hint = "check --via";
         } else if context.is_some() {
@@ -120,13 +134,29 @@ impl Target {
 
     /// Connects. If that fails, the error says what to do.
     #[boxed]
-    pub async fn connect(&self, timeout: Duration) -> Result<Client, Failure> {
-        let connecting = Client::connect_as(&self.addresses, self.credentials.clone());
-        let connected = tokio::time::timeout(timeout, connecting).await.unwrap_or_else(|_| {
-            let why = format!("no answer within {timeout:?} from {}", self.addresses.join(", "));
-            Err(ConnectError::Unavailable { why })
+    pub async fn connect(&self, timeout: Duration) -> Result<Router, Failure> {
+        let mut direct = pin!(self.discover(&self.addresses, timeout));
+        if self.relays.is_empty() {
+            return direct.await;
+        }
+        let mut relayed = pin!(async {
+            tokio::time::sleep(VIA_HEAD_START).await;
+            self.discover(&self.relays, timeout.saturating_sub(VIA_HEAD_START)).await
         });
-        connected.map_err(|error| self.explain(error))
+        tokio::select! {
+            outcome = &mut direct => match outcome {
+                Err(failure) if failure.is(Code::Unavailable) => relayed.await.or(Err(failure)),
+                outcome => outcome,
+            },
+            outcome = &mut relayed => if outcome.is_ok() { outcome } else { direct.await },
+        }
+    }
+
+    async fn discover(&self, addresses: &[String], timeout: Duration) -> Result<Router, Failure> {
+        let router = self.client_of(addresses)?;
+        let refusals_for = if self.waits_for_listener { timeout } else { REFUSALS_TIMEOUT };
+        let found = router.connection().discover(timeout, refusals_for).await;
+        found.map(|()| router).map_err(|error| self.explain(error))
     }
 
     /// Why no process answered, and what to do.
@@ -138,8 +168,8 @@ impl Target {
     }
 
     /// A client for these addresses. Does not connect yet.
-    pub fn client_of(&self, addresses: &[String]) -> Result<Client, Failure> {
-        Ok(Client::connect_lazily(addresses, self.credentials.clone())?)
+    pub fn client_of(&self, addresses: &[String]) -> Result<Router, Failure> {
+        Ok(Router::open(addresses, self.credentials.clone())?)
     }
 }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use quorate_admin::{AdminError, ErrorKind};
-use quorate_client::{ConnectError, Error, OperatorError};
+use quorate_admin::{AdminError, ErrorKind, NoServer, OperatorError};
+use quorate_client::{ConnectError, Error};
 
 /// The exit codes. Scripts rely on them, so they never change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,14 +118,15 @@ impl fmt::Display for Failure {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         match error {
-            Error::Failed(quorate_client::command::CommandError::NoKey { .. }) => {
+            Error::Failed(quorate_client::router::command::CommandError::NoKey { .. }) => {
                 Self::new(Code::Missing, error)
             }
-            Error::Refused(_) | Error::Failed(_) | Error::Compacted { .. } => Self::refused(error),
+            Error::Conflict { .. } | Error::LockLost => Self::new(Code::Unmet, error),
             Error::Unavailable { .. } => Self::unavailable(error),
             Error::Unknown { .. } | Error::Expired { .. } => {
                 Self::new(Code::Unknown, error).hint("read the key to see whether it was applied")
             }
+            _ => Self::refused(error),
         }
     }
 }
@@ -145,12 +146,16 @@ impl From<quorate_process::Error> for Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         match error {
-            ConnectError::BadAddress(_) | ConnectError::AddressCount(_) => Self::usage(error),
+            ConnectError::Unavailable { .. } => Self::unavailable(error),
             ConnectError::CertificateRevoked => Self::refused(error),
-            ConnectError::Unavailable { .. }
-            | ConnectError::OnlyNodes
-            | ConnectError::OnlyObservers => Self::unavailable(error),
+            _ => Self::usage(error),
         }
+    }
+}
+
+impl From<NoServer> for Failure {
+    fn from(why: NoServer) -> Self {
+        AdminError::from(why).into()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use quorate_client::json::to_json;
+use quorate_admin::json::to_json;
 use serde::Serialize;
 use serde_json::Value as Json;
 

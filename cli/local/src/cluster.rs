@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use quorate_admin::Operator;
 use quorate_admin::health::Health;
-use quorate_client::{Client, Credentials, Error, Refused};
+use quorate_client::Error;
+use quorate_client::router::{Credentials, Refused, Router};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::Role;
 use quorate_transport::boxed;
@@ -69,7 +71,7 @@ impl Cluster {
     /// If an existing machine fails to start, for example because of damaged files, the others may be enough, so it is
     /// only reported. If a new one fails, the start fails.
     #[boxed(?Send)]
-    pub async fn start(&mut self, nodes: u32, alphanumeric: bool) -> Result<Client, Failure> {
+    pub async fn start(&mut self, nodes: u32, alphanumeric: bool) -> Result<Router, Failure> {
         let before = RuntimeFile::read(&self.dir).ok().flatten();
         if let Some(scratch) = before.as_ref().and_then(|before| before.scratch.as_deref()) {
             // Left by an `up` that was killed.
@@ -100,7 +102,7 @@ impl Cluster {
         if self.started.is_empty() {
             self.report_failed(std::mem::take(&mut failed))?;
         }
-        let client = Client::connect_lazily(self.runtime.addresses(), Credentials::default())?;
+        let client = Router::open(self.runtime.addresses(), Credentials::default())?;
         for slot in self.runtime.nodes.iter().map(|node| node.slot).collect::<Vec<_>>() {
             if let Err(failure) = self.wait_registered(&client, slot).await {
                 failed.push(failure);
@@ -148,7 +150,7 @@ impl Cluster {
 
     /// Waits until the cluster serves and every node is a member.
     #[boxed(?Send)]
-    pub async fn wait_serving(&mut self, client: &Client) -> Result<(), Failure> {
+    pub async fn wait_serving(&mut self, client: &Router) -> Result<(), Failure> {
         let deadline = Instant::now() + SERVE_TIMEOUT;
         let mut members_deadline = None;
         loop {
@@ -157,8 +159,8 @@ impl Cluster {
             if !ended.is_empty() {
                 self.report_failed(ended)?;
             }
-            let committed = client.committed(ASK_TIMEOUT).await;
-            let status = client.status(ASK_TIMEOUT).await;
+            let committed = client.connection().committed(ASK_TIMEOUT).await;
+            let status = Operator::new(client).status(ASK_TIMEOUT).await;
             let serves = match committed {
                 // Access control is on, and we have no login. The status needs none.
                 Err(Error::Refused(Refused::Denied(_))) => {
@@ -297,7 +299,7 @@ impl Cluster {
 
     /// Waits until the node has registered, and returns its id.
     #[boxed(?Send)]
-    pub async fn wait_registered(&mut self, client: &Client, slot: u32) -> Result<NodeId, Failure> {
+    pub async fn wait_registered(&mut self, client: &Router, slot: u32) -> Result<NodeId, Failure> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         loop {
             if let Some(node) = self.started.iter_mut().find(|s| s.slot == slot) {
@@ -307,7 +309,7 @@ impl Cluster {
             let entry = entry.expect("a machine is entered when it is started");
             let pid = entry.process.pid;
             // Ask the node itself: the registry may still have an earlier node at this address.
-            let status = client.status_of(&entry.address, ASK_TIMEOUT).await.ok();
+            let status = Operator::new(client).status_of(&entry.address, ASK_TIMEOUT).await.ok();
             if let Some(id) = status.as_ref().and_then(|status| status.node) {
                 if entry.id != Some(id) {
                     entry.id = Some(id);

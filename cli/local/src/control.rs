@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use quorate_admin::health::Health;
-use quorate_client::{Client, Credentials};
+use quorate_client::router::{Credentials, Router};
 use quorate_protocol::ids::NodeId;
 use rustix::process::Signal;
 
@@ -58,7 +58,7 @@ pub async fn kill(dir: &Path, victim: impl Into<Victim>) -> Result<(), Failure> 
 
 /// The coordinator that serves now.
 async fn coordinator(cluster: &Cluster) -> Result<NodeId, Failure> {
-    let client = Client::connect_lazily(cluster.runtime.addresses(), Credentials::default())?;
+    let client = Router::open(cluster.runtime.addresses(), Credentials::default())?;
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
         let health = Health::take(&client, ASK_TIMEOUT).await;
@@ -100,7 +100,7 @@ pub async fn restart(dir: &Path, node: impl Into<Option<NodeId>>) -> Result<(), 
     }
     drop(port_lock);
     // Do not connect: all machines may be down.
-    let client = Client::connect_lazily(cluster.runtime.addresses(), Credentials::default())?;
+    let client = Router::open(cluster.runtime.addresses(), Credentials::default())?;
     for entry in &entries {
         let now = cluster.wait_registered(&client, entry.slot).await?;
         let pid = cluster.entry(now)?.process.pid;

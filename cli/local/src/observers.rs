@@ -3,7 +3,8 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use quorate_client::Client;
+use quorate_admin::Operator;
+use quorate_client::router::Router;
 
 use super::cluster::{ASK_TIMEOUT, Cluster};
 use super::{child, ports};
@@ -21,7 +22,7 @@ impl Cluster {
     /// If an existing one fails to start, that is only reported. If a new one does, the start fails.
     pub async fn start_observers(
         &mut self,
-        client: &Client,
+        client: &Router,
         slots: impl IntoIterator<Item = u32>,
     ) -> Result<(), Failure> {
         let mut addresses = Vec::new();
@@ -70,7 +71,7 @@ impl Cluster {
     /// The error says why it does not follow.
     async fn wait_following(
         &mut self,
-        client: &Client,
+        client: &Router,
         slot: u32,
         address: &str,
         deadline: Instant,
@@ -79,7 +80,7 @@ impl Cluster {
             if let Some(started) = self.observers.iter_mut().find(|it| it.slot == slot) {
                 started.check().map_err(|failure| failure.to_string())?;
             }
-            let status = client.status_of(address, ASK_TIMEOUT).await.ok();
+            let status = Operator::new(client).status_of(address, ASK_TIMEOUT).await.ok();
             if status.as_ref().is_some_and(|status| !status.is_behind) {
                 return Ok(());
             }

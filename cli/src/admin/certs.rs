@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_admin::certificates::{self, AUTHORITY_KEY, Holder, Issued};
+use quorate_admin::certificates::{AUTHORITY_KEY, Holder, Issued};
 use quorate_admin::users::{change_access, revoke_at_servers};
+use quorate_admin::{Access, certificates};
 use quorate_cli_common::connect::Target;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, print_message};
-use quorate_client::{Client, ReadOptions};
+use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{AccessChange, Name, Serial};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -96,8 +97,8 @@ pub(crate) async fn revoke(args: &Revoke) -> Result<Code, Failure> {
 }
 
 /// A certificate may be revoked before its user is added. More often the name is misspelt.
-async fn warn_if_unknown(client: &Client, user: &Name, timeout: Duration) -> Result<(), Failure> {
-    if client.user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
+async fn warn_if_unknown(client: &Router, user: &Name, timeout: Duration) -> Result<(), Failure> {
+    if Access::new(client).user(user, ReadOptions::default().timeout(timeout)).await?.is_none() {
         print_message(&format!("warning: there is no user {user}; see `quorate user list`"));
     }
     Ok(())

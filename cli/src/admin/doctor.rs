@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use quorate_admin::health::{CHECK_NETWORK, Health, Reach, ShardsHealth, Warning};
-use quorate_client::ShardId;
-use quorate_client::{Client, ConnectError, Error, Level, NodeReport, ReadOptions};
+use quorate_admin::{Access, NoServer, NodeReport, Operator};
+use quorate_client::router::{Level, ReadOptions, Router, ShardId};
+use quorate_client::{ConnectError, Error};
 use quorate_protocol::metrics::{Metrics, now_ms};
 use quorate_protocol::rpc::kv::{NodeStatus, Refused, Role};
 use quorate_protocol::settings::Settings;
+use quorate_protocol::shard::Site;
 
 use super::machine_table::WARN_DAYS;
 use super::recovery::REBUILD_STEPS;
@@ -44,13 +46,15 @@ pub(crate) async fn doctor(args: OperatorArgs) -> Result<Code, Failure> {
 pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code, String), Failure> {
     let client = target.client_of(&target.addresses)?;
     let health = Health::diagnose(&client, timeout).await;
-    if let Err(why @ ConnectError::CertificateRevoked) = &health.found.server {
+    if let Err(why @ NoServer::Unreachable(ConnectError::CertificateRevoked)) = &health.found.server
+    {
         return Err(why.clone().into());
     }
     // The status needs no login, but the measurements do: a wrong password would look like nodes that do not answer.
     if target.credentials.login.is_some()
-        && let Err(why @ Error::Refused(Refused::Denied(_))) =
-            client.check_login(ReadOptions::default().level(Level::Weak).timeout(timeout)).await
+        && let Err(why @ Error::Refused(Refused::Denied(_))) = Access::new(&client)
+            .check_login(ReadOptions::default().level(Level::Weak).timeout(timeout))
+            .await
     {
         return Err(why.into());
     }
@@ -82,7 +86,7 @@ pub(crate) async fn examine(target: &Target, timeout: Duration) -> Result<(Code,
 /// The findings for one cluster, or one shard.
 async fn check_machines(
     target: &Target,
-    client: &Client,
+    client: &Router,
     health: &Health,
     timeout: Duration,
 ) -> Result<Vec<Finding>, Failure> {
@@ -100,8 +104,8 @@ async fn check_machines(
         findings.push(bad(format!("the cluster does not serve: {why}"), &remedy));
     }
     findings.extend(cluster_findings(health));
-    findings.extend(zone_findings(target, health, timeout).await?);
-    let settings = client.settings(timeout).await.unwrap_or_else(|why| {
+    findings.extend(zone_findings(client, health, timeout).await?);
+    let settings = Operator::new(client).settings(timeout).await.unwrap_or_else(|why| {
         let remedy = if health.may_lack_route() {
             CHECK_NETWORK
         } else {
@@ -150,7 +154,7 @@ async fn check_machines(
 /// The findings for the other shards, and for what is between shards.
 async fn check_shards(
     target: &Target,
-    client: &Client,
+    client: &Router,
     shards: &ShardsHealth,
     timeout: Duration,
 ) -> Result<Vec<Finding>, Failure> {
@@ -170,7 +174,9 @@ async fn check_shards(
             let found = check_machines(&target, &client, &shard.health, timeout).await?;
             findings.extend(name_shard(shard.id, found));
         }
-        revoked.extend(client.settings(timeout).await.map(|it| (shard.id, it.revoked)));
+        revoked.extend(
+            Operator::new(&client).settings(timeout).await.map(|it| (shard.id, it.revoked)),
+        );
     }
     let all: BTreeSet<_> = revoked.iter().flat_map(|(_, serials)| serials.iter()).collect();
     for (id, serials) in &revoked {
@@ -211,9 +217,9 @@ fn observer_findings(health: &Health) -> Vec<Finding> {
 }
 
 /// Whether the observers that we ask reach the coordinator. They may follow another node, and still not.
-async fn observer_routes(client: &Client, health: &Health, timeout: Duration) -> Vec<Finding> {
+async fn observer_routes(client: &Router, health: &Health, timeout: Duration) -> Vec<Finding> {
     let mut findings = vec![match &health.found.server {
-        Err(ConnectError::Unavailable { why }) => {
+        Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
             bad(format!("only observers answer: {why}"), "start the others, or check the network")
         }
         _ => good(
@@ -223,15 +229,17 @@ async fn observer_routes(client: &Client, health: &Health, timeout: Duration) ->
     for observer in health.observers.iter().filter(|it| it.trouble().is_none()) {
         let Ok(client) = client.via(&observer.report.address) else { continue };
         let id = observer.report.observer;
-        findings.extend(match client.check_login(ReadOptions::default().timeout(timeout)).await {
-            Ok(()) => Some(good(format!("{id}: reaches the coordinator"))),
-            // That needs a login.
-            Err(Error::Refused(_)) => None,
-            Err(why) => Some(bad(
-                format!("{id}: cannot pass on writes or confirm reads: {why}"),
-                "let it reach the port of every node, since any of them may coordinate",
-            )),
-        });
+        findings.extend(
+            match Access::new(&client).check_login(ReadOptions::default().timeout(timeout)).await {
+                Ok(()) => Some(good(format!("{id}: reaches the coordinator"))),
+                // That needs a login.
+                Err(Error::Refused(_)) => None,
+                Err(why) => Some(bad(
+                    format!("{id}: cannot pass on writes or confirm reads: {why}"),
+                    "let it reach the port of every node, since any of them may coordinate",
+                )),
+            },
+        );
     }
     findings
 }
@@ -293,12 +301,12 @@ fn is_loopback(address: &str) -> bool {
 
 /// The metrics of a node, and the difference between its clock and ours in milliseconds.
 async fn measure(
-    client: &Client,
+    client: &Router,
     address: &str,
     timeout: Duration,
 ) -> Result<(Metrics, u64), Failure> {
     let before = now_ms();
-    let metrics = client.metrics_of(address, timeout).await?;
+    let metrics = Operator::new(client).metrics_of(address, timeout).await?;
     // The node read its clock somewhere between: assume the middle.
     let between = before.midpoint(now_ms());
     let differs = metrics.now_ms.abs_diff(between);
@@ -313,8 +321,10 @@ fn has_reported(metrics: &Metrics) -> bool {
 fn servers(health: &Health) -> Finding {
     let start = "start a majority of the machines, or check the network";
     match &health.found.server {
-        Err(why @ ConnectError::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
-        Err(ConnectError::Unavailable { why }) => bad(format!("no server answers: {why}"), start),
+        Err(why @ NoServer::OnlyNodes) => bad(why.to_string(), "name the servers in --server"),
+        Err(NoServer::Unreachable(ConnectError::Unavailable { why })) => {
+            bad(format!("no server answers: {why}"), start)
+        }
         Err(why) => bad(format!("no server answers: {why}"), start),
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
@@ -370,7 +380,7 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
 
 /// Whether the cluster survives the outage of a zone. Finds nothing unless a machine has `--zone`.
 async fn zone_findings(
-    target: &Target,
+    client: &Router,
     health: &Health,
     timeout: Duration,
 ) -> Result<Vec<Finding>, Failure> {
@@ -378,9 +388,10 @@ async fn zone_findings(
         return Ok(Vec::new());
     };
     // Each server knows only its own zone, and --server may not name them all.
-    let unasked = zones::unknown(&server);
-    if !unasked.is_empty()
-        && let Ok((_, others)) = target.client_of(&unasked)?.status(timeout).await.server
+    let unasked = Site { cluster: server.cluster, addresses: zones::unknown(&server) };
+    if !unasked.addresses.is_empty()
+        && let Ok((_, others)) =
+            Operator::new(&client.open_site(&unasked)?).status(timeout).await.server
     {
         server.zones.extend(others.zones);
     }

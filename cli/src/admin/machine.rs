@@ -12,9 +12,8 @@ use crate::args::MachineCommand;
 pub(crate) async fn machine(command: MachineCommand, args: &OperatorArgs) -> Result<Code, Failure> {
     let target = Target::with_login(&args.connect)?;
     let given = target.connect(args.timeout).await?;
-    let registry =
-        Registry::connect(given, &target.addresses, target.credentials, args.timeout, &Terminal)
-            .await?;
+    let has_tls = target.credentials.tls.is_some();
+    let registry = Registry::connect(&given, has_tls, args.timeout, &Terminal).await?;
     match command {
         MachineCommand::Drain { machine } => {
             registry.drain(&machine).await?;

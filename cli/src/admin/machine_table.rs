@@ -3,8 +3,8 @@
 //! The cluster knows servers and nodes. A machine is a server and the node on the next port, or just one of them. It
 //! is shown under the address of its server, which is the one in `--cluster`.
 
+use quorate_admin::NodeReport;
 use quorate_admin::health::{Health, Reach};
-use quorate_client::NodeReport;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::registry::SeatStatus;
@@ -188,7 +188,7 @@ fn node_notes(health: &Health, status: &NodeStatus) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::ClusterStatus;
+    use quorate_admin::ClusterStatus;
     use quorate_protocol::rpc::registry::ServerStatus;
     use quorate_protocol::view::{Registration, View};
 

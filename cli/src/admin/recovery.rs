@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_admin::{NoServer, Operator};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
 use quorate_protocol::view::{Members, node_beside};
@@ -21,9 +21,19 @@ pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `
     data directory, start them all with the same --cluster list of one, three or five machines that \
     are there (new, empty ones may be among them), and run `quorate rebuild` with that list in --server";
 
+/// A server without a registry cannot prove which cluster it belongs to, so no relay leads to it.
+const NEEDS_DIRECT_ROUTE: &str = "this client may see only a part of the cluster, through a tunnel or \
+    a load balancer; run this command on one of the machines, with their own addresses in --server";
+
 /// Gives up the data of the lost majority, and continues with that of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
-    let (client, server, timeout) = ask_registry(args).await?;
+    let timeout = args.timeout;
+    let client = Target::with_login(&args.connect)?.connect(timeout).await?;
+    let status = Operator::new(&client).status(timeout).await;
+    let (_, server) = status.server?;
+    if server.is_leaderless() && status.is_outside {
+        return Err(Failure::unavailable("none of the servers leads").hint(NEEDS_DIRECT_ROUTE));
+    }
     if server.is_leaderless() {
         return Err(Failure::unavailable(format!(
             "none of the servers leads: start a majority of the machines. If their disks are lost \
@@ -37,7 +47,9 @@ pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code,
         return Ok(Code::Done);
     }
     confirm(yes, "Continue without the majority?")?;
-    client.admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout).await?;
+    Operator::new(&client)
+        .admin(AdminCommand::AbandonData { incarnation: server.incarnation }, timeout)
+        .await?;
     print_message("done; `quorate status` shows which node the cluster continues with");
     Ok(Code::Done)
 }
@@ -49,10 +61,9 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     check_servers(&target, timeout).await?;
     let servers = &target.addresses;
     let machines = if args.machines.is_empty() { servers } else { &args.machines };
-    let client = target.client_of(machines)?;
-    node_statuses(&client, machines, timeout).await?;
+    node_statuses(&target, machines, timeout).await?;
     // Ask again: now that all have restarted, none of them coordinates, and their data no longer changes.
-    let statuses = node_statuses(&client, machines, timeout).await?;
+    let statuses = node_statuses(&target, machines, timeout).await?;
     let cluster = statuses.iter().find_map(|(_, status)| status.cluster);
     let cluster = cluster.ok_or_else(|| Failure::usage("these nodes belong to no cluster"))?;
     print_message(&format!("cluster {cluster}:"));
@@ -92,7 +103,9 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
     let (last, first): (Vec<_>, Vec<_>) = servers.iter().partition(knows_cluster);
     for server in first.into_iter().chain(last) {
         let command = rebuild::command(cluster, &statuses);
-        target.client_of(std::slice::from_ref(server))?.admin(command, timeout).await?;
+        Operator::new(&target.client_of(std::slice::from_ref(server))?)
+            .admin(command, timeout)
+            .await?;
     }
     print_message("done; `quorate status` shows when it serves");
     Ok(Code::Done)
@@ -103,14 +116,21 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
 async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure> {
     for address in &target.addresses {
         let client = target.client_of(std::slice::from_ref(address))?;
-        let status = client.status(timeout).await;
-        let (_, server) = status.server.map_err(|why| target.explain(why))?;
+        let status = Operator::new(&client).status(timeout).await;
+        let (_, server) = status.server.map_err(|why| match why {
+            NoServer::Unreachable(error) => target.explain(error),
+            why => why.into(),
+        })?;
         if !server.is_leaderless() {
             return Err(Failure::usage(format!(
                 "the server at {address} has a registry that works: there is nothing to rebuild"
             )));
         }
         let all = &server.servers;
+        if all.len() > target.addresses.len() && status.is_outside {
+            let why = "a rebuild needs an address for each machine";
+            return Err(Failure::usage(why).hint(NEEDS_DIRECT_ROUTE));
+        }
         if all.len() > target.addresses.len() || all.iter().any(|it| !it.heard) {
             let all: Vec<_> = all.iter().map(|it| it.address.as_str()).collect();
             return Err(Failure::usage(format!(
@@ -125,19 +145,24 @@ async fn check_servers(target: &Target, timeout: Duration) -> Result<(), Failure
 
 /// The status of the nodes on these machines. All must have restarted since the registry was lost.
 async fn node_statuses(
-    client: &Client,
+    target: &Target,
     machines: &[String],
     timeout: Duration,
 ) -> Result<Vec<(String, NodeStatus)>, Failure> {
+    // No server knows the cluster's id now, so each node is asked as an address of its own.
+    let status_of = async |address: &String| {
+        let client = target.client_of(std::slice::from_ref(address))?;
+        Ok::<_, Failure>(Operator::new(&client).status_of(address, timeout).await)
+    };
     let mut statuses = Vec::new();
     for machine in machines {
         let machine = server_address(machine)?;
         // The address may be that of a node, or that of a server with its node at the next port.
-        let (address, status) = match client.status_of(&machine, timeout).await {
+        let (address, status) = match status_of(&machine).await? {
             Ok(status) => (machine, Ok(status)),
             Err(_) => {
                 let node = node_beside(&machine).unwrap_or_default();
-                let status = client.status_of(&node, timeout).await;
+                let status = status_of(&node).await?;
                 (node, status)
             }
         };
@@ -155,13 +180,6 @@ async fn node_statuses(
         statuses.push((address, status));
     }
     Ok(statuses)
-}
-
-/// A client, the status of the registry, and the timeout.
-async fn ask_registry(args: &OperatorArgs) -> Result<(Client, ServerStatus, Duration), Failure> {
-    let client = Target::with_login(&args.connect)?.connect(args.timeout).await?;
-    let (_, server) = client.status(args.timeout).await.server?;
-    Ok((client, server, args.timeout))
 }
 
 /// Describes which data `abandon-data` keeps and loses.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ReadOptions};
+use quorate_admin::Operator;
+use quorate_client::router::{ReadOptions, Router};
 use quorate_mqtt::devices::fixed_prefix;
 
 use crate::args::{self, SettingsCommand};
@@ -20,7 +21,7 @@ pub(crate) async fn settings(args: args::Settings) -> Result<Code, Failure> {
 
 /// Shows one setting, or all of them, after changing one if asked to.
 pub(crate) async fn perform(
-    client: &Client,
+    client: &Router,
     command: Option<SettingsCommand>,
     timeout: Duration,
     format: Format,
@@ -30,9 +31,9 @@ pub(crate) async fn perform(
             if name == "mqtt_prefix" {
                 check_prefix(client, value, timeout).await?;
             }
-            client.set_setting(name, value, timeout).await?
+            Operator::new(client).set_setting(name, value, timeout).await?
         }
-        _ => client.settings(timeout).await?,
+        _ => Operator::new(client).settings(timeout).await?,
     };
     let mut rows: Vec<_> = settings.iter().map(|(name, value)| [name.to_owned(), value]).collect();
     let mut text = table(&rows);
@@ -55,7 +56,7 @@ pub(crate) async fn perform(
 }
 
 /// The gateways keep the prefix that they began with, so another one would only mislead.
-async fn check_prefix(client: &Client, wanted: &str, timeout: Duration) -> Result<(), Failure> {
+async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Result<(), Failure> {
     match fixed_prefix(client, ReadOptions::default().timeout(timeout)).await? {
         Some(fixed) if fixed != wanted.trim() => Err(Failure::usage(format!(
             "mqtt_prefix is '{fixed}' for good, because devices have used it; another one needs a new cluster"

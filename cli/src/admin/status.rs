@@ -8,8 +8,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_admin::health::{CHECK_NETWORK, Health, ShardsHealth};
-use quorate_client::json::to_json;
-use quorate_client::{Client, ConnectError};
+use quorate_admin::json::to_json;
+use quorate_admin::{NoServer, Operator};
+use quorate_client::ConnectError;
+use quorate_client::router::Router;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
 use quorate_protocol::rpc::kv::DeviceCounts;
@@ -57,7 +59,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
 }
 
 /// Prints the status of a cluster. Returns an error unless all is well.
-async fn show(client: &Client, target: &Target, args: &Status) -> Result<(), Failure> {
+async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
     let health = Health::diagnose(client, args.timeout).await;
     let costliest = costliest(client, &health, args.timeout).await;
@@ -75,7 +77,7 @@ async fn show(client: &Client, target: &Target, args: &Status) -> Result<(), Fai
 
 /// The users who cost most, each at the node where it does. Nodes tell that only to administrators.
 pub(crate) async fn costliest(
-    client: &Client,
+    client: &Router,
     health: &Health,
     timeout: Duration,
 ) -> Vec<UserCost> {
@@ -85,7 +87,7 @@ pub(crate) async fn costliest(
     let mut calls = JoinSet::new();
     for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
         let (client, address) = (client.clone(), node.address.clone());
-        calls.spawn(async move { client.metrics_of(&address, timeout).await });
+        calls.spawn(async move { Operator::new(&client).metrics_of(&address, timeout).await });
     }
     let mut all: Vec<_> =
         calls.join_all().await.into_iter().flatten().flat_map(|it| it.costliest).collect();
@@ -222,10 +224,12 @@ fn describe_devices(counts: DeviceCounts) -> String {
     format!("{online} online, {} offline; {waiting}{lost}", sessions.saturating_sub(online))
 }
 
-fn no_server(why: &ConnectError) -> String {
+fn no_server(why: &NoServer) -> String {
     match why {
-        ConnectError::Unavailable { why } => format!("server  none answers: {why}"),
-        ConnectError::OnlyObservers => {
+        NoServer::Unreachable(ConnectError::Unavailable { why }) => {
+            format!("server  none answers: {why}")
+        }
+        NoServer::OnlyObservers => {
             "server  none was asked; for the state of the machines, give one in --server".to_owned()
         }
         other => format!("server  {other}"),
@@ -313,7 +317,7 @@ fn names(nodes: &[NodeId]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::ClusterStatus;
+    use quorate_admin::ClusterStatus;
     use quorate_protocol::ids::{Epoch, Incarnation};
     use quorate_protocol::rpc::registry::ServerStatus;
 
@@ -322,7 +326,9 @@ mod tests {
     fn health_of(server: Result<ServerStatus, ConnectError>) -> Health {
         Health::of(ClusterStatus {
             cluster: None,
-            server: server.map(|status| ("127.0.0.1:4747".to_owned(), status)),
+            server: server
+                .map(|status| ("127.0.0.1:4747".to_owned(), status))
+                .map_err(NoServer::Unreachable),
             alone_in_list: Vec::new(),
             nodes: Vec::new(),
             silent: Default::default(),

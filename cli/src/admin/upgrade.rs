@@ -1,8 +1,8 @@
 //! `quorate upgrade finish`: raises the version of the rules, after which no machine can go back to an older release.
 
 use quorate_admin::health::Health;
-use quorate_client::ChangeOptions;
-use quorate_client::command::Command;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Command;
 
 use super::observers;
 use quorate_cli_common::args::OperatorArgs;
@@ -76,7 +76,7 @@ pub(crate) const FINISH: &str =
 
 #[cfg(test)]
 mod tests {
-    use quorate_client::{ClusterStatus, ConnectError, NodeReport};
+    use quorate_admin::{ClusterStatus, NoServer, NodeReport};
     use quorate_protocol::ids::{DiskId, NodeId};
     use quorate_protocol::rpc::kv::{NodeStatus, ObserverReport};
 
@@ -98,7 +98,7 @@ mod tests {
         };
         Health::of(ClusterStatus {
             cluster: None,
-            server: Err(ConnectError::OnlyNodes),
+            server: Err(NoServer::OnlyNodes),
             alone_in_list: Vec::new(),
             nodes: (1..).zip(known).map(report).collect(),
             silent: Default::default(),

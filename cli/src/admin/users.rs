@@ -4,9 +4,12 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use quorate_admin::health::Health;
-use quorate_client::command::{CommandError, Range};
-use quorate_client::json::RangeFields;
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_admin::json::RangeFields;
+use quorate_admin::users::change_access;
+use quorate_admin::{Access, Operator};
+use quorate_client::Error;
+use quorate_client::router::command::{CommandError, Range};
+use quorate_client::router::{ReadOptions, Router};
 use quorate_protocol::access::{AccessChange, AccessError, Grant, Name, Password, Role, User};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -14,7 +17,6 @@ use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
 use crate::args::{AuthCommand, RoleCommand, UserCommand, UserRole};
-use quorate_admin::users::change_access;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
@@ -59,12 +61,12 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
         UserCommand::Revoke(args) => users.change(vec![role(args, false)]).await?,
         UserCommand::List(output) => {
             let (client, options) = (&users.client, users.read_options());
-            let all = client.users(options).await?;
+            let all = Access::new(client).users(options).await?;
             print_data(match output.format() {
-                Format::Text => list(&all, &client.roles(options).await?),
+                Format::Text => list(&all, &Access::new(client).roles(options).await?),
                 Format::Json => all.iter().map(user_line).collect(),
             })?;
-            if !all.is_empty() && !client.access_is_on(options).await? {
+            if !all.is_empty() && !Access::new(client).is_on(options).await? {
                 print_message(IS_OFF);
             }
         }
@@ -76,7 +78,7 @@ pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Co
     let users = Users::connect(args).await?;
     let changed = match command {
         RoleCommand::List(output) => {
-            let all = users.client.roles(users.read_options()).await?;
+            let all = Access::new(&users.client).roles(users.read_options()).await?;
             print_data(match output.format() {
                 Format::Text => list(&[], &all),
                 Format::Json => all.iter().map(role_line).collect(),
@@ -122,7 +124,7 @@ pub(crate) async fn auth(command: AuthCommand, args: &OperatorArgs) -> Result<Co
 
 /// The users and roles of a cluster.
 struct Users {
-    client: Client,
+    client: Router,
     timeout: Duration,
 }
 
@@ -142,7 +144,7 @@ impl Users {
 
     /// Only an administrator may read the switch. Others learn it from the status of the nodes, which may lag.
     async fn is_on(&self) -> Result<bool, Failure> {
-        match self.client.access_is_on(self.read_options()).await {
+        match Access::new(&self.client).is_on(self.read_options()).await {
             Err(refused @ Error::Refused(_)) => {
                 let health = Health::take(&self.client, STATUS_TIMEOUT).await;
                 Ok(health.newest_state().ok_or(refused)?.access_is_on)
@@ -154,7 +156,7 @@ impl Users {
     /// Adds a user, or sets the password of the one there is.
     async fn add(&self, user: Name, by_certificate: bool) -> Result<(), Failure> {
         // First, so that nobody types a password only to be refused.
-        let was_on = self.client.access_is_on(self.read_options()).await?;
+        let was_on = Access::new(&self.client).is_on(self.read_options()).await?;
         let password = if by_certificate { None } else { Some(self.new_password(&user).await?) };
         let switch = user.is_root().then_some(AccessChange::Switch { on: true });
         let with_switch = |change| [change].into_iter().chain(switch.clone()).collect();
@@ -176,7 +178,7 @@ impl Users {
 
     /// Asks for the password of a new user.
     async fn new_password(&self, user: &Name) -> Result<Password, Failure> {
-        let status = self.client.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
         let salt = match status.cluster {
             Some(cluster) => cluster,
             None => status.server?.1.cluster,

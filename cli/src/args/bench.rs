@@ -25,6 +25,8 @@ const RATE_MAX: i64 = 1_000_000;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Bench {
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
     /// Which requests to send: `mixed` reads and writes; `zipf` too, mostly on a few hot keys; `transfer`
     /// runs transactions that move 1 from a key below `bench/a/` to one below `bench/b/`, or back
     #[arg(long, env = "QUORATE_WORKLOAD", default_value = "write")]
@@ -77,8 +79,6 @@ pub(crate) struct Bench {
     /// Only delete the keys of earlier runs
     #[arg(long, env = "QUORATE_CLEAN", value_parser = FalseyValueParser::new())]
     pub(crate) clean: bool,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Args, Subcommand};
-use quorate_client::command::CursorName;
 use quorate_client::parse_address;
+use quorate_client::router::command::CursorName;
 
 use super::At;
 use quorate_cli_common::args::{
@@ -78,9 +78,9 @@ pub(crate) enum Data {
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Common {
     #[command(flatten)]
-    pub(crate) request: RequestArgs,
-    #[command(flatten)]
     pub(crate) connect: ConnectArgs,
+    #[command(flatten)]
+    pub(crate) request: RequestArgs,
 }
 
 impl Data {
@@ -174,7 +174,7 @@ pub(crate) struct Holding {
 #[derive(Debug, Default, Args)]
 pub(crate) struct IgnoredLevel {
     #[arg(long = "level", hide = true, value_parser = quorate_cli_common::args::level_parser())]
-    _level: Option<quorate_client::Level>,
+    _level: Option<quorate_client::router::Level>,
 }
 
 #[derive(Debug, Args)]

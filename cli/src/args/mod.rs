@@ -221,15 +221,17 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 pub(crate) struct Shell {
     #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
+    #[command(flatten)]
     pub(crate) consistency: Consistency,
     #[command(flatten)]
     pub(crate) request: RequestArgs,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Run {
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
     /// A file of shell lines, `-` for standard input, or the steps themselves
     #[arg(required = true, value_name = "FILE | STEP")]
     pub(crate) script: Vec<String>,
@@ -237,12 +239,12 @@ pub(crate) struct Run {
     pub(crate) consistency: Consistency,
     #[command(flatten)]
     pub(crate) request: RequestArgs,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Status {
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
     /// Also show the details: servers, epoch, memory, access control, and each node's position in the log
     #[arg(short, long, env = "QUORATE_VERBOSE", value_parser = FalseyValueParser::new())]
     pub(crate) verbose: bool,
@@ -255,12 +257,12 @@ pub(crate) struct Status {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
+    #[command(flatten)]
+    pub(crate) connect: ConnectArgs,
     #[command(subcommand)]
     pub(crate) command: Option<SettingsCommand>,
     /// How long to try, such as 500ms, 10s or 1m
@@ -275,8 +277,6 @@ pub(crate) struct Settings {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -358,7 +358,7 @@ pub(crate) struct LocalCluster {
     pub(crate) data: Option<PathBuf>,
     /// The shard of the machine [default: 1]
     #[arg(long, value_name = "N", value_parser = shard::parse_id)]
-    pub(crate) shard: Option<quorate_client::ShardId>,
+    pub(crate) shard: Option<quorate_client::router::ShardId>,
 }
 
 #[cfg(test)]

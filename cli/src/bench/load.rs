@@ -4,10 +4,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Operation, Put, Txn};
-use quorate_client::{
-    ChangeOptions, Client, DEFAULT_TIMEOUT, Error, ReadOptions, Transaction, Value,
-};
+use quorate_client::router::command::{Operation, Put, Txn};
+use quorate_client::router::{ChangeOptions, ReadOptions, Router};
+use quorate_client::{Client, DEFAULT_TIMEOUT, Error, Transaction, Value};
 use quorate_protocol::seeded::SeededRng;
 use tokio::task::JoinSet;
 
@@ -33,11 +32,11 @@ pub(crate) struct Load {
     /// Random letters and digits, so that values do not compress well.
     text: Vec<u8>,
     /// One for each connection.
-    pub(crate) clients: Vec<Client>,
+    pub(crate) clients: Vec<Router>,
 }
 
 impl Load {
-    pub(crate) fn new(plan: Bench, client: Client) -> Self {
+    pub(crate) fn new(plan: Bench, client: Router) -> Self {
         let mut random = random();
         let text =
             (0..plan.value_bytes + OFFSETS).map(|_| LETTERS[below(&mut random, 62) as usize]);
@@ -70,7 +69,7 @@ impl Load {
 
     async fn write(
         &self,
-        client: &Client,
+        client: &Router,
         key: u32,
         offset: u32,
         timeout: Duration,
@@ -84,26 +83,27 @@ impl Load {
         client.txn_with(Txn::of(puts), options).await.map(drop)
     }
 
-    async fn read(&self, client: &Client, key: u32) -> Result<(), Error> {
+    async fn read(&self, client: &Router, key: u32) -> Result<(), Error> {
         let consistency = self.plan.consistency;
         let options = ReadOptions::default().level(consistency.level).max_age(consistency.max_age);
-        client.read_with(key_name(key), options.timeout(self.plan.timeout)).await.map(drop)
+        client.query(Txn::get(key_name(key)), options.timeout(self.plan.timeout)).await.map(drop)
     }
 
     /// Reads a balance on each side, and moves 1 between them. A missing key has the balance 0.
-    async fn transfer(&self, client: &Client, random: &mut SeededRng) -> Result<(), Error> {
+    async fn transfer(&self, client: &Router, random: &mut SeededRng) -> Result<(), Error> {
         let keys = self.plan.keys.div_ceil(2);
         let [a, b] = &["a", "b"].map(|side| format!("{PREFIX}{side}/{:08}", below(random, keys)));
         let amount = if below(random, 2) == 0 { 1 } else { -1 };
         let run = |transaction: Transaction| async move {
             tokio::try_join!(add(&transaction, a, -amount), add(&transaction, b, amount)).map(drop)
         };
+        let client = Client::from(client.clone()).with_timeout(self.plan.timeout);
         let ended = tokio::time::timeout(self.plan.timeout, client.transaction(run)).await;
         ended.map_err(|_| Error::Unavailable { why: "a transfer took too long".to_owned() })?
     }
 
     /// Spreads the clients of the benchmark, or the keys, over the connections.
-    fn client(&self, number: u32) -> &Client {
+    fn client(&self, number: u32) -> &Router {
         &self.clients[number as usize % self.clients.len()]
     }
 }
@@ -190,9 +190,9 @@ impl Run {
 }
 
 async fn add(transaction: &Transaction, key: &str, amount: i64) -> Result<(), Error> {
-    let value = transaction.get(key).await?;
+    let value = transaction.read(key).await?;
     let balance = value.and_then(|value| value.as_str().ok()?.parse::<i64>().ok());
-    transaction.put(key, balance.unwrap_or(0).wrapping_add(amount).to_string());
+    transaction.write(key, balance.unwrap_or(0).wrapping_add(amount).to_string());
     Ok(())
 }
 
@@ -237,7 +237,7 @@ mod tests {
     fn paced(rate: &str, duration: &str) -> Arc<Run> {
         let args = ["quorate", "bench", "--rate", rate, "--duration", duration, "--warmup", "0"];
         let Command::Bench(plan) = Cli::parse_from(args).command else { panic!("a bench") };
-        let client = Client::connect_lazily(["127.0.0.1:1"], Default::default()).unwrap();
+        let client = Router::open(["127.0.0.1:1"], Default::default()).unwrap();
         Run::begin(Arc::new(Load::new(plan, client)))
     }
 

@@ -14,8 +14,9 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Delete, Operation, Range, Txn};
-use quorate_client::{ChangeOptions, Error};
+use quorate_client::Error;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::{Delete, Operation, Range, Txn};
 use rustix::process::Signal;
 use tokio::time::timeout;
 

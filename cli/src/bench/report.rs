@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
+use quorate_admin::json::to_json;
 use quorate_client::Error;
-use quorate_client::json::to_json;
 use serde::Serialize;
 use serde_json::Value as Json;
 

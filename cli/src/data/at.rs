@@ -4,16 +4,17 @@ use jiff::Zoned;
 use quorate_cli_common::data::time::local;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
-use quorate_client::command::Range;
+use quorate_client::Revision;
+use quorate_client::router::command::Range;
+use quorate_client::router::{Part, ReadOptions, Router};
 use quorate_client::shards::core::one_revision;
-use quorate_client::{Client, ReadOptions, Revision};
 use quorate_protocol::time::Timestamp;
 
 use crate::args::At;
 
 /// The revision at which to read a range; `None` for the newest.
 pub(super) async fn revision(
-    client: &Client,
+    client: &Router,
     at: Option<At>,
     range: &Range,
     options: ReadOptions,
@@ -26,9 +27,9 @@ pub(super) async fn revision(
             let ms = ms.ok_or_else(|| {
                 Failure::usage("--at is in the future or before 1970; name a recent time")
             })?;
-            let parts = client.parts(range.clone(), options).await?;
+            let parts = Part::all(client, range.clone(), options).await?;
             let [owner] = &parts[..] else { return Err(one_revision(range).into()) };
-            let revision = owner.client.revision_at(Timestamp(ms), options).await?;
+            let revision = owner.revision_at(Timestamp(ms), options).await?;
             if revision <= Revision(1) {
                 let time = local(Timestamp(ms));
                 print_message(&format!("warning: nothing had been written yet at {time}"));

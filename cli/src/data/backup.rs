@@ -3,13 +3,14 @@
 use std::path::Path;
 
 use quorate_admin::backup::{AsOf, Backup};
+use quorate_admin::json::BytesField;
 use quorate_admin::restore::{Restore, Source};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, json_line, print_data, print_message, progress};
-use quorate_client::json::BytesField;
-use quorate_client::{Client, Error, Level};
+use quorate_client::Error;
+use quorate_client::router::{Level, Router};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -23,7 +24,7 @@ const WARN_AGE_MS: u64 = 5_000;
 
 /// `is_plain` is for `export`.
 pub(crate) async fn backup(
-    client: &Client,
+    client: &Router,
     args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
@@ -93,7 +94,7 @@ pub(crate) fn verify(path: &Path, format: Format) -> Result<Code, Failure> {
     Ok(Code::Done)
 }
 
-pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(), Failure> {
+pub(crate) async fn restore(client: &Router, args: &args::Restore) -> Result<(), Failure> {
     let path = args.file.as_deref().expect("clap wants a file, unless there is --from-etcd");
     let (opened, file) = open(path)?;
     let restored = destination(client, args)?.run(&opened, file).await;
@@ -103,7 +104,7 @@ pub(crate) async fn restore(client: &Client, args: &args::Restore) -> Result<(),
 
 /// The restore that these arguments describe.
 pub(super) fn destination<'a>(
-    client: &'a Client,
+    client: &'a Router,
     args: &args::Restore,
 ) -> Result<Restore<'a>, Failure> {
     Ok(Restore {

@@ -5,7 +5,7 @@ use std::io::Read as _;
 use std::path::Path;
 
 use quorate_admin::backup::{AsOf, BackupWriter};
-use quorate_client::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
+use quorate_client::router::command::{Answer, Get, Item, Operation, OperationResult, Range, Txn};
 use quorate_client::shards::core::common_keys;
 use quorate_node::checkpoint::load_file;
 use quorate_node::shell::saved_news;

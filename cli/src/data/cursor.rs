@@ -3,18 +3,19 @@
 use std::time::Duration;
 
 use futures::FutureExt;
-use quorate_client::command::{
+use quorate_admin::json::RangeFields;
+use quorate_admin::shards;
+use quorate_client::router::command::{
     CommandError, CursorError, CursorInfo, CursorName, KeyChange, Range,
 };
-use quorate_client::json::RangeFields;
-use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, Revision, ShardId};
+use quorate_client::router::{ChangeOptions, Cursors, Router, ShardId};
+use quorate_client::{Client, CursorReader, Delivery, Error, Revision};
 use rustix::process::Signal;
 use serde::Serialize;
 
 use super::lock::{RunningCommand, STOP_TIMEOUT};
 use super::watch::{Run, print, watched_range};
 use crate::args::{self, CursorCommand};
-use quorate_admin::shards;
 use quorate_cli_common::args::{Format, RequestArgs};
 use quorate_cli_common::data::time;
 use quorate_cli_common::exit::{Code, Failure};
@@ -52,7 +53,7 @@ impl From<Failure> for Stop {
 }
 
 pub(crate) async fn watch(
-    client: &Client,
+    client: &Router,
     args: &args::Watch,
     name: &CursorName,
 ) -> Result<(), Failure> {
@@ -60,7 +61,7 @@ pub(crate) async fn watch(
     let signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let mut watcher = Watcher { args, name, signals, left: args.limit.unwrap_or(u64::MAX) };
     // Only the start fails in an outage. Taking a cursor has no timeout, so first wait for a coordinator, with ours.
-    client.committed(args.common.request.timeout).await?;
+    client.connection().committed(args.common.request.timeout).await?;
     loop {
         let mut reader = tokio::select! {
             reader = take(client, name, &range, args.ttl) => reader?,
@@ -94,18 +95,19 @@ pub(crate) async fn watch(
 
 /// Takes the cursor, and says so if it has to wait.
 async fn take(
-    client: &Client,
+    client: &Router,
     name: &CursorName,
     range: &Range,
     ttl: Duration,
 ) -> Result<CursorReader, Error> {
-    match client.try_cursor(name, range, ttl).await {
+    let client = Client::from(client.clone());
+    match client.try_cursor(name.as_str(), range.clone().into(), ttl).await {
         Ok(Some(reader)) => return Ok(reader),
         Ok(None) => print_message(&format!("the cursor {name} has a reader; standing by")),
         // The next attempt waits out an outage, and returns any other error.
         Err(_) => {}
     }
-    client.cursor(name, range, ttl).await
+    client.cursor(name.as_str(), range.clone().into(), ttl).await
 }
 
 #[derive(Serialize)]
@@ -137,6 +139,7 @@ impl Watcher<'_> {
             }
             Delivery::Ended => return Err(Stop::Ended),
         };
+        let changes: Vec<_> = changes.into_iter().map(KeyChange::from).collect();
         let args = self.args;
         let mut is_interrupted = false;
         if let Some(command) = &args.exec {
@@ -239,7 +242,7 @@ struct RemovedJson<'a> {
 }
 
 pub(crate) async fn cursor(
-    client: &Client,
+    client: &Router,
     command: CursorCommand,
 ) -> Result<Option<CommandOutput>, Failure> {
     match command {
@@ -254,14 +257,14 @@ pub(crate) async fn cursor(
 
 /// Removes the cursor of this name from every shard that has one. Returns where it was.
 async fn remove(
-    client: &Client,
+    client: &Router,
     name: &CursorName,
     timeout: Duration,
 ) -> Result<Revision, Failure> {
     let missing = Error::Failed(CommandError::Cursor(name.clone(), CursorError::Missing));
     let (mut removed, mut failure) = (None, None);
     for (id, shard) in shards::each(client, timeout).await? {
-        match shard.remove_cursor(name, ChangeOptions::default().timeout(timeout)).await {
+        match Cursors::new(&shard).remove(name, ChangeOptions::default().timeout(timeout)).await {
             Ok(revision) => removed = Some(revision),
             Err(error) if error == missing => {}
             Err(error) => failure = Some(Failure::from(shards::failed_in(id)(error))),
@@ -275,10 +278,10 @@ async fn remove(
 }
 
 /// If a shard is down, it prints the cursors of the others, and then fails.
-async fn list(client: &Client, request: RequestArgs) -> Result<(), Failure> {
+async fn list(client: &Router, request: RequestArgs) -> Result<(), Failure> {
     let (mut cursors, mut outcome) = (Vec::new(), Ok(()));
     for (id, shard) in shards::each(client, request.timeout).await? {
-        match shard.cursors(request.timeout).await {
+        match Cursors::new(&shard).list(request.timeout).await {
             Ok(found) => cursors.extend(found.into_iter().map(|info| (id, info))),
             Err(error) => outcome = Err(shards::failed_in(id)(error).into()),
         }

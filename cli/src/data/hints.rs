@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{Get, Operation, OperationResult, Range, Txn};
-use quorate_client::{Client, Level, ReadOptions};
+use quorate_client::router::command::{Get, Operation, OperationResult, Range, Txn};
+use quorate_client::router::{Level, ReadOptions, Router};
 
 use crate::args::Data;
 use quorate_cli_common::args::Format;
@@ -38,7 +38,7 @@ impl DirectoryHint {
     }
 
     /// Prints the hint if it applies. `reply` is `None` for `history`, which does not say whether it found the key.
-    pub(crate) async fn print(self, client: &Client, reply: Option<&CommandOutput>) {
+    pub(crate) async fn print(self, client: &Router, reply: Option<&CommandOutput>) {
         let Self { key, level, instead } = self;
         if reply.is_some_and(|reply| reply.code != Code::Missing) {
             return;

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_admin::json::{BytesField, item_json};
 use quorate_cli_common::data::lines::item_lines;
-use quorate_client::command::{
+use quorate_client::router::command::{
     Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
-use quorate_client::json::BytesField;
-use quorate_client::{
-    AGE_UNKNOWN, ChangeOptions, Client, Committed, Key, Lease, LeaseId, QueryResult, ReadOptions,
-    Revision, Value, held_condition, item_json,
+use quorate_client::router::{
+    AGE_UNKNOWN, ChangeOptions, Committed, Leases, Listing, QueryResult, ReadOptions, Router,
+    held_condition,
 };
+use quorate_client::{Client, Key, Lease, LeaseId, Revision, Value};
 use quorate_protocol::view::Members;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -33,7 +34,7 @@ pub(crate) fn read_options(request: RequestArgs, consistency: Consistency) -> Re
 
 /// Finds the first key of a range, without its value.
 pub(crate) async fn first(
-    client: &Client,
+    client: &Router,
     request: RequestArgs,
     range: Range,
 ) -> Result<QueryResult, Failure> {
@@ -73,7 +74,7 @@ struct VerboseJson<'a> {
     age_ms: Option<Option<u64>>,
 }
 
-pub(crate) async fn read(client: &Client, args: args::Read) -> Result<CommandOutput, Failure> {
+pub(crate) async fn read(client: &Router, args: args::Read) -> Result<CommandOutput, Failure> {
     let args::Read { key, at, consistency, common, .. } = args;
     let options = read_options(common.request, consistency);
     let range = Range::Key(key.as_str().into());
@@ -143,7 +144,7 @@ struct UnmetJson<'a> {
 
 /// Applies an operation if the conditions hold. Otherwise the inner error says at which revision the key is.
 async fn change(
-    client: &Client,
+    client: &Router,
     request: RequestArgs,
     (key, holding): (&Key, &Holding),
     compares: Vec<Compare>,
@@ -203,14 +204,14 @@ pub(crate) fn reply_to(
 
 /// A lease for a key that expires, in that key's shard. Nothing renews it after this command.
 pub(crate) async fn lease_for(
-    client: &Client,
+    client: &Router,
     request: RequestArgs,
     key: &Key,
     ttl: Duration,
 ) -> Result<Lease, Failure> {
     // `lease_for` takes no deadline. So first wait for a coordinator, at most until ours.
-    client.committed(request.timeout).await?;
-    Ok(client.lease_for(key.clone(), ttl).await?)
+    client.connection().committed(request.timeout).await?;
+    Ok(Client::from(client.clone()).lease_for(key.clone(), ttl).await?)
 }
 
 #[derive(Serialize)]
@@ -219,7 +220,7 @@ struct KeyJson<'a> {
 }
 
 pub(crate) async fn write(
-    client: &Client,
+    client: &Router,
     args: args::Write,
     value: Vec<u8>,
     if_value: Option<Vec<u8>>,
@@ -251,7 +252,7 @@ pub(crate) async fn write(
 }
 
 pub(crate) async fn publish(
-    client: &Client,
+    client: &Router,
     args: args::Publish,
     value: Vec<u8>,
 ) -> Result<CommandOutput, Failure> {
@@ -277,7 +278,7 @@ struct DeletedKeyJson<'a> {
 }
 
 pub(crate) async fn delete(
-    client: &Client,
+    client: &Router,
     args: args::Delete,
     if_value: Option<Vec<u8>>,
 ) -> Result<CommandOutput, Failure> {
@@ -331,7 +332,7 @@ struct CountJson {
 
 /// Prints page by page, to keep only one page in memory.
 pub(crate) async fn list(
-    client: &Client,
+    client: &Router,
     args: args::List,
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::List { keys, count, limit, reverse, consistency, common, .. } = args;
@@ -343,7 +344,7 @@ pub(crate) async fn list(
     let options = read_options(common.request, consistency);
     let (at, keys_only) = (at::revision(client, args.at, &range, options).await?, keys || count);
     let get = Get { at, limit, reverse, keys_only, ..Get::of(range) };
-    let mut listing = client.list(get, options);
+    let mut listing = Listing::new(client, get, options);
     let mut counted = 0;
     while let Some(items) = listing.next().await? {
         counted += items.len();
@@ -378,7 +379,7 @@ struct TtlJson<'a> {
     stays: bool,
 }
 
-pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandOutput, Failure> {
+pub(crate) async fn ttl(client: &Router, args: args::KeyArgs) -> Result<CommandOutput, Failure> {
     let args::KeyArgs { key, common } = args;
     let missing =
         || CommandOutput::missing(&key, TtlJson { key: &key, ttl_ms: None, stays: false });
@@ -388,7 +389,7 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
         let json = TtlJson { key: &key, ttl_ms: None, stays: true };
         return Ok(CommandOutput::text("does not expire", json));
     }
-    let ends = client.lease_ends_at(item.lease, &item.key, common.request.timeout).await?;
+    let ends = Leases::of_key(client, &item.key).ends(item.lease, common.request.timeout).await?;
     Ok(ends.map_or_else(missing, |ends| {
         let left = ends.saturating_duration_since(tokio::time::Instant::now());
         let ms = u64::try_from(left.as_millis()).unwrap_or(u64::MAX);
@@ -397,7 +398,7 @@ pub(crate) async fn ttl(client: &Client, args: args::KeyArgs) -> Result<CommandO
     }))
 }
 
-pub(crate) async fn expire(client: &Client, args: args::Expire) -> Result<CommandOutput, Failure> {
+pub(crate) async fn expire(client: &Router, args: args::Expire) -> Result<CommandOutput, Failure> {
     let args::Expire { key, ttl, holding, common } = args;
     let lease = lease_for(client, common.request, &key.as_str().into(), ttl).await?;
     let reply = set_lease(client, common.request, (&key, &holding), lease.id()).await?;
@@ -408,7 +409,7 @@ pub(crate) async fn expire(client: &Client, args: args::Expire) -> Result<Comman
     Ok(reply)
 }
 
-pub(crate) async fn keep(client: &Client, args: args::Keep) -> Result<CommandOutput, Failure> {
+pub(crate) async fn keep(client: &Router, args: args::Keep) -> Result<CommandOutput, Failure> {
     set_lease(client, args.common.request, (&args.key, &args.holding), LeaseId::NONE).await
 }
 
@@ -421,7 +422,7 @@ struct NoKeyJson<'a> {
 
 /// Changes the lease of an existing key, and keeps its value.
 async fn set_lease(
-    client: &Client,
+    client: &Router,
     request: RequestArgs,
     (name, holding): (&str, &Holding),
     lease: LeaseId,

@@ -6,10 +6,11 @@ use std::pin::pin;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use quorate_client::command::{Get, Item, Operation, Put, Txn};
-use quorate_client::{
-    Broken, Client, Key, Lease, LeaseId, Lock, Loss, ReadOptions, Value, is_in_queue,
+use quorate_client::router::command::{Get, Item, Operation, Put, Txn};
+use quorate_client::router::{
+    Broken, Leases, Listing, LockQueue, ReadOptions, Router, is_in_queue, wait_for_key,
 };
+use quorate_client::{Client, Key, Lease, LeaseId, Lock, Loss, Value};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
     set_parent_process_death_signal, waitpgid,
@@ -37,7 +38,7 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn lock(
-    client: &Client,
+    client: &Router,
     args: args::Lock,
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::Lock { name, command, break_lock, lease, common, .. } = args;
@@ -53,7 +54,7 @@ pub(crate) async fn lock(
 }
 
 pub(crate) async fn elect(
-    client: &Client,
+    client: &Router,
     args: args::Elect,
 ) -> Result<Option<CommandOutput>, Failure> {
     let args::Elect { name, command, value, resign, lease, common, .. } = args;
@@ -84,12 +85,13 @@ struct ReleasedJson {
 
 /// `lock --break` and `elect --resign`.
 async fn take_away(
-    client: &Client,
+    client: &Router,
     key: &str,
     what: &str,
     wait: Option<Duration>,
 ) -> Result<CommandOutput, Failure> {
-    let mut breaking = pin!(client.break_lock(key, wait));
+    let queue = LockQueue::new(client, key);
+    let mut breaking = pin!(queue.break_lock(wait));
     let broken = match tokio::time::timeout(STOP_TIMEOUT * 2, &mut breaking).await {
         Ok(broken) => broken,
         Err(_) => {
@@ -120,7 +122,7 @@ fn process_name() -> String {
 /// Runs a command while holding the lock. Its environment has the fencing token, so that `quorate` refuses its changes
 /// after the lock is lost.
 async fn hold(
-    client: &Client,
+    client: &Router,
     key: &str,
     what: &str,
     value: &str,
@@ -133,7 +135,8 @@ async fn hold(
         signals.next().await;
         interrupted = true;
     };
-    let taken = client.acquire_lock(key, value.into(), ttl, wait, give_up).await?;
+    let election = Client::from(client.clone()).election(key);
+    let taken = election.campaign_until(value, ttl, wait, give_up).await?;
     let Some(mut lock) = taken else {
         return Err(match interrupted {
             true => Failure::unavailable("interrupted"),
@@ -176,16 +179,16 @@ async fn hold(
 
 /// Keeps a key for as long as a command runs. An outage of the cluster does not stop the command.
 pub(crate) async fn register(
-    client: &Client,
+    client: &Router,
     args: &args::Register,
     value: Vec<u8>,
 ) -> Result<(), Failure> {
     let value = Value::from(value);
     let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
     let begin = async {
-        // `Client::lease_for` takes no timeout. So first wait for a coordinator, with ours.
-        client.committed(args.common.request.timeout).await?;
-        let lease = client.lease_for(args.key.as_str(), args.ttl).await?;
+        // `Router::lease_for` takes no timeout. So first wait for a coordinator, with ours.
+        client.connection().committed(args.common.request.timeout).await?;
+        let lease = Client::from(client.clone()).lease_for(args.key.as_str(), args.ttl).await?;
         write_leased(client, args, &value, &lease).await?;
         Ok::<_, Failure>(lease)
     };
@@ -216,7 +219,7 @@ pub(crate) async fn register(
 
 /// Writes the key of `register` with this lease.
 async fn write_leased(
-    client: &Client,
+    client: &Router,
     args: &args::Register,
     value: &Value,
     lease: &Lease,
@@ -232,7 +235,7 @@ async fn write_leased(
 }
 
 /// Writes the key again whenever it is deleted or no longer expires, with a new lease if that was lost. Never returns.
-async fn replace_lost(client: &Client, args: &args::Register, value: &Value, lease: &mut Lease) {
+async fn replace_lost(client: &Router, args: &args::Register, value: &Value, lease: &mut Lease) {
     let key = Key::from(args.key.as_str());
     // Another lease means another process that registers it, and the two must not take turns for ever.
     let is_lost =
@@ -243,14 +246,15 @@ async fn replace_lost(client: &Client, args: &args::Register, value: &Value, lea
             tokio::select! {
                 () = lease.ended() => {}
                 // A user who may only write the key cannot watch it.
-                Ok(()) = client.wait_for_key(&key, is_lost) => {
+                Ok(()) = wait_for_key(client, &key, is_lost) => {
                     is_written = false;
                 }
             }
         }
         // Ask, because it may have survived: leases do not end without a coordinator.
-        if let Ok(None) = client.keep_alive_at(lease.id(), &key, args.common.request.timeout).await
-            && let Ok(new) = client.lease_for(key.clone(), args.ttl).await
+        if let Ok(None) =
+            Leases::of_key(client, &key).keep_alive(lease.id(), args.common.request.timeout).await
+            && let Ok(new) = Client::from(client.clone()).lease_for(key.clone(), args.ttl).await
         {
             // Even if the command ends during the write, `register` revokes this one.
             *lease = new;
@@ -397,7 +401,7 @@ enum Queue<'a> {
 /// Prints the holder of each lock, or the leader of each election, and the queue behind it. With
 /// `only`, just the one of this name.
 async fn list(
-    client: &Client,
+    client: &Router,
     prefix: &str,
     only: Option<&str>,
     request: RequestArgs,
@@ -405,7 +409,7 @@ async fn list(
     let has = if prefix == LOCKS { "held by" } else { "led by" };
     let options = ReadOptions::default().timeout(request.timeout);
     let within = only.map_or_else(|| prefix.to_owned(), |name| format!("{prefix}{name}/"));
-    let mut all = client.list(Get::of(prefix_range(&within)), options).all().await?;
+    let mut all = Listing::new(client, Get::of(prefix_range(&within)), options).all().await?;
     let name = |key: &[u8]| {
         let key = escaped(key);
         let (name, lease) = key[prefix.len()..].rsplit_once('/').unwrap_or((&key, ""));

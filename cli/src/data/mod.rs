@@ -25,8 +25,9 @@ mod at;
 
 use std::path::Path;
 
+use quorate_admin::Operator;
 use quorate_cli_common::data::statements::Statements;
-use quorate_client::Client;
+use quorate_client::router::Router;
 
 use self::hints::DirectoryHint;
 use crate::args::Data;
@@ -109,7 +110,7 @@ pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Cod
 
 /// Runs a command. Returns `None` if it has printed its output already.
 pub(crate) async fn answer(
-    client: &Client,
+    client: &Router,
     mut command: Data,
     input: Input,
 ) -> Result<Option<CommandOutput>, Failure> {
@@ -130,16 +131,18 @@ pub(crate) async fn answer(
 }
 
 /// The client for a command that may have `--via`.
-fn via(client: &Client, command: &Data) -> Result<Client, Failure> {
+fn via(client: &Router, command: &Data) -> Result<Router, Failure> {
     command.via().map_or_else(|| Ok(client.clone()), |at| client.via(at).map_err(Failure::usage))
 }
 
 /// If the cluster is unavailable, adds which machines it waits for.
-async fn explain_outage(client: &Client, failure: Failure) -> Failure {
+async fn explain_outage(client: &Router, failure: Failure) -> Failure {
     if !failure.is(Code::Unavailable) && !failure.is(Code::Unknown) {
         return failure;
     }
-    let Ok((address, server)) = client.status(STATUS_TIMEOUT).await.server else { return failure };
+    let Ok((address, server)) = Operator::new(client).status(STATUS_TIMEOUT).await.server else {
+        return failure;
+    };
     let Some(what) = server.waiting_for else { return failure };
     let here = RuntimeFile::read(&data_dir()).ok().flatten();
     let remedy = match here {
@@ -152,7 +155,7 @@ async fn explain_outage(client: &Client, failure: Failure) -> Failure {
 }
 
 async fn run(
-    client: &Client,
+    client: &Router,
     command: Data,
     input: Input,
 ) -> Result<Option<CommandOutput>, Failure> {

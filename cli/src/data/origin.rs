@@ -1,6 +1,6 @@
 //! What `--verbose` says about a read: which node answered, and which nodes agreed.
 
-use quorate_client::{AGE_UNKNOWN, QueryResult};
+use quorate_client::router::{AGE_UNKNOWN, QueryResult};
 use quorate_protocol::rpc::kv::Agreement;
 use quorate_protocol::view::Members;
 

@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{CommandError, Operation, OperationResult, ShardError, Txn};
-use quorate_client::{ChangeOptions, Client, Committed, Error, ReadOptions};
+use quorate_client::Error;
+use quorate_client::router::command::{CommandError, Operation, OperationResult, ShardError, Txn};
+use quorate_client::router::{ChangeOptions, Committed, ReadOptions, Router};
 
 /// Whether the library has not sent a transaction, because it cannot span shards as it is.
 pub(super) fn spans_shards(error: &Error) -> bool {
@@ -15,7 +16,7 @@ pub(super) fn spans_shards(error: &Error) -> bool {
 
 /// Commits a transaction whose outer levels each have only conditions and the next level.
 pub(super) async fn commit(
-    client: &Client,
+    client: &Router,
     txn: Txn,
     timeout: Duration,
 ) -> Result<Committed, Error> {
@@ -28,7 +29,7 @@ pub(super) async fn commit(
 
 /// Sends all levels as one. The result looks as if they were nested.
 pub(super) async fn commit_flat(
-    client: &Client,
+    client: &Router,
     txn: Txn,
     timeout: Duration,
 ) -> Result<Committed, Error> {

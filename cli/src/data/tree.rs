@@ -1,9 +1,9 @@
 //! Keys as a tree, with `/` as the separator: for `ls`, and for completion in the shell.
 
-use quorate_client::command::{CommandError, Get, Item, Range};
-use quorate_client::json::BytesField;
-use quorate_client::shards::Cut;
-use quorate_client::{Client, Error, Key, ReadOptions, Refused, Revision};
+use quorate_admin::json::BytesField;
+use quorate_client::router::command::{CommandError, Get, Item, Range};
+use quorate_client::router::{Cut, Listing, ReadOptions, Refused, Router};
+use quorate_client::{Error, Key, Revision};
 use serde::Serialize;
 
 use super::keys::read_options;
@@ -18,7 +18,7 @@ const PAGE_KEYS_MAX: u32 = 256;
 
 /// Lists the keys with a prefix, each cut after the next `/`, without repeats. All pages are of one moment.
 pub(crate) struct Children<'a> {
-    client: &'a Client,
+    client: &'a Router,
     prefix: Key,
     at: Option<Revision>,
     /// The moment of the first page, if that came from shards. It replaces `at`.
@@ -31,7 +31,7 @@ pub(crate) struct Children<'a> {
 
 impl<'a> Children<'a> {
     pub(crate) fn of(
-        client: &'a Client,
+        client: &'a Router,
         prefix: &str,
         at: Option<Revision>,
         options: ReadOptions,
@@ -47,9 +47,9 @@ impl<'a> Children<'a> {
         let get =
             Get { at: self.at, limit: Some(PAGE_KEYS_MAX), keys_only: true, ..Get::of(range) };
         let mut listing = match (&self.cut, &self.last) {
-            (Some(cut), _) => self.client.list(get, self.options).as_of(cut),
-            (None, Some(_)) => self.client.pinned().list(get, self.options),
-            (None, None) => self.client.list(get, self.options),
+            (Some(cut), _) => Listing::new(self.client, get, self.options).as_of(cut),
+            (None, Some(_)) => Listing::new(&self.client.pinned(), get, self.options),
+            (None, None) => Listing::new(self.client, get, self.options),
         };
         let (mut items, mut children) = (Vec::new(), Vec::new());
         while let Some(more) = listing.next().await? {
@@ -88,7 +88,7 @@ impl<'a> Children<'a> {
             Some(_) => return Ok(None),
         };
         let options = self.options.at_least(self.at.unwrap_or_default());
-        match shard.list(Get { at: self.at, ..key }, options).all().await {
+        match Listing::new(&shard, Get { at: self.at, ..key }, options).all().await {
             Err(Error::Failed(CommandError::Moved(_))) => Ok(None),
             found => found.map(Some),
         }
@@ -112,7 +112,7 @@ struct ChildJson<'a> {
 }
 
 /// Prints whole paths, so that each line can be given to `read` or `ls`.
-pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<CommandOutput>, Failure> {
+pub(crate) async fn ls(client: &Router, args: args::Ls) -> Result<Option<CommandOutput>, Failure> {
     let args::Ls { directory, at, consistency, common, .. } = args;
     let name = directory.unwrap_or_default();
     let is_prefix = name.is_empty() || name.ends_with('/');
@@ -135,7 +135,7 @@ pub(crate) async fn ls(client: &Client, args: args::Ls) -> Result<Option<Command
         let range = Range::Key(name.as_str().into());
         let get = Get { keys_only: true, ..Get::of(range) };
         let found = match children.beside(get.clone()).await {
-            Ok(None) if at.is_none() => client.list(get, options).all().await,
+            Ok(None) if at.is_none() => Listing::new(client, get, options).all().await,
             found => found.map(Option::unwrap_or_default),
         };
         match found {

@@ -10,14 +10,15 @@ use quorate_cli_common::data::statements::{
 };
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::CommandOutput;
-use quorate_client::command::OperationResult;
-use quorate_client::{Client, Committed, Key, ReadOptions};
+use quorate_client::Key;
+use quorate_client::router::command::OperationResult;
+use quorate_client::router::{Committed, ReadOptions, Router};
 
 use super::keys::{LOCK_LOST, fenced, lease_for, unfenced};
 use super::shards;
 use crate::args::{self, Holding};
 
-pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutput, Failure> {
+pub(crate) async fn add(client: &Router, args: args::Add) -> Result<CommandOutput, Failure> {
     let args::Add { key, number, ttl, holding, common, .. } = args;
     let statements = Statements::add(key.as_str().into(), number, ttl);
     let (committed, numbers) = commit(client, &statements, common.request, &holding).await?;
@@ -29,7 +30,7 @@ pub(crate) async fn add(client: &Client, args: args::Add) -> Result<CommandOutpu
 }
 
 pub(crate) async fn txn(
-    client: &Client,
+    client: &Router,
     args: args::Txn,
     statements: Statements,
 ) -> Result<CommandOutput, Failure> {
@@ -47,7 +48,7 @@ fn origin(committed: &Committed) -> String {
 
 /// Commits the transaction, and retries if a number has changed meanwhile. Also returns the numbers that it read.
 async fn commit(
-    client: &Client,
+    client: &Router,
     statements: &Statements,
     request: RequestArgs,
     holding: &Holding,
@@ -85,7 +86,7 @@ async fn commit(
 
 /// Keys with the same time to live share a lease. With shards each has its own, which lives in its shard.
 async fn grant_missing(
-    client: &Client,
+    client: &Router,
     request: RequestArgs,
     wanted: Vec<(Key, Duration)>,
     leases: &mut Leases,

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use futures::FutureExt;
 use quorate_cli_common::data::lines::{change_kind, change_lines, last_write};
-use quorate_client::command::{self, Get, Item, KeyChange, Range, Txn};
-use quorate_client::shards::Part;
+use quorate_client::router::command::{Get, Item, KeyChange, Range, Txn};
+use quorate_client::router::{Changes, Listing, Part, Router, command};
 use quorate_client::shards::core::one_revision;
-use quorate_client::{Client, Error, Listing, Revision};
+use quorate_client::{Error, Revision};
 use tempfile::NamedTempFile;
 
 use super::keys::{prefix_range, read_options};
@@ -18,7 +18,7 @@ use quorate_cli_common::args::RequestArgs;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{escaped, print_data, print_message};
 
-pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), Failure> {
+pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), Failure> {
     let args::History { key, prefix, consistency, common: args::Common { request, .. } } = args;
     let options = read_options(request, consistency);
     let report_dropped = |oldest: Option<Revision>| {
@@ -30,10 +30,12 @@ pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), 
     };
     if let Some(key) = key {
         let now = client.query(Txn::get(key.as_str()), options).await?.result;
-        report_dropped(client.history(&key, &now, |changes| print(&changes, request)).await?);
+        report_dropped(
+            Changes::history(client, &key, &now, |changes| print(&changes, request)).await?,
+        );
         return Ok(());
     }
-    let parts = client.parts(prefix_range(&prefix.unwrap_or_default()), options).await?;
+    let parts = Part::all(client, prefix_range(&prefix.unwrap_or_default()), options).await?;
     for part in &parts {
         if parts.len() > 1 {
             print_message(&format!("{}, with the revisions of its shard:", part.range));
@@ -47,7 +49,7 @@ pub(crate) async fn history(client: &Client, args: args::History) -> Result<(), 
 async fn range_history(part: &Part, request: RequestArgs) -> Result<Option<Revision>, Failure> {
     let Part { range, client, revision: newest } = part;
     // Revision 1 is the empty state, so there are no changes before it.
-    let mut changes = client.changes(range.clone(), Revision(1));
+    let mut changes = Changes::new(client, range.clone(), Revision(1));
     let mut dropped = None;
     loop {
         match changes.next_until(*newest).await {
@@ -55,7 +57,7 @@ async fn range_history(part: &Part, request: RequestArgs) -> Result<Option<Revis
             Ok(Some(happened)) => print(&happened, request)?,
             Err(Error::Compacted { oldest }) => {
                 dropped = Some(oldest);
-                changes = client.changes(range.clone(), oldest);
+                changes = Changes::new(client, range.clone(), oldest);
             }
             Err(error) => return Err(error.into()),
         }
@@ -77,12 +79,12 @@ pub(super) fn watched_range(args: &args::Watch) -> Range {
     Range::Key(key.as_str().into())
 }
 
-pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Failure> {
+pub(crate) async fn watch(client: &Router, args: args::Watch) -> Result<(), Failure> {
     let range = watched_range(&args);
     let args::Watch { after, limit, initial, exec, events, consistency, common, .. } = args;
     let request = common.request;
     let get = Get { limit: (!initial).then_some(0), ..Get::of(range.clone()) };
-    let mut listing = client.list(get, read_options(request, consistency));
+    let mut listing = Listing::new(client, get, read_options(request, consistency));
     let first_page = listing.next().await?.unwrap_or_default();
     let newest = listing.first().expect("a page was read").result.revision;
     let mut changes = match after {
@@ -95,7 +97,7 @@ pub(crate) async fn watch(client: &Client, args: args::Watch) -> Result<(), Fail
             return Err(failure.hint("that revision may be from another cluster"));
         }
         // Revision 1 is the empty state, so there are no changes before it.
-        Some(after) => client.changes(range, Revision(after.max(1))),
+        Some(after) => Changes::new(client, range, Revision(after.max(1))),
         None => listing.changes().expect("a page was read"),
     };
     // The first run of `--exec` that failed.

@@ -15,7 +15,9 @@ use std::io::{self, BufWriter, Write as _};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_client::{ChangeOptions, Client, ReadOptions};
+use quorate_admin::Operator;
+use quorate_client::router::command::Txn;
+use quorate_client::router::{ChangeOptions, ReadOptions, Router};
 use quorate_protocol::ids::NodeId;
 use quorate_trace_viewer::{Limits, Trace, print, view};
 use rustix::process::Signal;
@@ -106,7 +108,7 @@ async fn tour(cluster: &mut Cluster, trace: &Path) -> Result<(), Failure> {
     tell(trace, steps::appointment).await?;
 
     begin("2. A write goes to every node")?;
-    client.write_with(KEY, VALUE, ChangeOptions::default().timeout(TIMEOUT)).await?;
+    client.txn_with(Txn::put(KEY, VALUE), ChangeOptions::default().timeout(TIMEOUT)).await?;
     act(&format!("write {KEY} {VALUE}"))?;
     tell(trace, steps::write).await?;
 
@@ -129,7 +131,7 @@ async fn tour(cluster: &mut Cluster, trace: &Path) -> Result<(), Failure> {
     end_process(cluster, coordinator, Signal::KILL).await?;
     act(&format!("kill -9 {coordinator}, the coordinator"))?;
     // Reading the trace takes time, so first wait for the cluster itself.
-    client.committed(TIMEOUT).await?;
+    client.connection().committed(TIMEOUT).await?;
     tell(trace, |events| steps::election(events, &coordinator.to_string())).await?;
     let successor = read(&client).await?;
     act(&format!("start {coordinator} again"))?;
@@ -150,10 +152,10 @@ fn other_than(coordinator: NodeId, wanted: NodeId) -> NodeId {
 }
 
 /// Reads the key, and checks its value. Returns the node that answered: the coordinator.
-async fn read(client: &Client) -> Result<NodeId, Failure> {
-    let reading = client.read_with(KEY, ReadOptions::default().timeout(TIMEOUT)).await?;
+async fn read(client: &Router) -> Result<NodeId, Failure> {
+    let reading = client.query(Txn::get(KEY), ReadOptions::default().timeout(TIMEOUT)).await?;
     let value =
-        reading.value.map_or_else(|| "(no such key)".to_owned(), |it| it.escaped().to_string());
+        reading.value().map_or_else(|| "(no such key)".to_owned(), |it| it.escaped().to_string());
     act(&format!("read {KEY}: {value}"))?;
     match value == VALUE {
         true => Ok(reading.by),
@@ -171,7 +173,7 @@ async fn end_process(cluster: &Cluster, node: NodeId, signal: Signal) -> Result<
 }
 
 /// Starts a machine again, and waits until its node is a member.
-async fn restart(cluster: &mut Cluster, client: &Client, node: NodeId) -> Result<(), Failure> {
+async fn restart(cluster: &mut Cluster, client: &Router, node: NodeId) -> Result<(), Failure> {
     let entry = cluster.entry(node)?.clone();
     cluster.start_machine(entry.slot, &entry.server, Some(node), false)?;
     cluster.wait_registered(client, entry.slot).await?;
@@ -179,11 +181,16 @@ async fn restart(cluster: &mut Cluster, client: &Client, node: NodeId) -> Result
 }
 
 /// Waits until the registry has removed a node, or the time is up.
-async fn wait_removed(client: &Client, node: NodeId) {
+async fn wait_removed(client: &Router, node: NodeId) {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let view = client.status(ASK_TIMEOUT).await.server.ok().and_then(|(_, it)| it.active);
+        let view = Operator::new(client)
+            .status(ASK_TIMEOUT)
+            .await
+            .server
+            .ok()
+            .and_then(|(_, it)| it.active);
         if view.is_some_and(|view| !view.members.contains(node)) {
             return;
         }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, Key, ReadOptions};
+use quorate_client::Key;
+use quorate_client::router::{ReadOptions, Router};
 use rustyline::completion::Completer;
 use rustyline::highlight::Highlighter;
 use rustyline::hint::Hinter;
@@ -22,13 +23,13 @@ const CANDIDATES_MAX: usize = 1_000;
 
 pub(crate) struct Completion {
     grammar: Grammar,
-    client: Client,
+    client: Router,
     /// The prompt has a thread of its own, outside the runtime.
     runtime: Handle,
 }
 
 impl Completion {
-    pub(crate) fn new(grammar: Grammar, client: Client) -> Self {
+    pub(crate) fn new(grammar: Grammar, client: Router) -> Self {
         Self { grammar, client, runtime: Handle::current() }
     }
 

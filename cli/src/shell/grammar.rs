@@ -211,7 +211,7 @@ pub(crate) fn is_short_step(text: &str) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use quorate_client::Level;
+    use quorate_client::router::Level;
 
     use super::*;
     use quorate_cli_common::args::Format;

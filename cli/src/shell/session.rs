@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_admin::health::{Health, ShardsHealth};
-use quorate_client::Client;
+use quorate_client::router::Router;
 
 use super::grammar::{Grammar, Step};
 use crate::admin::{doctor, settings, status};
@@ -20,7 +20,7 @@ use quorate_local::control;
 /// A client, and the options that the shell or script was started with.
 #[derive(Clone, Debug)]
 pub(crate) struct Session {
-    pub(crate) client: Client,
+    pub(crate) client: Router,
     pub(crate) target: Target,
     pub(crate) request: RequestArgs,
     pub(crate) consistency: Consistency,

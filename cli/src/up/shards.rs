@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, ShardId};
+use quorate_admin::Operator;
+use quorate_client::router::{Router, ShardId};
 use quorate_protocol::shard::ShardMap;
 
 use crate::args::Start;
@@ -27,7 +28,7 @@ pub(super) struct Shards {
     existing: Vec<u32>,
     /// How many to add.
     new: u32,
-    started: Vec<(Cluster, Client)>,
+    started: Vec<(Cluster, Router)>,
 }
 
 impl Shards {
@@ -49,7 +50,7 @@ impl Shards {
     pub(super) async fn start(
         &mut self,
         first: &Cluster,
-        client: &Client,
+        client: &Router,
         nodes: u32,
         args: &Start,
     ) -> Result<(), Failure> {
@@ -73,7 +74,7 @@ impl Shards {
         let target = Target::plain(first.runtime.addresses(), "see the logs of the cluster");
         update_addresses(&target, first).await?;
         for (cluster, client) in &self.started {
-            let status = client.status(ASK_TIMEOUT).await;
+            let status = Operator::new(client).status(ASK_TIMEOUT).await;
             if status.nodes.iter().any(|it| it.status.as_ref().is_ok_and(|it| it.shard.is_some())) {
                 update_addresses(&target, cluster).await?;
                 continue;
@@ -119,7 +120,7 @@ impl Shards {
     }
 
     /// Prints their addresses, and how to give them keys.
-    pub(super) async fn print(&self, first: &Cluster, client: &Client) {
+    pub(super) async fn print(&self, first: &Cluster, client: &Router) {
         if self.started.is_empty() {
             return;
         }
@@ -127,7 +128,7 @@ impl Shards {
         let map = client.shard_status(ASK_TIMEOUT).await.ok().flatten().map(|status| status.map);
         print_message(&format!("shard 1  {}", first.runtime.addresses().join(",")));
         for (cluster, client) in &self.started {
-            let status = client.status(ASK_TIMEOUT).await;
+            let status = Operator::new(client).status(ASK_TIMEOUT).await;
             let nodes = || status.nodes.iter().filter_map(|node| node.status.as_ref().ok());
             let id = nodes().find_map(|node| node.shard);
             let id = id.unwrap_or(ShardId(cluster.runtime.shard.unwrap_or(1)));

@@ -3,9 +3,11 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_client::{EntryId, Revision, Token};
+use quorate_client::Revision;
+use quorate_client::router::EntryId;
 use quorate_protocol::command::{Answer, GetResult, OperationResult, TxnResult};
-use quorate_protocol::ids::{Epoch, Index, NodeId};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::{ClusterId, Epoch, Index, NodeId};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, KvRequest, KvResponse, ReadReply, Refused};
 use quorate_protocol::rpc::registry::{CoordinatorInfo, RegistryRequest, RegistryResponse};
 use quorate_transport::{
@@ -15,6 +17,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
+
+const CLUSTER: ClusterId = ClusterId(1);
 
 /// How a fake reacts to a request.
 pub(crate) enum Do<Resp> {
@@ -33,7 +37,7 @@ pub(crate) struct Fake {
 
 /// A server that names the coordinator, with `answer`, and has the default settings.
 pub(crate) async fn server(answer: impl Fn() -> CoordinatorInfo + Send + Sync + 'static) -> Fake {
-    start(Service::OF_SERVER, move |request| match request {
+    start(CLUSTER, Service::OF_SERVER, move |request| match request {
         RegistryRequest::Coordinator {} => Do::Answer(RegistryResponse::Coordinator(answer())),
         RegistryRequest::Settings {} => {
             Do::Answer(RegistryResponse::Settings(Ok(Default::default())))
@@ -47,15 +51,23 @@ pub(crate) async fn server(answer: impl Fn() -> CoordinatorInfo + Send + Sync + 
 pub(crate) async fn node(
     answer: impl Fn(KvRequest) -> Do<KvResponse> + Send + Sync + 'static,
 ) -> Fake {
-    start(Service::OF_NODE, answer).await
+    node_of(CLUSTER, answer).await
+}
+
+pub(crate) async fn node_of(
+    cluster: ClusterId,
+    answer: impl Fn(KvRequest) -> Do<KvResponse> + Send + Sync + 'static,
+) -> Fake {
+    start(cluster, Service::OF_NODE, answer).await
 }
 
 async fn start<Req: Message, Resp: Message>(
+    cluster: ClusterId,
     services: &'static [Service],
     answer: impl Fn(Req) -> Do<Resp> + Send + Sync + 'static,
 ) -> Fake {
     let mut listener =
-        Listener::bind("127.0.0.1:0", services, KnownCluster::default()).await.unwrap();
+        Listener::bind("127.0.0.1:0", services, KnownCluster::new(cluster)).await.unwrap();
     let address = listener.local_address().unwrap().to_string();
     let answer = Arc::new(answer);
     let mut tasks: JoinSet<()> = JoinSet::new();

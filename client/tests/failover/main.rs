@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use fake::{Do, Seen, applied, coordinates, electing, found, page, refused, usual};
-use quorate_client::{
-    ChangeOptions, Client, ConnectError, EntryId, Error, Level, ReadOptions, Refused,
-};
-use quorate_protocol::command::{Answer, Get, GetResult, Operation, Range};
-use quorate_protocol::ids::{Index, NodeId, Revision};
+use quorate_admin::{NoServer, Operator};
+use quorate_client::router::{EntryId, Level, Listing, ReadOptions, Refused};
+use quorate_client::{Client, ConnectError, ConnectOptions, Error, WriteOptions};
+use quorate_protocol::command::{Answer, Get, GetResult, Operation, Range, Txn};
+use quorate_protocol::entry::Token;
+use quorate_protocol::ids::{ClientId, ClusterId, Index, NodeId, RequestNumber, Revision};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
@@ -70,8 +71,17 @@ async fn cluster(
     (client, seen, [node, server])
 }
 
-fn short() -> ChangeOptions {
-    ChangeOptions::default().timeout(Duration::from_millis(300))
+fn short(client: &Client) -> Client {
+    client.with_timeout(Duration::from_millis(300))
+}
+
+/// Writes a key, and returns the node that answered.
+async fn write_by(client: &Client) -> NodeId {
+    client.router().txn(Txn::put("k", "v")).await.unwrap().by
+}
+
+async fn lazy(addresses: &[&String]) -> Client {
+    Client::connect_with(addresses, ConnectOptions::default().lazy()).await.unwrap()
 }
 
 #[tokio::test]
@@ -84,9 +94,10 @@ async fn a_write_follows_the_hint_to_the_coordinator() {
     })
     .await;
     let (client, _server) = connect(&known, coordinates(1, &wrong.address, 1)).await;
-    let changed = client.write("k", "v").await.unwrap();
+    let changed = client.router().txn(Txn::put("k", "v")).await.unwrap();
     assert_eq!((changed.entry_id, changed.by), (EntryId::new(1, 7), NodeId(2)));
-    assert_eq!(client.token(Duration::from_secs(1)).await.unwrap().born, Index(7));
+    let token = client.router().token(Duration::from_secs(1)).await.unwrap();
+    assert_eq!(Token::from(&token).born, Index(7));
 }
 
 #[tokio::test]
@@ -96,9 +107,9 @@ async fn the_coordinator_is_found_over_a_slow_link() {
     set(&known, coordinates(1, &node.address, 1));
     let server = server(&known).await;
     let far = fake::far_away(&server.address, Duration::from_millis(300)).await;
-    let client = Client::connect_lazily([&far.address], Default::default()).unwrap();
-    let patient = ChangeOptions::default().timeout(Duration::from_secs(30));
-    client.write_with("k", "v", patient).await.unwrap();
+    let client = lazy(&[&far.address]).await;
+    let patient = client.with_timeout(Duration::from_secs(30));
+    patient.write("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -124,8 +135,8 @@ async fn a_request_on_a_dead_connection_is_sent_again_on_a_new_one() {
     let (client, _server) = connect(&known, coordinates(1, &gateway.address, 1)).await;
     client.write("k", "v").await.unwrap();
     gateway.forget();
-    let patient = ChangeOptions::default().timeout(Duration::from_secs(120));
-    let write = client.write_with("k", "w", patient);
+    let patient = client.with_timeout(Duration::from_secs(120));
+    let write = patient.write("k", "w");
     let written = tokio::time::timeout(Duration::from_secs(30), write).await;
     written.expect("long before its deadline").unwrap();
     assert_eq!(seen.tokens().len(), 2, "it did not arrive the first time");
@@ -147,7 +158,7 @@ async fn a_refusal_after_an_unanswered_attempt_is_unknown() {
     .await;
     let error = client.write("k", "v").await.unwrap_err();
     let Error::Unknown { token, why } = error else { panic!("{error:?}") };
-    assert_eq!(token, seen.tokens()[0]);
+    assert_eq!(token, seen.tokens()[0].into());
     assert!(why.contains("too long"), "{why}");
 }
 
@@ -155,10 +166,10 @@ async fn a_refusal_after_an_unanswered_attempt_is_unknown() {
 async fn a_refusal_of_a_request_sent_before_is_unknown() {
     let (client, _, _fakes) =
         cluster(|_| refused(Refused::Invalid { why: "off".to_owned() })).await;
-    let token = client.token(Duration::from_secs(1)).await.unwrap();
-    let again = client.write_with("k", "v", short().again(token)).await;
+    let token = client.router().token(Duration::from_secs(1)).await.unwrap();
+    let again = client.write_with("k", "v", WriteOptions::default().again(token.clone())).await;
     assert!(matches!(again, Err(Error::Unknown { token: named, .. }) if named == token));
-    let fresh = client.write_with("k", "v", short().token(token)).await;
+    let fresh = client.write_with("k", "v", WriteOptions::default().token(token.clone())).await;
     assert!(matches!(fresh, Err(Error::Refused(_))), "{fresh:?}");
 }
 
@@ -192,11 +203,11 @@ async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
         .await
     };
     let (client, _server) = connect(&known, coordinates(1, &fake.address, 1)).await;
-    let write = client.write_with("k", "v", short()).await;
+    let write = short(&client).write("k", "v").await;
     assert!(matches!(write, Err(Error::Unknown { .. })), "{write:?}");
     assert_eq!(seen.tokens().len(), 1, "the same coordinator is not asked twice");
-    let read = ReadOptions::default().timeout(Duration::from_millis(100));
-    let error = client.read_with("k", read).await.unwrap_err();
+    let hurried = client.with_timeout(Duration::from_millis(100));
+    let error = hurried.read("k").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error:?}");
     let why = error.to_string();
     assert!(why.contains("no answer") && !why.contains("may or may not"), "{why}");
@@ -205,7 +216,7 @@ async fn a_silent_coordinator_leaves_writes_unknown_and_reads_unavailable() {
 #[tokio::test]
 async fn without_a_coordinator_nothing_was_sent() {
     let (client, _server) = connect(&known(), electing(1)).await;
-    let write = client.write_with("k", "v", short()).await;
+    let write = short(&client).write("k", "v").await;
     assert!(matches!(&write, Err(Error::Unavailable { why }) if why.contains("no coordinator")));
 }
 
@@ -215,8 +226,8 @@ async fn a_dead_coordinator_leaves_new_writes_unavailable() {
     client.write("k", "v").await.unwrap();
     drop(node);
     // The first write may still go out on the dying connection. The second finds it closed.
-    let _ = client.write_with("k", "v", short()).await;
-    let write = client.write_with("k", "v", short()).await;
+    let _ = short(&client).write("k", "v").await;
+    let write = short(&client).write("k", "v").await;
     assert!(matches!(&write, Err(Error::Unavailable { .. })), "{write:?}");
 }
 
@@ -228,13 +239,13 @@ async fn a_request_waiting_at_one_coordinator_moves_to_the_next() {
     let (client, _server) = connect(&known, coordinates(1, &hung.address, 1)).await;
     let writing = tokio::spawn({
         let client = client.clone();
-        async move { client.write("k", "v").await }
+        async move { write_by(&client).await }
     });
     while seen.tokens().is_empty() {
         tokio::task::yield_now().await;
     }
     set(&known, coordinates(2, &next.address, 2));
-    assert_eq!(writing.await.unwrap().unwrap().by, NodeId(2));
+    assert_eq!(writing.await.unwrap(), NodeId(2));
     let tokens = seen.tokens();
     assert_eq!(tokens[0], tokens[1]);
 }
@@ -247,11 +258,11 @@ async fn the_nodes_are_asked_when_the_server_is_away() {
     let mut both = coordinates(1, &first.address, 1);
     both.nodes.push((NodeId(2), second.address.clone()));
     let (client, server) = connect(&known, both.clone()).await;
-    assert_eq!(client.write("k", "v").await.unwrap().by, NodeId(1));
+    assert_eq!(write_by(&client).await, NodeId(1));
     drop(server);
     drop(first);
     set(&known, CoordinatorInfo { nodes: both.nodes, ..coordinates(2, &second.address, 2) });
-    assert_eq!(client.write("k", "v").await.unwrap().by, NodeId(2));
+    assert_eq!(write_by(&client).await, NodeId(2));
 }
 
 #[tokio::test]
@@ -267,8 +278,8 @@ async fn expired_at_the_first_attempt_gets_a_new_token() {
     let tokens = seen.tokens();
     assert!(tokens[0].request < tokens[1].request, "a new token, since the first was not applied");
     assert_eq!(tokens[1].born, Index(3), "the reply has the newest index");
-    let named = client.write_with("k", "v", short().again(tokens[0])).await;
-    assert_eq!(named, Err(Error::Expired { token: tokens[0] }));
+    let named = client.write_with("k", "v", WriteOptions::default().again(tokens[0].into())).await;
+    assert_eq!(named, Err(Error::Expired { token: tokens[0].into() }));
 }
 
 #[tokio::test]
@@ -296,7 +307,8 @@ async fn a_weak_read_finds_a_live_node() {
     drop(dead);
     let (client, _server) = connect(&known, said).await;
     for _ in 0..10 {
-        let reading = client.read_with("k", ReadOptions::default().level(Level::Weak)).await;
+        let reading =
+            client.router().query(Txn::get("k"), ReadOptions::default().level(Level::Weak)).await;
         assert_eq!(reading.unwrap().by, NodeId(1));
     }
 }
@@ -324,8 +336,11 @@ async fn a_list_goes_on_after_an_empty_page_at_the_key_that_it_names() {
     })
     .await;
     let (client, _server) = connect(&known, coordinates(1, &node.address, 1)).await;
-    let mut listing =
-        client.list(Get { count: true, ..Get::of(Range::all()) }, ReadOptions::default());
+    let mut listing = Listing::new(
+        client.router(),
+        Get { count: true, ..Get::of(Range::all()) },
+        ReadOptions::default(),
+    );
     while listing.next().await.unwrap().is_some() {}
     assert_eq!(listing.count(), Some(7));
 }
@@ -343,9 +358,9 @@ async fn a_request_too_long_for_a_frame_is_refused_at_once() {
 #[tokio::test]
 async fn a_coordinator_that_had_no_time_is_not_reported_as_unable() {
     let (client, _, _fakes) = cluster(|_| refused(Refused::NotServing)).await;
-    client.token(Duration::from_secs(1)).await.unwrap();
-    let hurried = ChangeOptions::default().timeout(Duration::from_millis(4));
-    let error = client.write_with("k", "v", hurried).await.unwrap_err().to_string();
+    client.router().token(Duration::from_secs(1)).await.unwrap();
+    let hurried = client.with_timeout(Duration::from_millis(4));
+    let error = hurried.write("k", "v").await.unwrap_err().to_string();
     assert!(!error.contains("cannot serve"), "{error}");
 }
 
@@ -359,7 +374,7 @@ async fn a_node_that_has_not_registered_does_not_hide_the_coordinator() {
     let newcomer =
         fake::node(move |request| usual(&request, &knows_nobody).unwrap_or(Do::Hold)).await;
     let client = Client::connect([&newcomer.address, &member.address]).await.unwrap();
-    client.write_with("k", "v", short()).await.unwrap();
+    short(&client).write("k", "v").await.unwrap();
 }
 
 #[tokio::test]
@@ -371,14 +386,14 @@ async fn a_silent_process_does_not_hide_the_status_of_the_others() {
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let hole = hole.local_addr().map(|at| (hole, at.to_string())).unwrap();
     let client = Client::connect([&hole.1, &member.address]).await.unwrap();
-    let found = client.status(Duration::from_millis(300)).await;
+    let found = Operator::new(client.router()).status(Duration::from_millis(300)).await;
     let named: Vec<_> = found.nodes.iter().map(|node| node.address.as_str()).collect();
     assert_eq!(named, [member.address.as_str()]);
     assert!(found.silent.contains_key(&hole.1), "{found:?}");
-    assert!(matches!(found.server, Err(ConnectError::Unavailable { .. })), "{found:?}");
+    assert!(matches!(found.server, Err(NoServer::Unreachable(_))), "{found:?}");
     let node = Client::connect([&member.address]).await.unwrap();
-    let found = node.status(Duration::from_millis(300)).await;
-    assert_eq!(found.server.unwrap_err(), ConnectError::OnlyNodes);
+    let found = Operator::new(node.router()).status(Duration::from_millis(300)).await;
+    assert_eq!(found.server.unwrap_err(), NoServer::OnlyNodes);
 }
 
 #[tokio::test]
@@ -386,8 +401,8 @@ async fn a_silent_address_does_not_hide_the_server() {
     let hole = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let at = hole.local_addr().unwrap().to_string();
     let server = server(&known()).await;
-    let client = Client::connect_lazily([&at, &server.address], Default::default()).unwrap();
-    client.settings(Duration::from_secs(5)).await.unwrap();
+    let client = lazy(&[&at, &server.address]).await;
+    Operator::new(client.router()).settings(Duration::from_secs(5)).await.unwrap();
 }
 
 #[tokio::test]
@@ -399,4 +414,22 @@ async fn connecting_without_a_cluster_reports_why() {
     assert!(matches!(error, ConnectError::BadAddress(_)));
     let none: [&str; 0] = [];
     assert_eq!(Client::connect(none).await.unwrap_err(), ConnectError::AddressCount(0));
+}
+
+#[tokio::test]
+async fn a_process_of_another_cluster_or_of_none_gets_no_request() {
+    for cluster in [ClusterId(2), ClusterId(0)] {
+        let foreign = fake::node_of(cluster, |request| panic!("it got {request:?}")).await;
+        let (client, _server) = connect(&known(), coordinates(1, &foreign.address, 1)).await;
+        // After an unanswered request, the outcome would be unknown.
+        let token = Token {
+            client: ClientId(1 << 16),
+            request: RequestNumber(1),
+            done: RequestNumber(1),
+            born: Index(1),
+        };
+        let write =
+            short(&client).write_with("k", "v", WriteOptions::default().token(token.into())).await;
+        assert!(matches!(write, Err(Error::Unavailable { .. })), "{write:?}");
+    }
 }

@@ -1,6 +1,6 @@
 //! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
 //!
-//! A gateway answers a hello with the hello's magic, in which the last byte names the port, and closes the connection.
+//! A gateway answers a hello with `QUOR` and the four letters of its protocol, and closes the connection.
 //! Release 1.0 reports that answer as "not Quorate".
 
 use std::io::{self, IoSlice};
@@ -11,36 +11,22 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::hello::{HELLO_BYTES, MAGIC};
 
-/// The protocol of a gateway's port.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Gateway {
-    Etcd,
-    Http,
-    Mqtt,
-}
-
-impl Gateway {
-    fn answer(self) -> &'static [u8; 8] {
-        match self {
-            Self::Etcd => b"QUORATEe",
-            Self::Http => b"QUORATEh",
-            Self::Mqtt => b"QUORATEm",
-        }
-    }
-}
+/// The name of a gateway's protocol. In lower case, it is also the option that sets the port.
+pub type Protocol = [u8; 4];
 
 /// Names the kind of port whose answer to a hello begins with these bytes, if it is a known one.
-pub(crate) fn identify(start: [u8; 8]) -> Option<&'static str> {
-    Some(match &start {
-        it if it == Gateway::Etcd.answer() => "Quorate's etcd port (--etcd)",
-        it if it == Gateway::Http.answer() => "Quorate's HTTP port (--http)",
-        it if it == Gateway::Mqtt.answer() => "Quorate's MQTT port (--mqtt)",
+pub(crate) fn identify(start: [u8; 8]) -> Option<String> {
+    match start {
+        [b'Q', b'U', b'O', b'R', name @ ..] if name.iter().all(u8::is_ascii_alphabetic) => {
+            let name = String::from_utf8_lossy(&name);
+            Some(format!("Quorate's {name} port (--{})", name.to_lowercase()))
+        }
         // The second is the frame with which a server of HTTP/2 begins.
         [b'H', b'T', b'T', b'P', b'/', ..] | [0, 0, _, 4, 0, 0, 0, 0] => {
-            "an HTTP or gRPC port, such as that of etcd or a dashboard"
+            Some("an HTTP or gRPC port, such as that of etcd or a dashboard".to_owned())
         }
-        _ => return None,
-    })
+        _ => None,
+    }
 }
 
 /// A connection to a gateway. If it begins with a hello, that is answered, and the gateway's first read fails.
@@ -48,12 +34,12 @@ pub(crate) fn identify(start: [u8; 8]) -> Option<&'static str> {
 pub struct HelloGuard<S> {
     socket: S,
     /// `None` after the first read.
-    gateway: Option<Gateway>,
+    protocol: Option<Protocol>,
 }
 
 impl<S> HelloGuard<S> {
-    pub fn new(socket: S, gateway: Gateway) -> Self {
-        Self { socket, gateway: Some(gateway) }
+    pub fn new(socket: S, protocol: Protocol) -> Self {
+        Self { socket, protocol: Some(protocol) }
     }
 }
 
@@ -66,7 +52,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
         let is_hello = buffer.filled()[before..].starts_with(MAGIC);
-        let Some(gateway) = self.gateway.take().filter(|_| is_hello) else {
+        let Some(protocol) = self.protocol.take().filter(|_| is_hello) else {
             return Poll::Ready(Ok(()));
         };
         buffer.set_filled(before);
@@ -74,7 +60,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
         // the hello is read because closing with unread bytes sends a reset, which could destroy the answer.
         let mut socket = Pin::new(&mut self.socket);
         let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; HELLO_BYTES]));
-        let _ = socket.as_mut().poll_write(cx, gateway.answer());
+        let _ = socket.as_mut().poll_write(cx, [*b"QUOR", protocol].as_flattened());
         let _ = socket.poll_flush(cx);
         Poll::Ready(Err(io::Error::other("a client of Quorate's own protocol dialed this port")))
     }
@@ -119,7 +105,7 @@ mod tests {
     #[tokio::test]
     async fn only_a_hello_at_the_start_is_answered() {
         let (mut client, socket) = duplex(64);
-        let (mut guard, mut bytes) = (HelloGuard::new(socket, Gateway::Mqtt), [0; 8]);
+        let (mut guard, mut bytes) = (HelloGuard::new(socket, *b"HTTP"), [0; 8]);
         for sent in [b"anything", MAGIC] {
             client.write_all(sent).await.unwrap();
             guard.read_exact(&mut bytes).await.unwrap();
@@ -128,9 +114,9 @@ mod tests {
 
         let (mut client, socket) = duplex(64);
         client.write_all(MAGIC).await.unwrap();
-        HelloGuard::new(socket, Gateway::Mqtt).read_exact(&mut bytes).await.unwrap_err();
+        HelloGuard::new(socket, *b"HTTP").read_exact(&mut bytes).await.unwrap_err();
         client.read_exact(&mut bytes).await.unwrap();
-        assert!(identify(bytes).unwrap().contains("MQTT"));
+        assert_eq!(identify(bytes).unwrap(), "Quorate's HTTP port (--http)");
     }
 
     #[test]

@@ -17,8 +17,7 @@ use quorate_transport::sync::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use quorate_client::Client;
-use quorate_client::{POLL_TIMEOUT, Polled};
+use quorate_client::router::{POLL_TIMEOUT, Polled, Router, poll_reply};
 
 /// A mailbox with more than this overflows. A change counts its length once, and [`LETTER_BYTES`] for each watch.
 pub(super) const MAILBOX_BYTES_MAX: usize = 8 << 20;
@@ -55,7 +54,7 @@ impl<Encoded: Default> Fed<Encoded> {
 /// The changes of a gateway's node. Nothing arrives unless [`run`](Self::run) runs.
 #[derive(Debug)]
 pub struct Feed<Encoded> {
-    client: Client,
+    client: Router,
     state: Mutex<State<Encoded>>,
     /// Notified when there is a first live watch.
     wanted: Notify,
@@ -106,7 +105,7 @@ pub(super) struct Mailbox<Encoded> {
 impl<Encoded: Default> Feed<Encoded> {
     /// `client` is that of the gateway, with the rights of a machine.
     #[must_use]
-    pub fn new(client: Client) -> Arc<Self> {
+    pub fn new(client: Router) -> Arc<Self> {
         Arc::new(Self { client, state: Mutex::new(State::new()), wanted: Notify::new() })
     }
 
@@ -126,7 +125,7 @@ impl<Encoded: Default> Feed<Encoded> {
                 scope: WatchScope::Changes,
                 tenures_seen,
             };
-            let polled = self.client.poll_reply(watch, POLL_TIMEOUT).await;
+            let polled = poll_reply(&self.client, watch, POLL_TIMEOUT).await;
             let woken = match (self.lock(), polled) {
                 // All watches had ended, and a new one began further on.
                 (state, _) if state.position != after => continue,

@@ -1,4 +1,6 @@
-//! The change feed that the gateways share: one poll of its node for any number of watches.
+//! The parts that the gateways share: calls to their own node, logins, and the change feed.
+//!
+//! The feed makes one poll of its node for any number of watches.
 //!
 //! ```text
 //!  node ──▶ feed ──▶ index ──▶ mailbox ──▶ subscriber ──▶ a client's connection
@@ -16,11 +18,17 @@
 //! A gateway serves one shard. When a range comes or leaves, the watches that touch it lag again. Their own polls tell
 //! them, and they end with `Compacted`.
 //!
+//! * `in_process`: the connection to the node of the same process.
+//! * `logins`: passwords and permissions.
 //! * `dispatch`: the index and the mailboxes.
 //! * `subscriber`: the watches of one consumer.
 
+mod in_process;
+mod logins;
 mod dispatch;
 mod subscriber;
 
 pub use dispatch::{Fed, Feed, WatchId};
+pub use in_process::connect;
+pub use logins::Logins;
 pub use subscriber::{Delivery, Subscriber};

@@ -15,9 +15,8 @@ use quorate_transport::budget::{Budget, Held};
 use tokio::sync::Notify;
 
 use super::dispatch::{Fed, Feed, Lags, Letters, MAILBOX_BYTES_MAX, MailboxId, WatchId};
-use quorate_client::Client;
 use quorate_client::Error;
-use quorate_client::ReadOptions;
+use quorate_client::router::{ReadOptions, Router, poll_reply};
 
 /// How long one call to the node may take. Then the consumer gets a turn, and the call is made again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +39,7 @@ pub struct Subscriber<Encoded: Default> {
     feed: Arc<Feed<Encoded>>,
     mailbox: MailboxId,
     wake: Arc<Notify>,
-    client: Client,
+    client: Router,
     budget: Arc<Budget>,
     watches: BTreeMap<WatchId, Watched>,
     /// The watches that are not live. They take turns.
@@ -79,7 +78,7 @@ struct Partial<Encoded> {
 impl<Encoded: Default> Subscriber<Encoded> {
     /// Changes that it has not handed out count towards `budget`.
     #[must_use]
-    pub fn new(feed: Arc<Feed<Encoded>>, client: Client, budget: Arc<Budget>) -> Self {
+    pub fn new(feed: Arc<Feed<Encoded>>, client: Router, budget: Arc<Budget>) -> Self {
         let wake = Arc::new(Notify::new());
         let mailbox = feed.lock().open(&budget, wake.clone());
         Self {
@@ -279,7 +278,7 @@ impl<Encoded: Default> Subscriber<Encoded> {
             scope: WatchScope::Changes,
             tenures_seen: Some(tenures_seen),
         };
-        let (changes, up_to) = match self.client.poll_reply(watch, CALL_TIMEOUT).await {
+        let (changes, up_to) = match poll_reply(&self.client, watch, CALL_TIMEOUT).await {
             Ok(WatchReply::Changes { changes, up_to, .. }) => (changes, up_to),
             Ok(WatchReply::Tenures { tenures, .. }) => return self.note_moves(id, &tenures),
             Ok(WatchReply::Refused(why)) => return Some(self.end(id, Error::Refused(why))),

@@ -10,7 +10,10 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
-use quorate_client::{Error, Level, ReadOptions, Refused, Revision};
+use quorate_admin::Access;
+use quorate_client::router::{Level, ReadOptions, Refused};
+use quorate_client::{Error, Revision};
+use quorate_gateway::Logins;
 use quorate_protocol::access::{Name, Password, Principal, Proof};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::sync::{Mutex, MutexGuard};
@@ -66,14 +69,15 @@ impl Auth {
         if !self.is_on().await? {
             return Err(errors::auth_off());
         }
-        let found = self.gateway.client.log_in((name, password), from, options()).await;
+        let found =
+            Logins::new(&self.gateway.client).log_in((name, password), from, options()).await;
         let (_, user, key) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
         let claim = format!("{name}.{}.{}", user.password_set_at, now_ms() + TOKEN_LASTS_MS);
         Ok(format!("{claim}.{}", BASE64.encode(key.sign(&claim))))
     }
 
     pub(crate) async fn is_on(&self) -> Result<bool, Status> {
-        self.gateway.client.access_is_on(options()).await.map_err(errors::of)
+        Access::new(&self.gateway.client).is_on(options()).await.map_err(errors::of)
     }
 
     /// The caller, if the store has let it in before.
@@ -81,7 +85,9 @@ impl Auth {
         let Admitted { caller, until_ms, checked_ms } = self.lock().get(credentials).cloned()?;
         if now_ms().abs_diff(checked_ms) > CHECK_LASTS_MS {
             let _waits = caller.budget.try_hold(CALL_BYTES)?;
-            let checked = Box::pin(caller.client.check_login(options().level(Level::Weak))).await;
+            let checked =
+                Box::pin(Access::new(&caller.client).check_login(options().level(Level::Weak)))
+                    .await;
             // If no node answers, the call itself says so.
             if matches!(checked, Err(Error::Refused(Refused::Denied(_)))) {
                 self.lock().remove(credentials);
@@ -109,7 +115,10 @@ impl Auth {
         };
         let caller = Caller::new(who, &self.gateway.client, self.gateway.machine.clone());
         // Weak, so that it works without a majority.
-        caller.client.check_login(options().level(Level::Weak)).await.map_err(errors::of)?;
+        Access::new(&caller.client)
+            .check_login(options().level(Level::Weak))
+            .await
+            .map_err(errors::of)?;
         let mut known = self.lock();
         if known.len() >= KNOWN_MAX {
             known.clear();
@@ -135,8 +144,10 @@ impl Auth {
         };
         // Without a majority, a token is still good for serializable reads.
         let level = if self.gateway.machine.has_leader() { Level::Majority } else { Level::Weak };
-        let user =
-            self.gateway.client.user(&name, options().level(level)).await.map_err(errors::of)?;
+        let user = Access::new(&self.gateway.client)
+            .user(&name, options().level(level))
+            .await
+            .map_err(errors::of)?;
         let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);
         let is_valid =
             user.and_then(|user| user.password).is_some_and(is_signed) && now_ms() < until_ms;

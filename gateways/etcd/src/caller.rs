@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use quorate_client::{Client, OwnNode};
+use quorate_client::router::Router;
 use quorate_gateway::Feed;
 use quorate_protocol::access::{Name, Principal};
 use quorate_protocol::ids::{NodeId, Revision};
 use quorate_transport::KnownCluster;
+use quorate_transport::OwnNode;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;
@@ -82,14 +83,14 @@ impl Machine {
 pub(crate) struct Caller {
     pub(crate) who: Principal,
     /// It has the rights of `who`, which the store checks at each request. Nothing here decides a right.
-    pub(crate) client: Client,
+    pub(crate) client: Router,
     pub(crate) budget: Arc<Budget>,
     pub(crate) machine: Arc<Machine>,
 }
 
 impl Caller {
     /// `client` is that of the machine.
-    pub(crate) fn new(who: Principal, client: &Client, machine: Arc<Machine>) -> Arc<Self> {
+    pub(crate) fn new(who: Principal, client: &Router, machine: Arc<Machine>) -> Arc<Self> {
         let budget = match who.is_limited() {
             true => machine.budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)),
             false => Arc::new(Budget::new(usize::MAX)),
@@ -118,6 +119,6 @@ impl Caller {
 
     /// The header of a response that shows no keys.
     pub(crate) fn plain_header(&self) -> Option<pb::ResponseHeader> {
-        Some(self.header(self.client.known_revision()))
+        Some(self.header(self.client.connection().known_revision()))
     }
 }

@@ -5,8 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::command::{Get, Range};
-use quorate_client::{ClusterStatus, OperatorError, ReadOptions, Revision};
+use quorate_admin::{Access, ClusterStatus, Operator, OperatorError};
+use quorate_client::Revision;
+use quorate_client::router::command::{Get, Range};
+use quorate_client::router::{Listing, ReadOptions};
 use quorate_protocol::access::AUDIT;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
@@ -33,7 +35,7 @@ impl Caller {
     /// A hash of all keys at a revision.
     async fn hash_at(&self, at: Revision) -> Result<u32, Status> {
         let get = Get { at: Some(at), ..Get::of(Range::all()) };
-        let mut pages = self.client.list(get, ReadOptions::default().timeout(TIMEOUT));
+        let mut pages = Listing::new(&self.client, get, ReadOptions::default().timeout(TIMEOUT));
         let mut hash = 0;
         while let Some(items) = pages.next().await.map_err(errors::of)? {
             for item in items {
@@ -48,7 +50,8 @@ impl Caller {
     /// Asks the other nodes for their ports of this API; the last answer of a silent one stays. Returns the registry's
     /// status, if its leader answers.
     async fn survey(&self) -> Option<ServerStatus> {
-        let ClusterStatus { server, nodes, .. } = self.client.status(SURVEY_TIMEOUT).await;
+        let ClusterStatus { server, nodes, .. } =
+            Operator::new(&self.client).status(SURVEY_TIMEOUT).await;
         let answers =
             nodes.iter().filter_map(|it| Some((it.node?, it.status.as_ref().ok()?.etcd_port?)));
         self.machine.ports.lock().extend(answers);
@@ -92,7 +95,8 @@ impl Caller {
 
     /// The status of the node of this machine.
     pub(crate) async fn own_status(&self) -> Result<NodeStatus, Status> {
-        let status = self.client.status_of(self.machine.node.address(), TIMEOUT / 5).await;
+        let status =
+            Operator::new(&self.client).status_of(self.machine.node.address(), TIMEOUT / 5).await;
         status.map_err(|error| Status::new(Code::Unavailable, error.to_string()))
     }
 }
@@ -101,7 +105,10 @@ pub(crate) async fn list(
     caller: Arc<Caller>,
     request: pb::MemberListRequest,
 ) -> Result<pb::MemberListResponse, Status> {
-    caller.client.check_login(read_options(!request.linearizable)).await.map_err(errors::of)?;
+    Access::new(&caller.client)
+        .check_login(read_options(!request.linearizable))
+        .await
+        .map_err(errors::of)?;
     Ok(pb::MemberListResponse { header: caller.plain_header(), members: caller.members().await })
 }
 
@@ -119,7 +126,7 @@ pub(crate) async fn move_leader(
     }
     if view.coordinator != to {
         let drain = AdminCommand::DrainNode { node: view.coordinator, to: Some(to) };
-        caller.client.admin(drain, TIMEOUT).await.map_err(errors::of_admin)?;
+        Operator::new(&caller.client).admin(drain, TIMEOUT).await.map_err(errors::of_admin)?;
         tracing::info!(target: AUDIT, who = %caller.who, what = format!("hand over to {to}"), "changed");
         let coordinator = |it: &Standing| it.view.as_ref().map(|view| view.coordinator);
         let moved = standing.wait_for(|it| coordinator(it) != Some(view.coordinator));
@@ -138,14 +145,14 @@ pub(crate) async fn remove(
 ) -> Result<pb::MemberRemoveResponse, Status> {
     caller.check_administrator().await?;
     let node = u32::try_from(id).map(NodeId).map_err(|_| errors::member_not_found())?;
-    let status = caller.client.status(TIMEOUT).await.server;
+    let status = Operator::new(&caller.client).status(TIMEOUT).await.server;
     let (_, status) = status.map_err(|_| errors::timed_out())?;
     let address = &status.nodes.get(&node).ok_or_else(errors::member_not_found)?.address;
     let (server, nodes) = (status.seat_beside(address), status.nodes.at(address));
     let (command, deadline) =
         (AdminCommand::RemoveMachine { server, nodes }, Instant::now() + TIMEOUT);
     loop {
-        match caller.client.admin(command.clone(), TIMEOUT).await {
+        match Operator::new(&caller.client).admin(command.clone(), TIMEOUT).await {
             // A leader of the registry that is to be removed steps down first.
             Err(OperatorError::Unavailable { .. } | OperatorError::Unknown { .. })
                 if Instant::now() < deadline =>
@@ -209,7 +216,7 @@ pub(crate) async fn status(
     let gateway = &auth.gateway;
     let node = gateway.own_status().await?;
     let view = node.view.as_ref().filter(|_| gateway.machine.has_leader());
-    let header = gateway.header(node.revision.max(gateway.client.known_revision()));
+    let header = gateway.header(node.revision.max(gateway.client.connection().known_revision()));
     let errors = [
         view.is_none().then(|| errors::no_majority().message),
         node.is_full().then(|| format!("memberID:{} alarm:NOSPACE ", header.member_id)),

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use quorate_client::command::{
+use quorate_client::router::command::{
     Compare, Delete, Get, GetResult, Item, OPERATIONS_MAX, Operation, OperationResult, Put, Range,
     Relation, Target, Txn,
 };

@@ -1,7 +1,9 @@
 //! The errors of etcd. Its clients compare codes and texts.
 
-use quorate_client::command::CommandError;
-use quorate_client::{Denial, Error, OperatorError, Refused};
+use quorate_admin::OperatorError;
+use quorate_client::Error;
+use quorate_client::router::command::CommandError;
+use quorate_client::router::{Denial, Refused};
 use quorate_protocol::access::AccessError;
 
 use crate::status::{Code, Status};
@@ -64,6 +66,7 @@ pub(crate) fn of(error: Error) -> Status {
         Error::Refused(Refused::InvalidValue { is_too_large: true, .. }) => too_large(),
         Error::Refused(refused) => Status::new(Code::InvalidArgument, refused.to_string()),
         Error::Unavailable { .. } | Error::Unknown { .. } | Error::Expired { .. } => timed_out(),
+        error => Status::new(Code::Internal, error.to_string()),
     }
 }
 

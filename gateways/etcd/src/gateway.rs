@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor, SerializeOptions};
-use quorate_client::command::OPERATIONS_MAX;
+use quorate_client::router::command::OPERATIONS_MAX;
 use serde_json::json;
 
 use crate::errors;

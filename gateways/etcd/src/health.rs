@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::{StatusCode, Uri};
-use quorate_client::command::Txn;
+use quorate_client::router::command::Txn;
 use serde_json::json;
 
 use crate::caller::Caller;

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_client::command::{
+use quorate_client::router::command::{
     Answer, Command, Description, Get, Operation, OperationResult, Range, Txn, TxnResult,
 };
-use quorate_client::{ChangeOptions, Error, Level, ReadOptions, Revision};
+use quorate_client::router::{ChangeOptions, Level, ReadOptions};
+use quorate_client::{Error, Revision};
+use quorate_gateway::Logins;
 use quorate_protocol::range_index::RangeIndex;
 
 use crate::caller::Caller;
@@ -33,7 +35,7 @@ impl Caller {
 
     /// The options for a read of keys, now or `at` a revision. It shows whatever this machine has shown or acknowledged.
     pub(crate) fn key_options(&self, serializable: bool, at: Option<Revision>) -> ReadOptions {
-        let known = self.client.known_revision();
+        let known = self.client.connection().known_revision();
         let options = read_options(serializable).at_least(at.map_or(known, |at| at.min(known)));
         // A node without a leader is unlikely to get what it lacks, and the client should try another one.
         if serializable && !self.machine.has_leader() {
@@ -69,7 +71,7 @@ impl Caller {
 
     /// Asks the store whether the caller is an administrator.
     pub(crate) async fn check_administrator(&self) -> Result<(), Status> {
-        self.client.check_administrator(read_options(false)).await.map_err(errors::of)
+        Logins::new(&self.client).check_administrator(read_options(false)).await.map_err(errors::of)
     }
 }
 

@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::LeaseId;
-use quorate_client::command::Command;
+use quorate_client::router::Leases;
+use quorate_client::router::command::Command;
 use quorate_protocol::rpc::kv::LeaseInfo;
 use quorate_protocol::time::Millis;
 use tokio::time::Instant;
@@ -68,7 +69,8 @@ pub(crate) async fn keep_alive(
     replies: Replies<pb::LeaseKeepAliveResponse>,
 ) -> Result<(), Status> {
     while let Some(pb::LeaseKeepAliveRequest { id }) = requests.next().await? {
-        let ends = caller.client.keep_alive(lease(id), TIMEOUT).await.map_err(errors::of)?;
+        let ends =
+            Leases::new(&caller.client).keep_alive(lease(id), TIMEOUT).await.map_err(errors::of)?;
         let ttl = ends.map_or(0, seconds_until);
         let header = caller.plain_header();
         replies.send(&pb::LeaseKeepAliveResponse { header, id, ttl }).await?;
@@ -82,7 +84,7 @@ pub(crate) async fn time_to_live(
 ) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let pb::LeaseTimeToLiveRequest { id, keys: wants_keys } = request;
     let header = caller.plain_header();
-    let ends = caller.client.lease_ends(lease(id), TIMEOUT).await.map_err(errors::of)?;
+    let ends = Leases::new(&caller.client).ends(lease(id), TIMEOUT).await.map_err(errors::of)?;
     let found = caller.lease_of(lease(id)).await?;
     let (Some(ends), Some(found)) = (ends, found) else {
         return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: GONE, ..Default::default() });
@@ -99,14 +101,15 @@ pub(crate) async fn leases(
     caller: Arc<Caller>,
     _: pb::LeaseLeasesRequest,
 ) -> Result<pb::LeaseLeasesResponse, Status> {
-    let leases = caller.client.leases(None, TIMEOUT).await.map_err(errors::of)?;
+    let leases = Leases::new(&caller.client).list(None, TIMEOUT).await.map_err(errors::of)?;
     let leases = leases.iter().map(|it| pb::LeaseStatus { id: lease_number(it.lease) }).collect();
     Ok(pb::LeaseLeasesResponse { header: caller.plain_header(), leases })
 }
 
 impl Caller {
     async fn lease_of(&self, lease: LeaseId) -> Result<Option<LeaseInfo>, Status> {
-        let found = self.client.leases(Some(lease), TIMEOUT).await.map_err(errors::of)?;
+        let found =
+            Leases::new(&self.client).list(Some(lease), TIMEOUT).await.map_err(errors::of)?;
         Ok(found.into_iter().next())
     }
 }

@@ -66,16 +66,17 @@ use std::time::Duration;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
-use quorate_client::{Client, OwnNode};
+use quorate_client::router::Router;
 use quorate_gateway::Feed;
 use quorate_metrics::Scrape;
 use quorate_protocol::access::Principal;
 use quorate_transport::KnownCluster;
+use quorate_transport::OwnNode;
 use quorate_transport::boxed;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::port::serve_each;
 use quorate_transport::sync::Mutex;
-use quorate_transport::wrong_port::{Gateway, HelloGuard};
+use quorate_transport::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -132,7 +133,7 @@ pub type Metrics = Box<dyn Fn() -> Pin<Box<dyn Future<Output = Scrape> + Send>> 
 pub async fn serve(
     listener: TcpListener,
     cluster: KnownCluster,
-    client: Client,
+    client: Router,
     node: OwnNode,
     metrics: Metrics,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
@@ -183,7 +184,7 @@ pub async fn serve(
             drop(
                 server
                     .serve_connection(
-                        TokioIo::new(WithoutAuthority::new(HelloGuard::new(socket, Gateway::Etcd))),
+                        TokioIo::new(WithoutAuthority::new(HelloGuard::new(socket, *b"etcd"))),
                         service,
                     )
                     .await,

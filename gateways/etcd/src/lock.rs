@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::command::{Delete, Get, Operation, OperationResult, Put, Range, Txn};
-use quorate_client::{Error, Key, Lease, Revision, held_condition};
+use quorate_client::router::command::{Delete, Get, Operation, OperationResult, Put, Range, Txn};
+use quorate_client::router::{Changes, LockQueue, held_condition};
+use quorate_client::{Client, Error, Key, Lease, Revision};
 
 use crate::caller::Caller;
 use crate::convert::{self, lease, signed, unsigned};
@@ -61,7 +62,7 @@ async fn acquire(
         .await?;
     // Kept alive while the caller waits.
     let own = match id {
-        0 => Some(caller.client.lease(TTL).await.map_err(errors::of)?),
+        0 => Some(Client::from(caller.client.clone()).lease(TTL).await.map_err(errors::of)?),
         _ => None,
     };
     let lease = own.as_ref().map_or(lease(id), Lease::id);
@@ -84,7 +85,10 @@ async fn acquire(
     };
     let created = created.unwrap_or(result.revision);
     let mut waiter = Waiter { caller: caller.clone(), key: key.clone(), created, acquired: false };
-    caller.client.wait_for_turn(name, &key, created, None).await.map_err(errors::of)?;
+    LockQueue::new(&caller.client, name)
+        .wait_for_turn(&key, created, None)
+        .await
+        .map_err(errors::of)?;
     // The wait also ends if the key is gone.
     let still = Txn { compares: vec![held_condition(key.clone(), created)], ..Txn::default() };
     let (result, header) = caller.run(still, false).await?;
@@ -183,7 +187,7 @@ async fn leader_of(
     caller: &Caller,
     name: &[u8],
 ) -> Result<(Option<election::LeaderResponse>, Revision), Status> {
-    let (entries, as_of) = caller.client.lock_queue(name).await.map_err(errors::of)?;
+    let (entries, as_of) = LockQueue::new(&caller.client, name).read().await.map_err(errors::of)?;
     let header = Some(caller.header(as_of));
     let kv = entries.into_iter().next().map(convert::key_value);
     let leader = kv.map(|kv| election::LeaderResponse { header, kv: Some(kv) });
@@ -205,7 +209,7 @@ pub(crate) async fn observe(
             replies.send(&leader).await?;
             last = kv;
         }
-        match caller.client.changes(queue(&name), as_of).next().await {
+        match Changes::new(&caller.client, queue(&name), as_of).next().await {
             // Read the queue again.
             Ok(_) | Err(Error::Compacted { .. }) => {}
             Err(error) => return Err(errors::of(error)),

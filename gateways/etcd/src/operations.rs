@@ -1,7 +1,7 @@
 //! Counts the operations of a transaction before it is decoded: two bytes of a request can become hundreds in memory.
 
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use quorate_client::command::TXN_DEPTH_MAX;
+use quorate_client::router::command::TXN_DEPTH_MAX;
 
 /// The fields of a `TxnRequest` with its operations, and the one of a `RequestOp` with a nested transaction.
 const BRANCHES: [u32; 2] = [2, 3];

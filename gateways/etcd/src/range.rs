@@ -11,8 +11,9 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream::{self, try_unfold};
 use prost::Message as _;
-use quorate_client::command::{Get, GetResult, Item};
-use quorate_client::{Listing, Revision};
+use quorate_client::Revision;
+use quorate_client::router::Listing;
+use quorate_client::router::command::{Get, GetResult, Item};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::caller::Caller;
@@ -49,7 +50,7 @@ enum Source {
 impl Pages {
     fn new(caller: Arc<Caller>, get: Get, serializable: bool) -> Self {
         let options = caller.key_options(serializable, get.at);
-        let source = Source::Store(Box::new(caller.client.list(get, options)));
+        let source = Source::Store(Box::new(Listing::new(&caller.client, get, options)));
         Self { caller, source, revision: Revision(0), read: 0 }
     }
 

@@ -12,7 +12,7 @@ use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Request, StatusCode};
 use prost::Message;
-use quorate_client::command::OPERATIONS_MAX;
+use quorate_client::router::command::OPERATIONS_MAX;
 use quorate_transport::budget::{Budget, Held};
 use quorate_transport::port::Visitor;
 use tokio::sync::mpsc;

@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_admin::Access;
 use quorate_client::Key;
-use quorate_client::command::Command;
-use quorate_client::command::Range;
+use quorate_client::router::command::{Command, Range};
 use quorate_protocol::access::{AccessChange, Grant, Name, Password, Role};
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
@@ -118,7 +118,7 @@ pub(crate) async fn get_user(
     caller: Arc<Caller>,
     request: pb::AuthUserGetRequest,
 ) -> Result<pb::AuthUserGetResponse, Status> {
-    let user = caller.client.user(&name(&request.name)?, read_options(false)).await;
+    let user = Access::new(&caller.client).user(&name(&request.name)?, read_options(false)).await;
     let user = user.map_err(errors::of)?.ok_or_else(errors::no_such_user)?;
     let roles = user.roles.iter().map(Name::to_string).collect();
     Ok(pb::AuthUserGetResponse { header: caller.plain_header(), roles })
@@ -128,7 +128,7 @@ pub(crate) async fn list_users(
     caller: Arc<Caller>,
     _: pb::AuthUserListRequest,
 ) -> Result<pb::AuthUserListResponse, Status> {
-    let users = caller.client.users(read_options(false)).await.map_err(errors::of)?;
+    let users = Access::new(&caller.client).users(read_options(false)).await.map_err(errors::of)?;
     let users = users.iter().map(|(name, _)| name.to_string()).collect();
     Ok(pb::AuthUserListResponse { header: caller.plain_header(), users })
 }
@@ -185,7 +185,8 @@ pub(crate) async fn get_role(
     request: pb::AuthRoleGetRequest,
 ) -> Result<pb::AuthRoleGetResponse, Status> {
     let name = name(&request.role)?;
-    let role = caller.client.role(&name, read_options(false)).await.map_err(errors::of)?;
+    let role =
+        Access::new(&caller.client).role(&name, read_options(false)).await.map_err(errors::of)?;
     // The role `root` exists without a record.
     let role = role.or(name.is_root().then(Role::default)).ok_or_else(errors::no_such_role)?;
     let mut perm: Vec<_> = role.grants.iter().map(permission).collect();
@@ -197,7 +198,7 @@ pub(crate) async fn list_roles(
     caller: Arc<Caller>,
     _: pb::AuthRoleListRequest,
 ) -> Result<pb::AuthRoleListResponse, Status> {
-    let roles = caller.client.roles(read_options(false)).await.map_err(errors::of)?;
+    let roles = Access::new(&caller.client).roles(read_options(false)).await.map_err(errors::of)?;
     let roles = roles.iter().map(|(name, _)| name.to_string()).collect();
     Ok(pb::AuthRoleListResponse { header: caller.plain_header(), roles })
 }

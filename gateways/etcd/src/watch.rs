@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
-use quorate_client::command::{KeyChange, Range};
-use quorate_client::{Error, Refused, Revision};
+use quorate_client::router::Refused;
+use quorate_client::router::command::{KeyChange, Range};
+use quorate_client::{Error, Revision};
 use quorate_gateway::{Delivery, Fed, Subscriber, WatchId};
 use quorate_transport::budget::Held;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
@@ -118,7 +119,7 @@ impl WatchStream {
     }
 
     async fn handle(&mut self, request: pb::WatchRequest) -> Result<(), Status> {
-        let now = self.caller.client.known_revision();
+        let now = self.caller.client.connection().known_revision();
         match request.request_union {
             Some(RequestUnion::CreateRequest(request)) => match self.create(&request).await {
                 Ok(()) => {}
@@ -162,7 +163,7 @@ impl WatchStream {
         let (now, ended) = match self.subscribe(id, range, start).await {
             Ok(now) => (now, None),
             Err(compacted @ Error::Compacted { .. }) => {
-                (self.caller.client.known_revision(), Some(compacted))
+                (self.caller.client.connection().known_revision(), Some(compacted))
             }
             // Another shard has the keys, for example. The other watches of the stream go on.
             Err(refusal @ (Error::Refused(_) | Error::Failed(_))) => {
@@ -295,7 +296,7 @@ impl WatchStream {
     /// Tells the client why a watch has ended.
     fn end(&mut self, id: WatchId, why: Error) {
         self.open.remove(&id);
-        let mut last = self.response(id, self.caller.client.known_revision());
+        let mut last = self.response(id, self.caller.client.connection().known_revision());
         match why {
             // As in etcd, that is all the reason.
             Error::Compacted { oldest } => last.compact_revision = signed(oldest.0),

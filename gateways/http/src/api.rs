@@ -16,7 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper::Uri;
-use quorate_client::{Client, Error, Key, ReadOptions, take_bytes};
+use quorate_admin::json::take_bytes;
+use quorate_client::router::{ReadOptions, Router};
+use quorate_client::{Error, Key};
 use serde_json::Value as Json;
 
 pub(super) use self::keys::{EDIT_BYTES_MAX, Edit, Outcome};
@@ -28,7 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers a request that changes nothing. `None` if there is no such path.
 pub(super) async fn read(
-    client: &Client,
+    client: &Router,
     uri: &Uri,
     extensions: &[Arc<dyn Extension>],
 ) -> Result<Option<Json>, Error> {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use quorate_client::json::to_json;
+use quorate_admin::json::to_json;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics};
 use serde::Serialize;
 use serde_json::Value as Json;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_admin::health::Health;
-use quorate_client::json::to_json;
+use quorate_admin::json::to_json;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::view::{Members, View};

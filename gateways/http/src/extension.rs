@@ -2,7 +2,8 @@
 
 use std::pin::Pin;
 
-use quorate_client::{Client, Error};
+use quorate_client::Error;
+use quorate_client::router::Router;
 use quorate_metrics::Scrape;
 use serde_json::Value as Json;
 
@@ -20,7 +21,7 @@ pub trait Extension: Send + Sync {
     /// `None` if the path is not one of this layer.
     fn read<'a>(
         &self,
-        client: &'a Client,
+        client: &'a Router,
         path: &str,
         parameters: &'a Json,
     ) -> Option<ApiResponse<'a>>;

@@ -35,9 +35,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use quorate_admin::health::{Health, ShardsHealth};
-use quorate_client::ConnectError;
-use quorate_client::json::to_json;
-use quorate_client::{Client, Denial, Error, Level, ReadOptions, Refused};
+use quorate_admin::json::to_json;
+use quorate_admin::{Access, Operator};
+use quorate_client::router::{Cursors, Denial, Level, ReadOptions, Refused, Router};
+use quorate_client::{ConnectError, Error};
+use quorate_gateway::Logins;
 use quorate_metrics::Scrape;
 use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::{Metrics, now_ms};
@@ -45,7 +47,7 @@ use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_transport::port::Visitor;
 use quorate_transport::progress::Progress;
 use quorate_transport::sync::Mutex;
-use quorate_transport::wrong_port::{Gateway, HelloGuard};
+use quorate_transport::wrong_port::HelloGuard;
 use quorate_transport::{KnownCluster, boxed, browser};
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -115,8 +117,10 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
     // No TLS on a loopback address, so that a local browser needs no certificate.
     let is_loopback = listener.local_addr().is_ok_and(|at| at.ip().is_loopback());
     let tls = cluster.credentials().tls.clone().filter(|_| !is_loopback);
+    // The node can say which cluster this is even while the servers are down.
+    let addresses = servers.iter().filter(|server| **server != node).chain([&node]);
     let state = Arc::new(HttpState {
-        client: Client::connect_lazily(&servers, cluster.credentials().clone())?,
+        client: Router::open(addresses, cluster.credentials().clone())?,
         node,
         extensions,
         progress,
@@ -147,10 +151,10 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
                     .http2()
                     .initial_connection_window_size(HEAD_BYTES_MAX as u32)
                     .max_concurrent_streams(STREAMS_MAX);
-                let mut serving = pin!(server.serve_connection(
-                    TokioIo::new(HelloGuard::new(stream, Gateway::Http)),
-                    service
-                ));
+                let mut serving = pin!(
+                    server
+                        .serve_connection(TokioIo::new(HelloGuard::new(stream, *b"HTTP")), service)
+                );
                 let idle = async { while timeout(IDLE_TIMEOUT, asked.notified()).await.is_ok() {} };
                 tokio::select! {
                     _ = serving.as_mut() => return,
@@ -171,18 +175,19 @@ pub async fn serve(listener: TcpListener, config: Config) -> Result<(), ConnectE
 /// reports: then some figures are there under etcd's names too.
 #[boxed]
 pub async fn metrics(
-    client: &Client,
+    client: &Router,
     node: &str,
     extensions: &[Arc<dyn Extension>],
     etcd_version: Option<&str>,
 ) -> Scrape {
-    let metrics = client.metrics_of(node, CLUSTER_TIMEOUT);
-    let own = client.status_of(node, CLUSTER_TIMEOUT);
-    let (own, metrics, cluster) = tokio::join!(own, metrics, client.status(CLUSTER_TIMEOUT));
+    let metrics = Operator::new(client).metrics_of(node, CLUSTER_TIMEOUT);
+    let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
+    let (own, metrics, cluster) =
+        tokio::join!(own, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
     let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
     let mut scrape = metrics::render(own, metrics, &cluster);
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
-        let cursors = client.cursors(CLUSTER_TIMEOUT).await.unwrap_or_default();
+        let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();
         metrics::cursors::render(&mut scrape, own, cursors);
     }
     if own.is_some_and(|own| own.shard.is_some())
@@ -202,7 +207,7 @@ pub async fn metrics(
 
 struct HttpState {
     /// Has the rights of this machine.
-    client: Client,
+    client: Router,
     /// The node of this machine.
     node: String,
     extensions: Vec<Arc<dyn Extension>>,
@@ -278,7 +283,7 @@ impl HttpState {
     /// Writes or deletes a key.
     async fn edit(
         &self,
-        client: &Client,
+        client: &Router,
         who: &Principal,
         request: Request<Incoming>,
     ) -> Result<HttpResponse, Error> {
@@ -331,7 +336,10 @@ impl HttpState {
 
     /// The status of this machine's node, or why it does not answer.
     async fn own_status(&self) -> Result<NodeStatus, String> {
-        self.client.status_of(&self.node, CLUSTER_TIMEOUT).await.map_err(|why| why.to_string())
+        Operator::new(&self.client)
+            .status_of(&self.node, CLUSTER_TIMEOUT)
+            .await
+            .map_err(|why| why.to_string())
     }
 
     /// Checks that this machine's node is a member that serves, or an observer that does, and that no thread hangs.
@@ -342,13 +350,13 @@ impl HttpState {
             return Err(format!("the node is not a member of the cluster yet: {role:?}"));
         }
         // A node that is cut off keeps its role.
-        let serving = self.client.check_serving(&self.node, CLUSTER_TIMEOUT).await;
+        let serving = Operator::new(&self.client).check_serving(&self.node, CLUSTER_TIMEOUT).await;
         let who = if role == Role::Observer { "observer" } else { "node" };
         serving.map_err(|why| format!("the {who} does not serve: {why}"))
     }
 
     /// The state of all machines, for the dashboard.
-    async fn cluster(&self, client: &Client) -> Json {
+    async fn cluster(&self, client: &Router) -> Json {
         let health = Health::take(client, CLUSTER_TIMEOUT).await;
         let sample = sample(client, &health).await;
         let nodes = health.found.nodes.iter();
@@ -369,7 +377,7 @@ impl HttpState {
         &self,
         request: &Request<B>,
         connection: &Connection,
-    ) -> Result<(Client, Principal), Error> {
+    ) -> Result<(Router, Principal), Error> {
         let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
         let mut login = connection.login.lock().await;
         let who = match (request.headers().get(AUTHORIZATION), &*login) {
@@ -380,7 +388,9 @@ impl HttpState {
                 let (login_of, from) =
                     (text.split_once(':').unwrap_or_default(), connection.visitor.address.ip());
                 // Weak, so that the page can show an outage. The store refuses an old password all the same.
-                let found = self.client.log_in(login_of, from, options.level(Level::Weak)).await?;
+                let found = Logins::new(&self.client)
+                    .log_in(login_of, from, options.level(Level::Weak))
+                    .await?;
                 let (who, ..) = found.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
                 login.insert((given.clone(), who)).1.clone()
             }
@@ -388,7 +398,7 @@ impl HttpState {
         let client = self.client.on_behalf_of(who.clone());
         // If no node can tell, go on: the status needs no login, and the store checks everything else.
         if let Err(denied @ Error::Refused(_)) =
-            client.check_login(options.level(Level::Weak)).await
+            Access::new(&client).check_login(options.level(Level::Weak)).await
         {
             *login = None;
             return Err(denied);
@@ -399,10 +409,10 @@ impl HttpState {
 }
 
 /// The metrics of all nodes that answer, as far as this client may see them.
-async fn sample(client: &Client, health: &Health) -> Sample {
+async fn sample(client: &Router, health: &Health) -> Sample {
     let mut sample = Sample::new();
     for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
-        let found = client.metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok();
+        let found = Operator::new(client).metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok();
         // All but administrators get empty ones.
         if let Some(metrics) = found.filter(|metrics| *metrics != Metrics::default()) {
             sample.insert(node.address.clone(), metrics);

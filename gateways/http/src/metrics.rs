@@ -11,9 +11,9 @@ pub(super) mod shard;
 mod observers;
 mod process;
 
+use quorate_admin::ClusterStatus;
 use quorate_admin::health::Health;
-use quorate_client::ClusterStatus;
-use quorate_client::json::to_json;
+use quorate_admin::json::to_json;
 use quorate_metrics::{Buckets, Labels, Scrape};
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};

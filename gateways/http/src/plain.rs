@@ -10,7 +10,7 @@ use hyper::server::conn::http1;
 use hyper::{Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use quorate_metrics::Scrape;
-use quorate_transport::wrong_port::{Gateway, HelloGuard};
+use quorate_transport::wrong_port::HelloGuard;
 use tokio::net::TcpListener;
 
 /// A further connection takes the place of an old one.
@@ -69,8 +69,8 @@ pub async fn serve_gauges(
         async move {
             let mut server = http1::Builder::new();
             server.keep_alive(false).max_buf_size(HEAD_BYTES_MAX);
-            let serving = server
-                .serve_connection(TokioIo::new(HelloGuard::new(stream, Gateway::Http)), service);
+            let serving =
+                server.serve_connection(TokioIo::new(HelloGuard::new(stream, *b"HTTP")), service);
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, serving).await;
         }
     })

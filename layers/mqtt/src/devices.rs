@@ -2,9 +2,10 @@
 
 use std::net::SocketAddr;
 
-use quorate_client::command::{Get, Range};
-use quorate_client::json::to_json;
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_admin::json::to_json;
+use quorate_client::Error;
+use quorate_client::router::command::{Get, Range};
+use quorate_client::router::{Listing, ReadOptions, Router};
 use quorate_protocol::access::Name;
 use quorate_protocol::exact;
 use quorate_protocol::ids::{NodeId, Revision};
@@ -62,8 +63,9 @@ pub struct Connection {
 ///
 /// # Errors
 /// Those of a read. Only an administrator may.
-pub async fn fixed_prefix(client: &Client, options: ReadOptions) -> Result<Option<String>, Error> {
-    let found = client.list(Get::system(Range::Key(records::prefix_key())), options).all().await?;
+pub async fn fixed_prefix(client: &Router, options: ReadOptions) -> Result<Option<String>, Error> {
+    let found =
+        Listing::new(client, Get::system(Range::Key(records::prefix_key())), options).all().await?;
     Ok(found.first().and_then(|item| exact::decode(item.value.as_bytes())))
 }
 
@@ -72,8 +74,8 @@ impl Devices {
     ///
     /// # Errors
     /// Those of a read.
-    pub async fn read(client: &Client, options: ReadOptions) -> Result<Self, Error> {
-        let items = client.list(Get::system(records::all_keys()), options).all().await?;
+    pub async fn read(client: &Router, options: ReadOptions) -> Result<Self, Error> {
+        let items = Listing::new(client, Get::system(records::all_keys()), options).all().await?;
         // Prefix and revision only matter to a mirror that follows a feed.
         Ok(Self::of(&Mirror::load(String::new(), &items, Revision(0))))
     }

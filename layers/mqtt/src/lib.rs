@@ -19,12 +19,14 @@
 pub mod core;
 pub mod codec;
 pub mod devices;
+#[cfg(feature = "layer")]
 mod shell;
 #[cfg(feature = "layer")]
 mod layer;
 
 #[cfg(feature = "layer")]
 pub use layer::{DeviceCommand, Mqtt, NewDevice, device};
+#[cfg(feature = "layer")]
 pub use shell::{Listener, Monitor, serve};
 
 /// The usual port, and the usual one with TLS.

@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 use quorate_protocol::access::{AUDIT, Author, Denial, Name, Principal, Via};
 use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::rpc::kv::{ChangeReply, CursorCounts, KvRequest, KvResponse, Refused};
+use quorate_protocol::rpc::kv::{
+    ChangeReply, CursorCounts, KvRequest, KvResponse, Refused, Role, Servers,
+};
+use quorate_protocol::rpc::registry::SERVERS_MAX;
 use quorate_protocol::rpc::source::SourceResponse;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Directory, View};
@@ -129,13 +132,23 @@ pub(super) struct Clients {
     own: OwnNode,
     data: PathBuf,
     may_be_shard: bool,
+    servers: Servers,
 }
 
 impl Clients {
     pub(super) fn new(config: &Config) -> Self {
         let Config { cluster, own, data, may_be_shard, .. } = config.clone();
+        let servers = Servers(config.servers.iter().take(SERVERS_MAX).cloned().collect());
         let cursor_counts = (Instant::now(), CursorCounts::default());
-        Self { budgets: PerKey::default(), cursor_counts, cluster, own, data, may_be_shard }
+        Self {
+            budgets: PerKey::default(),
+            cursor_counts,
+            cluster,
+            own,
+            data,
+            may_be_shard,
+            servers,
+        }
     }
 
     /// Counts a call for its user. `None`: it was refused or dropped.
@@ -206,6 +219,9 @@ impl Clients {
                     status.certificate_valid_s = tls.valid_s();
                     status.certificate = tls.serial();
                     status.revoked = tls.revoked();
+                }
+                if status.role != Role::Observer {
+                    status.servers = self.servers.clone();
                 }
                 self.own.run_status_hooks(status);
                 status.cursors = self.count_cursors(host.store(), status.history_bytes_max);

@@ -44,15 +44,20 @@ pub mod browser;
 pub mod linear;
 mod metrics;
 pub mod mqtt_client;
+mod outside;
 pub mod postgres;
 mod skip;
 mod small_disk;
 pub mod traces;
 
+use quorate_client::router::{Credentials, Router};
+use quorate_client::{Client, ConnectError, DEFAULT_TIMEOUT, REFUSALS_TIMEOUT};
+
 pub use daemon::Daemon;
 pub use detached::{Detached, pids, runtime};
 pub use fleet::Fleet;
 pub use metrics::assert_frozen_metrics;
+pub use outside::Outside;
 pub use ports::{free_address, free_pair, free_pairs, hold_default_ports};
 pub use process::{Process, assert_exit, exit_of, is_alive, read_log, rss_anon_bytes, tail};
 pub use program::{
@@ -61,3 +66,13 @@ pub use program::{
 pub use skip::skip;
 pub use small_disk::SmallDisk;
 pub use wait::{POLL_INTERVAL, SHORT_TIMEOUT, TIMEOUT, eventually, until, wait_until, within};
+
+/// Connects with credentials that a test has put together.
+pub async fn connect_as(
+    addresses: impl IntoIterator<Item = impl AsRef<str>>,
+    credentials: Credentials,
+) -> Result<Client, ConnectError> {
+    let router = Router::open(addresses, credentials)?;
+    router.connection().discover(DEFAULT_TIMEOUT, REFUSALS_TIMEOUT).await?;
+    Ok(router.into())
+}

@@ -3,8 +3,9 @@
 //! Discovery, tokens, retries and deadlines belong to the client library's real state machine. `world::clients` is its
 //! shell.
 
+use quorate_client::Error;
 use quorate_client::connection::core::{Address, Delivery, Outcome, Request, RequestId, Route};
-use quorate_client::{Error, QueryResult};
+use quorate_client::router::QueryResult;
 use quorate_protocol::access::{Author, Denial};
 use quorate_protocol::command::{
     Answer, Command, Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range,

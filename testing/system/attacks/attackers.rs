@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
-use quorate_client::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
-use quorate_client::{ChangeOptions, Client, Credentials, LeaseId, ReadOptions, Revision};
+use quorate_client::router::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
+use quorate_client::router::{ChangeOptions, Credentials, Leases, ReadOptions};
+use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
 use quorate_harness::attacks::web;
 use quorate_protocol::entry::Token;
@@ -60,7 +61,7 @@ async fn flood(at_once: u64, step: impl AsyncFn(u64)) {
 
 impl Target {
     async fn alice(&self) -> Client {
-        Client::connect_as([&self.server], self.alice.clone()).await.unwrap()
+        quorate_harness::connect_as([&self.server], self.alice.clone()).await.unwrap()
     }
 
     /// Sends a request to the etcd port, on a new connection.
@@ -124,10 +125,15 @@ async fn unread_responses(target: Target) {
 /// Each under a new client id, so that none confirms an answer.
 async fn stored_answers(target: Target) {
     let alice = target.alice().await;
-    let token = alice.token(SHORT_TIMEOUT).await.unwrap();
+    let token = alice.router().token(SHORT_TIMEOUT).await.unwrap();
     let ask = async |number: u64| {
-        let token = Token { client: ClientId(number.into()), ..token };
-        drop(alice.txn_with(Txn::get("app/large"), ChangeOptions::default().token(token)).await);
+        let token = Token { client: ClientId(number.into()), ..(&token).into() }.into();
+        drop(
+            alice
+                .router()
+                .txn_with(Txn::get("app/large"), ChangeOptions::default().token(token))
+                .await,
+        );
     };
     flood(128, ask).await;
 }
@@ -142,8 +148,8 @@ fn conditions(range: Range, count: usize) -> Txn {
 async fn range_conditions(target: Target) {
     let (alice, txn) = (target.alice().await, conditions(Range::prefix(&"app/many/".into()), 500));
     let ask = async |number: u64| match number % 2 {
-        0 => drop(alice.txn(txn.clone()).await),
-        _ => drop(alice.query(txn.clone(), ReadOptions::default()).await),
+        0 => drop(alice.router().txn(txn.clone()).await),
+        _ => drop(alice.router().query(txn.clone(), ReadOptions::default()).await),
     };
     flood(128, ask).await;
 }
@@ -154,28 +160,31 @@ async fn large_conditions(target: Target) {
     let race = async |_| {
         drop(alice.delete("app/grows").await);
         let put = alice.write("app/grows", vec![b'x'; 1 << 20]);
-        drop(tokio::join!(put, join_all((0..255).map(|_| alice.txn(txn.clone())))));
+        drop(tokio::join!(put, join_all((0..255).map(|_| alice.router().txn(txn.clone())))));
     };
     flood(1, race).await;
 }
 
 async fn denied_revokes(target: Target) {
     let alice = target.alice().await;
-    flood(256, async |_| drop(alice.revoke(LARGE_LEASE).await)).await;
+    flood(256, async |_| {
+        drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await)
+    })
+    .await;
 }
 
 /// Makes as many as she may, and lists them.
 async fn leases(target: Target) {
     let alice = target.alice().await;
     let ask = async |number: u64| match number % 8 {
-        0 => drop(alice.leases(None, SHORT_TIMEOUT).await),
+        0 => drop(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await),
         _ => {
             let grant = Command::Grant {
                 lease: LeaseId(1_000 + number),
                 ttl: Millis(3_600_000),
                 key: None,
             };
-            drop(alice.command(grant, ChangeOptions::default()).await);
+            drop(alice.router().command(grant, ChangeOptions::default()).await);
         }
     };
     flood(256, ask).await;

@@ -15,8 +15,10 @@ mod attackers;
 
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Command, Delete, Operation, Put, Range, Txn};
-use quorate_client::{ChangeOptions, Client, LeaseId};
+use quorate_admin::Operator;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::{Command, Delete, Operation, Put, Range, Txn};
+use quorate_client::{Client, LeaseId};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
 use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
@@ -46,7 +48,7 @@ async fn run(is_chosen: impl Fn(&str) -> bool) {
     let (root, bob) = (machines[0].client("root").await, machines[0].client("bob").await);
     bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
     let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000), key: None };
-    bob.command(grant, ChangeOptions::default()).await.unwrap();
+    bob.router().command(grant, ChangeOptions::default()).await.unwrap();
     fill(&bob, "app/many/", 100_000, LARGE_LEASE).await;
 
     println!("| attack | writes | errors | p50 ms | p99 ms | longest ms | growth MiB |");
@@ -67,7 +69,10 @@ async fn run(is_chosen: impl Fn(&str) -> bool) {
         let delete = Operation::Delete(Delete::of(Range::prefix(&"million/".into())));
         let deleting = tokio::spawn(async move {
             tokio::time::sleep(Duration::from_secs(1)).await;
-            assert_eq!(root.txn(Txn::of([delete])).await.unwrap().result.deleted(), 1_000_000);
+            assert_eq!(
+                root.router().txn(Txn::of([delete])).await.unwrap().result.deleted(),
+                1_000_000
+            );
             tokio::time::sleep(Duration::from_secs(3)).await;
         });
         measure("delete", &machines, &bob, || deleting.is_finished()).await;
@@ -95,14 +100,16 @@ async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
         let put =
             |n| Put { lease: Some(lease), ..Put::of(format!("{prefix}{n}").into(), "v".into()) };
         let puts: Vec<_> = (first..first + 1_000).map(put).map(Operation::Put).collect();
-        client.txn(Txn::of(puts)).await.unwrap();
+        client.router().txn(Txn::of(puts)).await.unwrap();
     }
 }
 
 /// The coordinator's machine.
 async fn target(machines: &[Machine], root: &Client) -> Target {
     for machine in machines {
-        if root.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role == Role::Coordinator {
+        if Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap().role
+            == Role::Coordinator
+        {
             return Target {
                 server: machine.server.clone(),
                 node: machine.node.clone(),

@@ -87,7 +87,7 @@ async fn two_of_three_are_lost(survivor: NodeId, restarts: bool) {
     cluster.restart(stopped).await;
     cluster.settled(&cluster.up()).await;
     for (key, value) in &contents {
-        assert_eq!(client.read(key.as_str()).await.unwrap().value, *value, "{key}");
+        assert_eq!(client.read(key.as_str()).await.unwrap(), *value, "{key}");
     }
     all_have(&cluster, &contents).await;
 

@@ -322,10 +322,10 @@ impl Cluster {
     pub(crate) async fn serves(&self) {
         let client = self.client().await;
         let first = client.write("serves", "once").await.unwrap();
-        let reading = client.read("serves").await.unwrap();
-        assert_eq!((reading.value, reading.revision), (Some("once".into()), first.revision));
-        assert!(client.delete("serves").await.unwrap().found);
-        assert_eq!(client.read("serves").await.unwrap().value, None);
-        assert!(!client.delete("serves").await.unwrap().found);
+        let reading = client.read_record("serves").await.unwrap().unwrap();
+        assert_eq!((reading.value().as_str(), reading.revision()), (Ok("once"), first));
+        assert!(client.delete("serves").await.unwrap());
+        assert_eq!(client.read("serves").await.unwrap(), None);
+        assert!(!client.delete("serves").await.unwrap());
     }
 }

@@ -36,7 +36,7 @@ pub(crate) async fn node_has(
 
 async fn expect(client: &Client, contents: &BTreeMap<String, Option<Value>>) {
     for (key, value) in contents {
-        assert_eq!(client.read(key.as_str()).await.unwrap().value, *value, "{key}");
+        assert_eq!(client.read(key.as_str()).await.unwrap(), *value, "{key}");
     }
 }
 
@@ -60,7 +60,7 @@ fn what_was_written_and_deleted_is_the_same_on_every_node() {
         }
         for n in (0..KEYS).step_by(3) {
             let key = format!("k{n}");
-            assert!(client.delete(key.as_str()).await.unwrap().found);
+            assert!(client.delete(key.as_str()).await.unwrap());
             contents.insert(key, None);
         }
         expect(&client, &contents).await;
@@ -74,12 +74,12 @@ fn a_delete_returns_whether_the_key_existed() {
     alone(async {
         let cluster = Cluster::start(3).await;
         let client = cluster.client().await;
-        assert_eq!(client.read("k").await.unwrap().value, None);
-        assert!(!client.delete("k").await.unwrap().found);
+        assert_eq!(client.read("k").await.unwrap(), None);
+        assert!(!client.delete("k").await.unwrap());
         client.write("k", "v").await.unwrap();
-        assert!(client.delete("k").await.unwrap().found);
-        assert!(!client.delete("k").await.unwrap().found);
-        assert_eq!(client.read("k").await.unwrap().value, None);
+        assert!(client.delete("k").await.unwrap());
+        assert!(!client.delete("k").await.unwrap());
+        assert_eq!(client.read("k").await.unwrap(), None);
         cluster.end();
     });
 }

@@ -5,6 +5,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use quorate_admin::Operator;
 use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{SHORT_TIMEOUT, assert_exit, exit_of, until};
 use quorate_protocol::record::Value;
@@ -80,7 +81,7 @@ fn a_flipped_byte_in_any_file_of_a_node_is_noticed_and_heals() {
         let members = cluster.up();
         let client = cluster.client().await;
         for (name, value) in SHORT_LOG {
-            client.set_setting(name, value, SHORT_TIMEOUT).await.unwrap();
+            Operator::new(client.router()).set_setting(name, value, SHORT_TIMEOUT).await.unwrap();
         }
         for n in 0..LARGE {
             client.write(format!("much-{n}"), vec![b'x'; LARGE_BYTES]).await.unwrap();

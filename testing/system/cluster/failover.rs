@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use quorate_client::{DEFAULT_TIMEOUT, Level};
+use quorate_client::DEFAULT_TIMEOUT;
+use quorate_client::router::Level;
 use quorate_harness::{SHORT_TIMEOUT, ask, until};
 use quorate_protocol::command::{Answer, Command, Txn};
 use quorate_protocol::rpc::kv::{Change, ChangeReply, ReadReply, Role};
@@ -127,8 +128,10 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
         cluster.signal(deposed, Signal::STOP);
 
         // Requests that arrive while it is paused. It handles them before it learns that it is deposed.
-        let change =
-            Change { token: token(&client).await, command: Command::Txn(Txn::put("late", "late")) };
+        let change = Change {
+            token: (&token(&client).await).into(),
+            command: Command::Txn(Txn::put("late", "late")),
+        };
         let late_change = tokio::task::spawn_local({
             let address = address.clone();
             async move { ask::change(&address, change, SHORT_TIMEOUT).await }
@@ -160,7 +163,7 @@ fn a_coordinator_that_wakes_up_deposed_serves_nothing() {
         })
         .await;
         // Its answer to the change must be true.
-        let read = client.read("late").await.unwrap().value;
+        let read = client.read("late").await.unwrap();
         match answer {
             Ok(ChangeReply::Applied { .. }) => assert_eq!(read, Some("late".into())),
             Ok(ChangeReply::Refused(_)) => assert_eq!(read, None),

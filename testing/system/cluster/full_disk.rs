@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_client::{ChangeOptions, DEFAULT_TIMEOUT, Error};
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Txn;
+use quorate_client::{DEFAULT_TIMEOUT, Error};
 use quorate_harness::{SmallDisk, free_address, quorate_command, until};
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::record::Value;
@@ -48,7 +50,7 @@ async fn fill(cluster: &mut Cluster) -> Filled {
     for n in 0..VALUES_MAX {
         let key = format!("filling-{n}");
         let options = ChangeOptions::default().timeout(WRITE_TIMEOUT);
-        let written = client.write_with(key.as_str(), value(&key), options).await;
+        let written = client.router().txn_with(Txn::put(key.as_str(), value(&key)), options).await;
         filled.failed.extend(cluster.failed());
         match written {
             Ok(_) => {
@@ -125,7 +127,7 @@ async fn every_disk_is_full() {
     cluster.settled(&members).await;
     let client = cluster.client().await;
     for (key, value) in &acknowledged {
-        let held = client.read(key.as_str()).await.unwrap().value;
+        let held = client.read(key.as_str()).await.unwrap();
         assert!(held == *value, "{key} was acknowledged and is lost");
     }
     cluster.serves().await;
@@ -172,7 +174,7 @@ async fn one_on_a_full_disk(small: NodeId) {
     load.progress(SOME).await;
     load.check_all_keys().await;
     for (key, value) in &written {
-        let held = client.read(key.as_str()).await.unwrap().value;
+        let held = client.read(key.as_str()).await.unwrap();
         assert!(held == *value, "{key} was acknowledged and is lost");
     }
 

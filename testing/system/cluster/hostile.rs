@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::{DEFAULT_TIMEOUT, Error, Level, ReadOptions};
+use quorate_client::router::{Level, Listing, ReadOptions};
+use quorate_client::{DEFAULT_TIMEOUT, Error};
 use quorate_harness::rss_anon_bytes;
 use quorate_protocol::command::{
     CommandError, Compare, Get, OPERATIONS_MAX, Operation, Put, Range, Relation, SCANNED_BYTES_MAX,
@@ -291,8 +292,14 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
                 let client = client.clone();
                 let options = ReadOptions::default().level(level);
                 tokio::task::spawn_local(async move {
-                    let reading = client.read_with(format!("large-{}", n % KEYS), options).await;
-                    assert!(reading.unwrap().value == Some(value(n)), "read {n} got another value");
+                    let reading = client
+                        .router()
+                        .query(Txn::get(format!("large-{}", n % KEYS)), options)
+                        .await;
+                    assert!(
+                        reading.unwrap().value().cloned() == Some(value(n)),
+                        "read {n} got another value"
+                    );
                 })
             });
             for read in reads.collect::<Vec<_>>() {
@@ -324,16 +331,16 @@ fn costly_requests_stop_no_heartbeat() {
 
         // One transaction that is too much fails, on every node alike.
         let compares = hashes_everything(OPERATIONS_MAX - 1);
-        let failed = client.txn(Txn { compares, ..Txn::put("small", "1") }).await;
+        let failed = client.router().txn(Txn { compares, ..Txn::put("small", "1") }).await;
         assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
         let keys_only = Get { keys_only: true, ..Get::of(Range::all()) };
         let times = SCANNED_BYTES_MAX as usize / (KEYS * VALUE_BYTES) + 1;
         let gets = Txn::of(vec![Operation::Get(keys_only.clone()); times]);
-        let failed = client.query(gets, ReadOptions::default()).await;
+        let failed = client.router().query(gets, ReadOptions::default()).await;
         assert!(matches!(failed, Err(Error::Failed(CommandError::TooLarge))), "{failed:?}");
 
         // A list of them is not too much, because its pages end early.
-        let mut listing = client.list(keys_only, ReadOptions::default());
+        let mut listing = Listing::new(client.router(), keys_only, ReadOptions::default());
         let first = listing.next().await.unwrap().unwrap_or_default().len();
         assert!(first < KEYS, "the first page has all keys");
         assert_eq!(first + listing.all().await.unwrap().len(), KEYS);
@@ -345,7 +352,7 @@ fn costly_requests_stop_no_heartbeat() {
                 let client = client.clone();
                 let txn = Txn { compares: hashes_everything(2), ..Txn::get("small") };
                 let options = ReadOptions::default().level(level).timeout(Duration::from_secs(2));
-                reads.spawn_local(async move { client.query(txn, options).await });
+                reads.spawn_local(async move { client.router().query(txn, options).await });
             }
             assert!(reads.join_all().await.iter().any(Result::is_ok), "no {level:?} read succeeds");
         }
@@ -358,7 +365,7 @@ fn costly_requests_stop_no_heartbeat() {
             let client = client.clone();
             let keep = |key: String| Put::touch(key.into());
             let puts: Vec<_> = keys().take(KEYS / 2).map(keep).map(Operation::Put).collect();
-            changes.spawn_local(async move { client.txn(Txn::of(puts)).await.unwrap() });
+            changes.spawn_local(async move { client.router().txn(Txn::of(puts)).await.unwrap() });
         }
         changes.join_all().await;
 

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_client::command::{Compare, Get, Operation, Put, Range, Relation, Target, Txn};
-use quorate_client::{ChangeOptions, Error, Key, ReadOptions, Value};
+use quorate_client::router::command::{Compare, Get, Operation, Put, Range, Relation, Target, Txn};
+use quorate_client::router::{ChangeOptions, Changes, Listing, ReadOptions};
+use quorate_client::{Error, Key, Value};
 use quorate_harness::{SHORT_TIMEOUT, until};
 
 use crate::alone;
@@ -27,11 +28,11 @@ fn concurrent_transactions_lose_no_update() {
             tokio::task::spawn_local(async move {
                 for _ in 0..ADDITIONS {
                     let added = client.transaction(|t| async move {
-                        let (left, right) = (t.get("left").await?, t.get("right").await?);
+                        let (left, right) = (t.read("left").await?, t.read("right").await?);
                         assert_eq!(number(left.as_ref()), number(right.as_ref()), "a torn update");
                         let sum = number(left.as_ref()) + 1;
-                        t.put("left", sum.to_string());
-                        t.put("right", sum.to_string());
+                        t.write("left", sum.to_string());
+                        t.write("right", sum.to_string());
                         Ok::<_, Error>(sum)
                     });
                     added.await.unwrap();
@@ -40,7 +41,7 @@ fn concurrent_transactions_lose_no_update() {
         });
         let adders: Vec<_> = adders.collect();
         until("some are added", async || {
-            let sum = number(client.read("left").await.unwrap().value.as_ref());
+            let sum = number(client.read("left").await.unwrap().as_ref());
             if sum > ADDITIONS { Ok(()) } else { Err(sum.to_string()) }
         })
         .await;
@@ -50,7 +51,7 @@ fn concurrent_transactions_lose_no_update() {
             adder.await.unwrap();
         }
         for key in ["left", "right"] {
-            let sum = client.read(key).await.unwrap().value;
+            let sum = client.read(key).await.unwrap();
             assert_eq!(number(sum.as_ref()), ADDERS * ADDITIONS);
         }
         cluster.end();
@@ -69,7 +70,7 @@ fn transfers_during_twenty_kills_keep_the_total() {
         }
         let sum = async |client: &quorate_client::Client| {
             let get = Get::of(Range::prefix(&"account/".into()));
-            let all = client.list(get, ReadOptions::default()).all().await?;
+            let all = Listing::new(client.router(), get, ReadOptions::default()).all().await?;
             Ok::<_, Error>(all.iter().map(|item| number(Some(&item.value))).sum::<usize>())
         };
         let stop = std::rc::Rc::new(std::cell::Cell::new(false));
@@ -82,10 +83,10 @@ fn transfers_during_twenty_kills_keep_the_total() {
                         [moved, moved + 1 + clerk].map(|n| format!("account/{}", n % ACCOUNTS));
                     let (from, to) = (&from, &to);
                     let done = client.transaction(|t| async move {
-                        let (rich, poor) = (t.get(from.clone()).await?, t.get(to.clone()).await?);
+                        let (rich, poor) = (t.read(from.clone()).await?, t.read(to.clone()).await?);
                         if let Some(less) = number(rich.as_ref()).checked_sub(7) {
-                            t.put(from.clone(), less.to_string());
-                            t.put(to.clone(), (number(poor.as_ref()) + 7).to_string());
+                            t.write(from.clone(), less.to_string());
+                            t.write(to.clone(), (number(poor.as_ref()) + 7).to_string());
                         }
                         Ok::<_, Error>(())
                     });
@@ -123,8 +124,9 @@ fn a_watch_misses_nothing_when_the_coordinator_is_lost() {
     alone(async {
         let mut cluster = Cluster::start(3).await;
         let client = cluster.client().await;
-        let begun = client.write("before", "v").await.unwrap().revision;
-        let mut changes = client.changes(Range::prefix(&Key::from("k")), begun).with_previous();
+        let begun = client.write("before", "v").await.unwrap();
+        let mut changes =
+            Changes::new(client.router(), Range::prefix(&Key::from("k")), begun).with_previous();
         let watched = tokio::task::spawn_local(async move {
             let mut watched = Vec::new();
             while watched.len() < 2 * KEYS {
@@ -162,7 +164,7 @@ fn the_pages_of_a_long_list_are_one_snapshot() {
             client.write(format!("k{n:03}"), vec![b'v'; 10_000]).await.unwrap();
         }
         let get = Get { count: true, ..Get::of(Range::all()) };
-        let mut list = client.list(get, ReadOptions::default());
+        let mut list = Listing::new(client.router(), get, ReadOptions::default());
         let mut found: BTreeSet<Key> = BTreeSet::new();
         let mut pages = 0;
         while let Some(items) = list.next().await.unwrap() {
@@ -184,10 +186,10 @@ fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
         let lease = client.lease(Duration::from_secs(1)).await.unwrap();
         let put = Put { lease: Some(lease.id()), ..Put::of("here".into(), "v".into()) };
         let txn = Txn::of([Operation::Put(put)]);
-        client.txn_with(txn, ChangeOptions::default()).await.unwrap();
+        client.router().txn_with(txn, ChangeOptions::default()).await.unwrap();
         let granted_until = lease.alive_until();
         until("it was kept alive", async || {
-            assert!(client.read("here").await.unwrap().value.is_some());
+            assert!(client.read("here").await.unwrap().is_some());
             if lease.alive_until() > granted_until + Duration::from_secs(1) {
                 Ok(())
             } else {
@@ -196,7 +198,7 @@ fn the_keys_of_a_lease_live_while_it_is_kept_alive() {
         })
         .await;
         drop(lease);
-        until("its key is gone", async || match client.read("here").await.unwrap().value {
+        until("its key is gone", async || match client.read("here").await.unwrap() {
             None => Ok(()),
             value => Err(format!("{value:?}")),
         })
@@ -230,7 +232,7 @@ fn a_transaction_over_a_limit_is_refused() {
             deep = Txn::of([Operation::Txn(Box::new(deep))]);
         }
         for txn in [long, many, deep] {
-            let refused = client.txn(txn).await;
+            let refused = client.router().txn(txn).await;
             assert!(matches!(refused, Err(Error::Refused(_))), "{refused:?}");
             client.write("k", "v").await.unwrap();
         }

@@ -13,9 +13,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use quorate_client::{
-    ChangeOptions, Changed, Client, Error, ReadOptions, Reading, Revision, Token,
-};
+use quorate_client::router::command::Txn;
+use quorate_client::router::{ChangeOptions, Committed, ReadOptions};
+use quorate_client::{Client, Error, Revision, Token};
 use quorate_harness::SHORT_TIMEOUT;
 use quorate_protocol::record::Value;
 use tokio::task::JoinHandle;
@@ -264,10 +264,14 @@ impl Worker {
         };
         let mut options = ChangeOptions::default().timeout(self.timeout);
         let outcome = loop {
-            match self.send(key, value.clone(), options).await {
+            match self.send(key, value.clone(), options.clone()).await {
                 Ok(changed) => {
-                    assert_eq!(changed.found, found, "whether {key} existed before {changed:?}");
-                    break Outcome::Applied(changed.revision);
+                    assert_eq!(
+                        changed.result.deleted() > 0 || value.is_some(),
+                        found,
+                        "whether {key} existed before {changed:?}"
+                    );
+                    break Outcome::Applied(changed.result.revision);
                 }
                 Err(Error::Unavailable { why }) => {
                     self.journal.borrow_mut().errors.push(format!("unavailable: {why}"));
@@ -295,10 +299,10 @@ impl Worker {
         key: &str,
         value: Option<Value>,
         options: ChangeOptions,
-    ) -> Result<Changed, Error> {
+    ) -> Result<Committed, Error> {
         match value {
-            Some(value) => self.client.write_with(key, value, options).await,
-            None => self.client.delete_with(key, options).await,
+            Some(value) => self.client.router().txn_with(Txn::put(key, value), options).await,
+            None => self.client.router().txn_with(Txn::delete(key), options).await,
         }
     }
 
@@ -306,7 +310,9 @@ impl Worker {
     async fn check(&self, key: &str) -> Result<(), Error> {
         let floor = self.journal.borrow().keys.get(key).map_or(0, History::floor);
         let options = ReadOptions::default().timeout(self.timeout);
-        let reading = self.client.read_with(key, options).await?;
+        let found = self.client.router().query(Txn::get(key), options).await?;
+        let revision = found.result.item().map(|item| item.modified).unwrap_or_default();
+        let reading = Reading { value: found.value().cloned(), revision };
         let mut journal = self.journal.borrow_mut();
         let history = journal.keys.entry(key.to_owned()).or_default();
         let Some(place) = history.place(floor, &reading) else {
@@ -318,13 +324,18 @@ impl Worker {
     }
 }
 
+/// The answer to a read of one key. The revision is zero if there is no such key.
+#[derive(Debug)]
+struct Reading {
+    value: Option<Value>,
+    revision: Revision,
+}
+
 pub(crate) async fn token(client: &Client) -> Token {
-    client.token(SHORT_TIMEOUT).await.unwrap()
+    client.router().token(SHORT_TIMEOUT).await.unwrap()
 }
 
 mod tests {
-    use quorate_client::EntryId;
-    use quorate_protocol::ids::NodeId;
 
     use super::*;
 
@@ -338,9 +349,7 @@ mod tests {
 
     fn reading(value: Option<&str>, index: u64) -> Reading {
         let revision = Revision(if value.is_some() { index } else { 0 });
-        let (by, applied) = (NodeId(1), EntryId::new(1, index));
-        let (value, as_of) = (value.map(Value::from), Revision(index));
-        Reading { value, revision, as_of, applied, by, heard_ms_ago: None }
+        Reading { value: value.map(Value::from), revision }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_admin::Operator;
 use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{ask, until};
 use quorate_protocol::ids::NodeId;
@@ -53,7 +54,10 @@ fn nodes_join_under_load_and_an_emptied_one_gets_a_new_id() {
 fn with_one_copy_the_last_node_standing_has_everything() {
     alone(async {
         let mut cluster = Cluster::start(3).await;
-        cluster.client().await.set_setting("one_copy", "on", DEFAULT_TIMEOUT).await.unwrap();
+        Operator::new(cluster.client().await.router())
+            .set_setting("one_copy", "on", DEFAULT_TIMEOUT)
+            .await
+            .unwrap();
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
         let mut gone = Vec::new();

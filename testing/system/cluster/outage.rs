@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use quorate_client::DEFAULT_TIMEOUT;
+use quorate_client::{Client, DEFAULT_TIMEOUT};
 use quorate_harness::{ask, assert_exit, exit_of, until};
 
 use crate::alone;
@@ -46,6 +46,10 @@ fn a_cluster_goes_on_without_its_server() {
         load.progress(SOME).await;
         cluster.kill_server();
         load.progress(10 * SOME).await;
+        for node in cluster.up() {
+            let newcomer = Client::connect([cluster.address(node)]).await.unwrap();
+            newcomer.write("from a node's address", "yes").await.unwrap();
+        }
         // Without the server there are no elections, so the view is still the same.
         for node in cluster.up() {
             let status = ask::status(cluster.address(node)).await.unwrap();

@@ -1,6 +1,8 @@
 //! A request keeps its token when it is retried, and runs once.
 
-use quorate_client::{ChangeOptions, DEFAULT_TIMEOUT};
+use quorate_client::DEFAULT_TIMEOUT;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Txn;
 
 use crate::alone;
 use crate::cluster::Cluster;
@@ -19,11 +21,16 @@ fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_res
             let (key, options) = (format!("k{n}"), ChangeOptions::default());
             client.write(key.as_str(), "first").await.unwrap();
             let delete = token(&client).await;
-            let deleted = client.delete_with(key.as_str(), options.token(delete)).await.unwrap();
-            assert!(deleted.found);
+            let deleted = client
+                .router()
+                .txn_with(Txn::delete(key.as_str()), options.clone().token(delete.clone()))
+                .await
+                .unwrap();
+            assert!(deleted.result.deleted() > 0);
             let write = token(&client).await;
-            let options = options.token(write);
-            let written = client.write_with(key.as_str(), "second", options).await.unwrap();
+            let options = options.token(write.clone());
+            let written =
+                client.router().txn_with(Txn::put(key.as_str(), "second"), options).await.unwrap();
             let last = client.write(key.as_str(), "third").await.unwrap();
             done.push((key, (delete, deleted), (write, written), last));
         }
@@ -33,13 +40,24 @@ fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_res
             let client = cluster.client().await;
             for (key, (delete, deleted), (write, written), last) in &done {
                 let again = |token| ChangeOptions::default().again(token);
-                let retried = client.delete_with(key.as_str(), again(*delete)).await.unwrap();
-                assert_eq!((retried.found, retried.entry_id), (true, deleted.entry_id), "{round}");
-                let retried = client.write_with(key.as_str(), "second", again(*write)).await;
+                let retried = client
+                    .router()
+                    .txn_with(Txn::delete(key.as_str()), again(delete.clone()))
+                    .await
+                    .unwrap();
+                assert_eq!(
+                    (retried.result.deleted() > 0, retried.entry_id),
+                    (true, deleted.entry_id),
+                    "{round}"
+                );
+                let retried = client
+                    .router()
+                    .txn_with(Txn::put(key.as_str(), "second"), again(write.clone()))
+                    .await;
                 assert_eq!(retried.unwrap().entry_id, written.entry_id, "{round}");
-                let reading = client.read(key.as_str()).await.unwrap();
-                let found = (reading.value, reading.revision);
-                assert_eq!(found, (Some("third".into()), last.revision), "{round}");
+                let reading = client.read_record(key).await.unwrap().unwrap();
+                let found = (reading.value().as_str(), reading.revision());
+                assert_eq!(found, (Ok("third"), *last), "{round}");
             }
             // Prepare the next round.
             match round {
@@ -79,7 +97,7 @@ fn requests_under_way_when_the_coordinator_is_killed_are_done_once() {
             let coordinator = cluster.coordinator().await;
             cluster.kill(coordinator);
             for delete in deletes {
-                assert!(delete.await.unwrap().unwrap().found, "the delete ran twice");
+                assert!(delete.await.unwrap().unwrap(), "the delete ran twice");
             }
             cluster.restart(coordinator).await;
             cluster.settled(&cluster.up()).await;

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::{Client, ClusterStatus};
+use quorate_admin::{ClusterStatus, Operator};
+use quorate_client::Client;
 use quorate_harness::ask;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::rpc::kv::Role;
@@ -84,7 +85,7 @@ impl StatusMonitor {
 
 async fn poll(client: Client, server: String, stop: Rc<Cell<bool>>, seen: Rc<RefCell<Seen>>) {
     while !stop.get() {
-        let status = client.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(client.router()).status(STATUS_TIMEOUT).await;
         let after = ask::server(&server).await.ok().and_then(|status| status.active);
         seen.borrow_mut().check(status, after.as_ref());
         tokio::time::sleep(POLL_EVERY).await;

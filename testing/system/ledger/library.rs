@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::Revision;
-use quorate_client::command::{Get, Operation, Range, Txn};
+use quorate_client::router::command::{Get, Operation, Range, Txn};
 use quorate_harness::{TIMEOUT, wait_until};
 use quorate_ledger::format::{Action, Failure, Outcome};
 use quorate_ledger::{Committed, Error, Ledger, LedgerFile, Options, Receipt, SecretKey};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use quorate_client::command::Range;
+use quorate_client::router::command::Range;
 use quorate_client::{Revision, Value};
 use quorate_harness::{TIMEOUT, wait_until};
 use quorate_ledger::{Ledger, Options, Strength};

@@ -1,5 +1,7 @@
 //! Topics are keys: the commands for keys read and publish messages.
 
+use quorate_admin::Operator;
+use quorate_client::router::Leases;
 use quorate_harness::mqtt_client::{Client, clean, persistent};
 use quorate_harness::{TIMEOUT, stderr};
 use quorate_mqtt::core::Version;
@@ -17,8 +19,8 @@ async fn read_shows_the_retained_message() {
     assert_eq!(brokers.fleet.run_ok(&read).trim(), "on");
     // The broker's own keys show nowhere, not even among those of its lease.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
-    let lease = client.leases(None, TIMEOUT).await.unwrap()[0].lease;
-    assert_eq!(client.leases(Some(lease), TIMEOUT).await.unwrap()[0].keys, []);
+    let lease = Leases::new(client.router()).list(None, TIMEOUT).await.unwrap()[0].lease;
+    assert_eq!(Leases::new(client.router()).list(Some(lease), TIMEOUT).await.unwrap()[0].keys, []);
     lamp.publish("lamp/state", "", true).await;
     assert_eq!(brokers.fleet.run(&read).status.code(), Some(1));
 }
@@ -64,7 +66,7 @@ async fn the_prefix_is_fixed_by_the_first_device() {
 
     // As after a rebuild, which resets the settings.
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
-    client.set_setting("mqtt_prefix", "mqtt/", TIMEOUT).await.unwrap();
+    Operator::new(client.router()).set_setting("mqtt_prefix", "mqtt/", TIMEOUT).await.unwrap();
     brokers.fleet.kill(0);
     brokers.restart(0, &[]);
     brokers.fleet.wait_whole(1);

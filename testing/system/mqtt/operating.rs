@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use quorate_client::ReadOptions;
-use quorate_client::command::Get;
+use quorate_client::router::command::Get;
+use quorate_client::router::{Listing, ReadOptions};
 use quorate_harness::mqtt_client::{Client, clean, persistent};
 use quorate_harness::{Fleet, assert_frozen_metrics, free_address, stdout, wait_until};
 use quorate_mqtt::core::Version;
@@ -131,14 +131,17 @@ async fn a_gateway_that_stops_sends_its_devices_away_and_ends_its_lease() {
     let mut lamp = Client::connect(&brokers.addresses[0], Version::V5, persistent("lamp")).await;
     lamp.subscribe("lamp/set", QoS::AtLeastOnce).await;
     let client = quorate_client::Client::connect(&brokers.fleet.addresses).await.unwrap();
-    let before = client.publish("mark", "").await.unwrap().revision;
+    let before = client.publish("mark", "").await.unwrap();
     kill_process(Pid::from_raw(brokers.fleet.pid(0) as i32).unwrap(), Signal::TERM).unwrap();
     let Some(Packet::Disconnect(last)) = lamp.next().await else { panic!("no DISCONNECT") };
     assert_eq!(last.reason_code, DisconnectReasonCode::ServerShuttingDown);
     wait_until("it has ended", || brokers.fleet.has_ended(0));
 
     // The key of the router is attached to the lease, which would last for seconds more.
-    let items = client.list(Get::system(all_keys()), ReadOptions::default()).all().await.unwrap();
+    let items = Listing::new(client.router(), Get::system(all_keys()), ReadOptions::default())
+        .all()
+        .await
+        .unwrap();
     let router = items.iter().find(|it| Meaning::of(&it.key) == Some(Meaning::Router));
     assert!(router.is_none_or(|router| router.created > before), "{router:?}");
 

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::ReadOptions;
-use quorate_client::command::Get;
+use quorate_client::router::command::Get;
+use quorate_client::router::{Listing, ReadOptions};
 use quorate_harness::{Fleet, TIMEOUT};
 use quorate_mqtt::core::{Mirror, records};
 
@@ -16,8 +16,11 @@ impl Stored {
 
     pub(crate) async fn read(&self) -> Mirror {
         let options = ReadOptions::default().timeout(TIMEOUT);
-        let items = self.0.list(Get::system(records::all_keys()), options).all().await.unwrap();
-        Mirror::load("mqtt/".to_owned(), &items, self.0.known_revision())
+        let items = Listing::new(self.0.router(), Get::system(records::all_keys()), options)
+            .all()
+            .await
+            .unwrap();
+        Mirror::load("mqtt/".to_owned(), &items, self.0.router().connection().known_revision())
     }
 
     pub(crate) async fn wait_until(&self, what: &str, holds: impl Fn(&Mirror) -> bool) {

@@ -8,6 +8,9 @@ pub(crate) const PORT: u16 = 4747;
 /// The host of the clients and of the proxy.
 pub(crate) const HUB: Host = Host(254);
 
+/// A host for clients that lack some routes.
+pub(crate) const LAPTOP: Host = Host(200);
+
 /// The network of the hidden addresses.
 pub(crate) const HIDDEN: [u8; 3] = [10, 77, 1];
 

@@ -15,7 +15,7 @@ use quorate_protocol::rpc::registry::ServerStatus;
 use quorate_protocol::view::View;
 use rustix::process::Signal;
 
-use crate::address::{Host, PORT};
+use crate::address::{Host, LAPTOP, PORT};
 use crate::hosts::Network;
 
 /// The timeout for a cluster to recover after all faults are repaired. Generous, for busy machines.
@@ -70,7 +70,7 @@ pub(crate) struct Cluster {
 /// The hosts that a cluster may use.
 pub(crate) fn hosts() -> Vec<Host> {
     let nodes = (FIRST_NODE..FIRST_NODE + NODES_MAX).map(Host);
-    std::iter::once(SERVER).chain(nodes).collect()
+    [SERVER, LAPTOP].into_iter().chain(nodes).collect()
 }
 
 // Processes.
@@ -254,7 +254,7 @@ impl Cluster {
     }
 
     /// The addresses of the current servers.
-    fn servers(&self) -> Vec<String> {
+    pub(crate) fn servers(&self) -> Vec<String> {
         match self.has_own_server {
             true => vec![SERVER.address()],
             false => self.nodes.keys().map(|host| host.address()).collect(),
@@ -304,6 +304,11 @@ impl Cluster {
     /// The hosts of all nodes.
     pub(crate) fn nodes(&self) -> Vec<Host> {
         self.nodes.keys().copied().collect()
+    }
+
+    /// The host of the node with the highest id.
+    pub(crate) fn newest_node(&self) -> Host {
+        *self.nodes.iter().max_by_key(|(_, node)| node.id).expect("there are nodes").0
     }
 
     /// All hosts with a process, first that of a separate server.

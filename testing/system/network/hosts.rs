@@ -30,6 +30,14 @@ impl Host {
         format!("{PREFIX}-{}-{}", std::process::id(), self.0)
     }
 
+    /// Moves the calling thread to this host.
+    pub(crate) fn enter(self) -> Result<(), String> {
+        let file = File::open(format!("/run/netns/{}", self.namespace()));
+        let file = file.map_err(|error| error.to_string())?;
+        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
+            .map_err(|error| error.to_string())
+    }
+
     /// A command that runs on this host.
     pub(crate) fn command(self, program: &str) -> Command {
         let mut command = Command::new("ip");
@@ -75,10 +83,7 @@ impl Network {
             host.run_ip(&format!("addr add {}/24 dev eth0", own_ip(*host)))?;
             host.run_ip("link set eth0 up")?;
         }
-        let file = File::open(format!("/run/netns/{}", HUB.namespace()));
-        let file = file.map_err(|error| error.to_string())?;
-        move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network))
-            .map_err(|error| error.to_string())?;
+        HUB.enter()?;
         if topology == Topology::Proxied {
             let all = Host(0).ip();
             HUB.run_ip(&format!("route add local {all}/24 dev lo"))?;
@@ -113,6 +118,12 @@ impl Network {
             Some(proxy) => proxy.set(from, to, Faults { is_dead: true, ..Faults::default() }),
             None => from.run_ip(&format!("route replace blackhole {}/32", to.ip())).unwrap(),
         }
+    }
+
+    /// Silently drops everything that `from` sends to `host`, also after [`heal`](Self::heal).
+    pub(crate) fn hide(&self, host: Host, from: Host) {
+        let nobody = "lladdr 02:00:00:00:00:01 dev eth0 nud permanent";
+        from.run_ip(&format!("neigh replace {} {nobody}", host.ip())).unwrap();
     }
 
     /// Cuts both directions.

@@ -13,7 +13,9 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use quorate_client::{ChangeOptions, Client, Error, ReadOptions};
+use quorate_client::router::command::Txn;
+use quorate_client::router::{ChangeOptions, ReadOptions};
+use quorate_client::{Client, Error};
 use quorate_harness::linear::{self, Action, Operation};
 use quorate_harness::within;
 use quorate_protocol::record::{Key, Value};
@@ -229,7 +231,7 @@ impl Worker {
     async fn read(&self, key: &str, deadline: Duration) -> Result<Option<Value>, Error> {
         let begun = self.journal.borrow_mut().tick();
         let options = ReadOptions::default().timeout(deadline);
-        let reading = self.client.read_with(key, options).await;
+        let reading = self.client.router().query(Txn::get(key), options).await;
         let mut journal = self.journal.borrow_mut();
         let Ok(reading) = reading else {
             journal.unavailable += 1;
@@ -241,9 +243,9 @@ impl Worker {
             key,
             begun,
             ended,
-            Action::Read(reading.value.as_ref().map(|value| name_of(key, value))),
+            Action::Read(reading.value().map(|value| name_of(key, value))),
         );
-        Ok(reading.value)
+        Ok(reading.value().cloned())
     }
 
     /// Writes the value with this name, or deletes the key.
@@ -259,8 +261,10 @@ impl Worker {
         let mut options = ChangeOptions::default().timeout(deadline);
         let changed = loop {
             let changed = match value.clone() {
-                Some(value) => self.client.write_with(key, value, options).await,
-                None => self.client.delete_with(key, options).await,
+                Some(value) => {
+                    self.client.router().txn_with(Txn::put(key, value), options.clone()).await
+                }
+                None => self.client.router().txn_with(Txn::delete(key), options.clone()).await,
             };
             match changed {
                 Err(Error::Unknown { token, .. }) if rng.below(2) == 0 => {
@@ -273,7 +277,7 @@ impl Worker {
         let mut journal = self.journal.borrow_mut();
         match changed {
             Ok(changed) => {
-                let action = if changed.found { wrote } else { Action::Missing };
+                let action = if changed.result.deleted() > 0 { wrote } else { Action::Missing };
                 let ended = Some(journal.tick());
                 journal.add(key, begun, ended, action);
                 journal.acknowledged.push(Instant::now());

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::command::{CommandError, Get, Operation, Range, Txn};
-use quorate_client::{Client, Error, ReadOptions, Revision};
+use quorate_client::router::ReadOptions;
+use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn};
+use quorate_client::{Client, Error, Revision};
 use quorate_harness::{mqtt_client, quorate_command, within};
 use quorate_mqtt::core::Version;
 use rmqtt_codec::types::QoS;
@@ -50,7 +51,7 @@ async fn run(scene: &mut Scene, faults: usize) {
         .await;
     devices.publishers().for_each(|state| state.publishes.set(true));
     devices.progress().await;
-    let first_missed = client.write("missed", "yes").await.unwrap().revision;
+    let first_missed = client.write("missed", "yes").await.unwrap();
 
     for round in 0..faults {
         let host = match scene.rng.below(2) {
@@ -89,7 +90,7 @@ async fn run(scene: &mut Scene, faults: usize) {
 async fn wait_until_forgotten(client: &Client, revision: Revision) {
     within(HEAL_TIMEOUT, "the history is compacted", async || {
         let get = Get { at: Some(revision), ..Get::of(Range::Key("missed".into())) };
-        match client.query(Txn::of([Operation::Get(get)]), ReadOptions::default()).await {
+        match client.router().query(Txn::of([Operation::Get(get)]), ReadOptions::default()).await {
             Err(Error::Failed(CommandError::Compacted { .. })) => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -213,7 +214,7 @@ impl Devices {
             let key = format!("mqtt/{}", status_topic(name));
             within(HEAL_TIMEOUT, &format!("{key} is {word}"), async || {
                 let reading = client.read(key.as_str()).await.map_err(|error| error.to_string())?;
-                match reading.value {
+                match reading {
                     Some(value) if value.as_bytes().starts_with(word.as_bytes()) => Ok(()),
                     other => Err(format!("it is {other:?}")),
                 }

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::{ChangeOptions, Client, Level, ReadOptions, Reading};
+use quorate_client::Client;
+use quorate_client::router::command::Txn;
+use quorate_client::router::{ChangeOptions, Level, QueryResult, ReadOptions};
 use quorate_harness::within;
 
 use crate::address::{HUB, Host};
@@ -19,9 +21,10 @@ const DELAY: Duration = Duration::from_millis(100);
 
 const READS: usize = 500;
 
-async fn read(client: &Client, level: Level) -> Reading {
+async fn read(client: &Client, level: Level) -> QueryResult {
     client
-        .read_with("site", ReadOptions::default().level(level).timeout(HEAL_TIMEOUT))
+        .router()
+        .query(Txn::get("site"), ReadOptions::default().level(level).timeout(HEAL_TIMEOUT))
         .await
         .unwrap()
 }
@@ -42,7 +45,7 @@ async fn wait_for(client: &Client, value: &str, age_ms: impl std::ops::RangeBoun
     within(HEAL_TIMEOUT, &format!("the observer has '{value}'"), async || {
         let found = read(client, Level::Weak).await;
         let age = found.heard_ms_ago.filter(|age| age_ms.contains(age));
-        age.filter(|_| found.value == Some(value.into())).ok_or_else(|| format!("{found:?}"))
+        age.filter(|_| found.value() == Some(&value.into())).ok_or_else(|| format!("{found:?}"))
     })
     .await
 }
@@ -66,7 +69,10 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     let _observers = [cluster.observe(NEAR).await, cluster.observe(FAR).await];
     let near = Client::connect([NEAR.address()]).await.unwrap();
     let far = Client::connect([FAR.address()]).await.unwrap();
-    far.write_with("site", "slow", ChangeOptions::default().timeout(HEAL_TIMEOUT)).await.unwrap();
+    far.router()
+        .txn_with(Txn::put("site", "slow"), ChangeOptions::default().timeout(HEAL_TIMEOUT))
+        .await
+        .unwrap();
     wait_for(&near, "slow", ..1_000).await;
     let age = wait_for(&far, "slow", ..1_000).await;
 
@@ -100,7 +106,10 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     let cut_time = median(cut_times);
     assert!(cut_time < DELAY / 2);
     let briefly = ReadOptions::default().timeout(Duration::from_millis(300));
-    far.read_with("site", briefly).await.expect_err("it cannot know what the majority has");
+    far.router()
+        .query(Txn::get("site"), briefly)
+        .await
+        .expect_err("it cannot know what the majority has");
 
     set_links(FAR, slow);
     let repaired = Instant::now();
@@ -109,6 +118,6 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     eprintln!(
         "  cut off: {cut_time:.2?}, with ages of {ages:?} ms; current {took:.1?} after the repair"
     );
-    assert_eq!(read(&far, Level::Majority).await.value, Some("cut".into()));
+    assert_eq!(read(&far, Level::Majority).await.value(), Some(&"cut".into()));
     Ok(())
 }

@@ -2,15 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_client::ChangeOptions;
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Txn;
 use rustix::process::Signal;
 
 use crate::address::{HUB, Host};
 use crate::scene::{Scene, Skipped, hold_fault};
 use crate::users::Users;
-
-/// The longest pause of any kind of request while one of three machines is away.
-const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Fault {
@@ -24,29 +22,30 @@ pub(crate) enum Fault {
     CutFromAll,
 }
 
+pub(crate) const FAULTS: [Fault; 5] =
+    [Fault::Killed, Fault::Stopped, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll];
+
 pub(crate) async fn the_promise_of_short_pauses_holds_for_every_kind_of_request(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
-    let users = Users::start(&scene.cluster).await;
-    for fault in
-        [Fault::Killed, Fault::Stopped, Fault::Hangs, Fault::CutFromMachines, Fault::CutFromAll]
-    {
+    let users = Users::start(HUB, scene.cluster.servers()).await;
+    for fault in FAULTS {
         // Each machine in turn, because every client stays with one of them. The coordinator comes first.
         let coordinator = scene.cluster.coordinator().await;
         for host in [vec![coordinator], scene.cluster.followers().await].concat() {
-            users.forget_pauses();
-            inject(scene, fault, host).await;
-            hold_fault(PAUSE_MAX).await;
-            users.progress().await;
-            repair(scene, fault, host).await;
-            users.progress().await;
-            let pauses = users.pauses();
-            eprintln!("  {fault:?} {host:?}: {pauses:.2?}");
-            assert!(pauses.values().all(|pause| *pause <= PAUSE_MAX), "a pause is too long");
+            check_pause(scene, &users, fault, host).await;
         }
     }
-    users.finish();
     Ok(())
+}
+
+/// No user may wait for long, neither during a fault nor during its repair.
+pub(crate) async fn check_pause(scene: &mut Scene, users: &Users, fault: Fault, host: Host) {
+    users.forget_pauses();
+    inject(scene, fault, host).await;
+    users.outlast_longest_pause().await;
+    repair(scene, fault, host).await;
+    users.check_pauses(&format!("{fault:?} {host:?}")).await;
 }
 
 pub(crate) async fn inject(scene: &mut Scene, fault: Fault, host: Host) {
@@ -93,7 +92,7 @@ pub(crate) async fn the_promise_of_two_copies_holds_while_nodes_fail_in_turn(
         hold_fault(Duration::from_secs(3)).await;
     }
     let options = ChangeOptions::default().timeout(Duration::from_secs(3));
-    let written = client.write_with("alone", "yes", options).await;
+    let written = client.router().txn_with(Txn::put("alone", "yes"), options).await;
     assert!(written.is_err(), "one machine of three acknowledged a write");
     // Any second machine will do, also the one that was voted out and lacks the newest writes.
     scene.cluster.network.unblock(followers[0]);

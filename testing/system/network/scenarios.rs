@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_admin::Operator;
 use quorate_harness::SmallDisk;
 use quorate_protocol::seeded::SeededRng;
 use rustix::process::Signal;
@@ -284,7 +285,7 @@ async fn kill_again_and_again(scene: &mut Scene, kills: usize) {
     let settings =
         [("value_bytes_max", "64KiB"), ("log_tail_bytes", "1MiB"), ("log_bytes_max", "64MiB")];
     for (name, value) in settings {
-        client.set_setting(name, value, HEAL_TIMEOUT).await.unwrap();
+        Operator::new(client.router()).set_setting(name, value, HEAL_TIMEOUT).await.unwrap();
     }
     scene.load.set_value_bytes(16 << 10);
     while scene.kills < kills {

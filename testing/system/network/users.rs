@@ -3,19 +3,27 @@
 //! Each panics if it sees something that must never happen: a gap in a watch, two holders of a lock, or a key that
 //! expires early or late.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{Command, Operation, Put, Range, Txn};
-use quorate_client::{ChangeOptions, Client, Key, LeaseId, Level, ReadOptions, Revision, Value};
+use quorate_client::router::command::{Command, Operation, Put, Range, Txn};
+use quorate_client::router::{ChangeOptions, Changes, Level, ReadOptions, wait_for_key};
+use quorate_client::{Client, Key, LeaseId, Revision, Value};
 use quorate_harness::within;
 use quorate_protocol::time::Millis;
-use tokio::task::JoinHandle;
+use tokio::sync::oneshot;
+use tokio::task::{JoinSet, LocalSet};
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, HEAL_TIMEOUT};
+use crate::address::Host;
+use crate::cluster::HEAL_TIMEOUT;
+
+/// The longest pause of any kind of request while one of three machines is away.
+const PAUSE_MAX: Duration = Duration::from_millis(2_500);
 
 /// How many clients watch, read at any node, and take the lock. Together they are likely to use every node.
 const CLIENTS: usize = 4;
@@ -33,6 +41,8 @@ const KEY_TTL: Duration = Duration::from_secs(1);
 struct Progress {
     last: BTreeMap<(&'static str, usize), Instant>,
     longest: BTreeMap<&'static str, Duration>,
+    /// When a key last expired. `None` until all users have started.
+    expired: Option<Instant>,
 }
 
 impl Progress {
@@ -45,89 +55,103 @@ impl Progress {
 /// One user's way to report.
 #[derive(Clone)]
 struct Reporter {
-    progress: Rc<RefCell<Progress>>,
+    progress: Arc<Mutex<Progress>>,
     user: (&'static str, usize),
 }
 
 impl Reporter {
     fn progressed(&self) {
-        let mut progress = self.progress.borrow_mut();
+        let mut progress = self.progress.lock().unwrap();
         if let Some(last) = progress.last.insert(self.user, Instant::now()) {
             progress.note_pause(self.user.0, last.elapsed());
         }
     }
 }
 
-/// Runs until [`finish`](Self::finish) is called.
+/// Runs on a thread of its own, until it is dropped.
 pub(crate) struct Users {
-    progress: Rc<RefCell<Progress>>,
-    tasks: Vec<JoinHandle<()>>,
-    /// When a key last expired.
-    expired: Rc<Cell<Instant>>,
+    progress: Arc<Mutex<Progress>>,
+    /// Ends early if a user fails.
+    thread: JoinHandle<()>,
+    _running: oneshot::Sender<()>,
 }
 
 impl Users {
-    pub(crate) async fn start(cluster: &Cluster) -> Self {
-        let expired = Rc::new(Cell::new(Instant::now()));
-        let mut users = Self { progress: Rc::default(), tasks: Vec::new(), expired };
-        let writer = cluster.client().await;
-        let first = writer.write(COUNTER, "0").await.unwrap().revision;
-        users.spawn(write(writer, users.reporter("write", 0)));
-        users.spawn(read(cluster.client().await, Level::Majority, users.reporter("read", 0)));
-        users.spawn(expire(cluster.client().await, users.progress.clone(), users.expired.clone()));
-        let holder = Rc::default();
-        for n in 0..CLIENTS {
-            users.spawn(read(cluster.client().await, Level::Nearby, users.reporter("nearby", n)));
-            users.spawn(read(cluster.client().await, Level::Weak, users.reporter("weak", n)));
-            users.spawn(watch(cluster.client().await, first, users.reporter("watch", n)));
-            // One reporter for all: the pause is that between any two holders.
-            users.spawn(lock(
-                cluster.client().await,
-                Rc::clone(&holder),
-                users.reporter("lock", 0),
-            ));
-        }
+    /// Starts the users on a host. Each has a client of its own, which is given these addresses.
+    pub(crate) async fn start(host: Host, addresses: Vec<String>) -> Self {
+        let (progress, (running, stopped)) = (Arc::default(), oneshot::channel());
+        let shared = Arc::clone(&progress);
+        let thread = std::thread::spawn(move || {
+            host.enter().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            LocalSet::new().block_on(&runtime.unwrap(), async {
+                let mut users = spawn_all(&addresses, &shared).await;
+                tokio::select! {
+                    _ = stopped => {}
+                    _ = users.join_next() => {}
+                }
+            });
+        });
+        let users = Self { progress, thread, _running: running };
         users.progress().await;
         users
     }
 
-    fn reporter(&self, kind: &'static str, number: usize) -> Reporter {
-        let reporter = Reporter { progress: self.progress.clone(), user: (kind, number) };
-        reporter.progressed();
-        reporter
+    pub(crate) fn forget_pauses(&self) {
+        self.progress.lock().unwrap().longest.clear();
     }
 
-    fn spawn(&mut self, user: impl Future<Output = ()> + 'static) {
-        self.tasks.push(tokio::task::spawn_local(user));
+    /// Waits so long that a user who is stuck has exceeded the bound, and then until every user has made progress.
+    pub(crate) async fn outlast_longest_pause(&self) {
+        sleep(PAUSE_MAX).await;
+        self.progress().await;
+    }
+
+    /// Checks the longest pause of each kind of user.
+    pub(crate) async fn check_pauses(&self, what: &str) {
+        self.progress().await;
+        let pauses = self.progress.lock().unwrap().longest.clone();
+        eprintln!("  {what}: {pauses:.2?}");
+        assert!(pauses.values().all(|pause| *pause <= PAUSE_MAX), "a pause is too long");
     }
 
     /// Waits until every user has made progress.
-    pub(crate) async fn progress(&self) {
+    async fn progress(&self) {
         let begun = Instant::now();
         within(HEAL_TIMEOUT, "every user makes progress", async || {
-            assert!(!self.tasks.iter().any(JoinHandle::is_finished), "a user has failed");
-            let progress = self.progress.borrow();
+            assert!(!self.thread.is_finished(), "a user has failed");
+            let progress = self.progress.lock().unwrap();
             match progress.last.iter().find(|(_, last)| **last < begun) {
                 Some((user, _)) => Err(format!("{user:?} waits")),
-                None if self.expired.get() < begun => Err("no key expires".to_owned()),
+                None if progress.expired < Some(begun) => Err("no key expires".to_owned()),
                 None => Ok(()),
             }
         })
         .await;
     }
+}
 
-    /// The longest pause of each kind of user.
-    pub(crate) fn pauses(&self) -> BTreeMap<&'static str, Duration> {
-        self.progress.borrow().longest.clone()
+async fn spawn_all(addresses: &[String], progress: &Arc<Mutex<Progress>>) -> JoinSet<()> {
+    let client = async || Client::connect(addresses).await.unwrap();
+    let reporter = |kind, number| {
+        let reporter = Reporter { progress: Arc::clone(progress), user: (kind, number) };
+        reporter.progressed();
+        reporter
+    };
+    let (mut users, writer) = (JoinSet::new(), client().await);
+    let first = writer.write(COUNTER, "0").await.unwrap();
+    users.spawn_local(write(writer, reporter("write", 0)));
+    users.spawn_local(read(client().await, Level::Majority, reporter("read", 0)));
+    let holder = Rc::default();
+    for n in 0..CLIENTS {
+        users.spawn_local(read(client().await, Level::Nearby, reporter("nearby", n)));
+        users.spawn_local(read(client().await, Level::Weak, reporter("weak", n)));
+        users.spawn_local(watch(client().await, first, reporter("watch", n)));
+        // One reporter for all: the pause is that between any two holders.
+        users.spawn_local(lock(client().await, Rc::clone(&holder), reporter("lock", 0)));
     }
-
-    pub(crate) fn forget_pauses(&self) {
-        self.progress.borrow_mut().longest.clear();
-    }
-
-    pub(crate) fn finish(self) {
-        self.tasks.iter().for_each(JoinHandle::abort);
-    }
+    users.spawn_local(expire(client().await, Arc::clone(progress)));
+    users
 }
 
 fn number(value: &Value) -> u64 {
@@ -146,9 +170,13 @@ async fn write(client: Client, reporter: Reporter) {
 async fn read(client: Client, level: Level, reporter: Reporter) {
     let mut newest = 0;
     loop {
-        let reading = client.read_with(COUNTER, ReadOptions::default().level(level)).await.unwrap();
+        let reading = client
+            .router()
+            .query(Txn::get(COUNTER), ReadOptions::default().level(level))
+            .await
+            .unwrap();
         // At the very beginning, a node may not have the key yet.
-        let count = reading.value.as_ref().map(number);
+        let count = reading.value().map(number);
         assert!(count.is_some() || (level == Level::Weak && newest == 0), "the key is missing");
         let count = count.unwrap_or(0);
         assert!(count >= newest || level == Level::Weak, "{count} was read after {newest}");
@@ -161,7 +189,7 @@ async fn read(client: Client, level: Level, reporter: Reporter) {
 }
 
 async fn watch(client: Client, after: Revision, reporter: Reporter) {
-    let mut changes = client.changes(Range::Key(COUNTER.into()), after);
+    let mut changes = Changes::new(client.router(), Range::Key(COUNTER.into()), after);
     let mut last = 0;
     loop {
         for change in changes.next().await.unwrap() {
@@ -194,20 +222,21 @@ async fn lock(client: Client, holder: Rc<Cell<(Revision, bool)>>, reporter: Repo
 
 /// Writes keys that expire. The pause is how much longer one lives than it may: a new coordinator gives it its full time
 /// once more.
-async fn expire(client: Client, progress: Rc<RefCell<Progress>>, expired: Rc<Cell<Instant>>) {
+async fn expire(client: Client, progress: Arc<Mutex<Progress>>) {
     let key = Key::from("users/expiring");
     for lease in (1..).map(LeaseId) {
         let asked = Instant::now();
         let grant = Command::Grant { lease, ttl: Millis(KEY_TTL.as_millis() as u64), key: None };
-        client.command(grant, ChangeOptions::default()).await.unwrap();
+        client.router().command(grant, ChangeOptions::default()).await.unwrap();
         let granted = Instant::now();
         let put = Put { lease: Some(lease), ..Put::of(key.clone(), "here".into()) };
         // The lease may end first, if this write has to wait.
-        if client.txn(Txn::of([Operation::Put(put)])).await.is_ok() {
-            client.wait_for_key(&key, |item| item.is_none().then_some(())).await.unwrap();
+        if client.router().txn(Txn::of([Operation::Put(put)])).await.is_ok() {
+            wait_for_key(client.router(), &key, |item| item.is_none().then_some(())).await.unwrap();
         }
         assert!(asked.elapsed() >= KEY_TTL, "a key expired early");
-        progress.borrow_mut().note_pause("expiry", granted.elapsed().saturating_sub(KEY_TTL * 2));
-        expired.set(Instant::now());
+        let mut progress = progress.lock().unwrap();
+        progress.note_pause("expiry", granted.elapsed().saturating_sub(KEY_TTL * 2));
+        progress.expired = Some(Instant::now());
     }
 }

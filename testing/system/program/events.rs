@@ -3,8 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use quorate_client::command::{Command, Operation, Put, Range, Txn};
-use quorate_client::{ChangeOptions, Client, CursorReader, Delivery, Error, ReadOptions, Revision};
+use quorate_client::router::command::{Command, Operation, Put, Range, Txn};
+use quorate_client::router::{ChangeOptions, Cursors, Leases, ReadOptions};
+use quorate_client::{Client, CursorReader, Delivery, Error, Revision};
 use quorate_harness::{Fleet, Process, TIMEOUT, is_alive, run_script, stderr, stdout, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
@@ -41,8 +42,8 @@ fn cursor(fleet: &Fleet) -> Json {
 }
 
 async fn take(client: &Client) -> Option<CursorReader> {
-    let (name, range) = ("c".parse().unwrap(), Range::prefix(&"e/".into()));
-    client.try_cursor(&name, &range, TTL).await.unwrap().map(CursorReader::with_events)
+    let (name, range) = ("c", Range::prefix(&"e/".into()));
+    client.try_cursor(name, range.into(), TTL).await.unwrap().map(CursorReader::with_events)
 }
 
 /// The values of the next delivery.
@@ -50,7 +51,7 @@ async fn next(reader: &mut CursorReader) -> Vec<String> {
     match tokio::time::timeout(TIMEOUT, reader.next()).await.unwrap().unwrap() {
         Delivery::Changes { changes, .. } => changes
             .into_iter()
-            .map(|change| change.item.unwrap().value.as_str().unwrap().to_owned())
+            .map(|change| change.value().unwrap().as_str().unwrap().to_owned())
             .collect(),
         other => panic!("{other:?}"),
     }
@@ -80,9 +81,10 @@ async fn a_watch_says_what_its_cursor_has_lost_and_goes_on() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
     watch(&fleet, "0");
-    let order = async |command| client.command(command, ChangeOptions::default()).await.unwrap();
-    let kept = client.publish("e/a", "kept").await.unwrap().revision;
-    let lost = client.publish("e/a", "lost").await.unwrap().revision;
+    let order =
+        async |command| client.router().command(command, ChangeOptions::default()).await.unwrap();
+    let kept = client.publish("e/a", "kept").await.unwrap();
+    let lost = client.publish("e/a", "lost").await.unwrap();
     order(Command::Compact { revision: lost }).await;
     assert_eq!(watch(&fleet, "1")[0]["value"], "kept");
 
@@ -161,7 +163,7 @@ async fn a_reader_gets_whole_revisions_and_the_next_one_what_was_not_done() {
         next(&mut reader).await;
     }
     let touches = (0..5).map(|key| Operation::Put(Put::touch(format!("e/{key}").into())));
-    client.txn(Txn::of(touches.collect::<Vec<_>>())).await.unwrap();
+    client.router().txn(Txn::of(touches.collect::<Vec<_>>())).await.unwrap();
     client.publish("e/a", "open").await.unwrap();
     assert_eq!(next(&mut reader).await.len(), 5);
     reader.done();
@@ -176,9 +178,9 @@ async fn the_work_for_a_delivery_is_applied_once_and_only_by_the_holder() {
     let client = Client::connect(&fleet.addresses).await.unwrap();
     let count = async |reader: &mut CursorReader| {
         let counting = reader.transaction(|t| async move {
-            let before = t.get("count").await?.unwrap_or_default();
+            let before = t.read("count").await?.unwrap_or_default();
             let before = before.as_str().unwrap();
-            t.put("count", format!("{before}|"));
+            t.write("count", format!("{before}|"));
             t.publish("e/counted", format!("{before}|"));
             Ok::<_, Error>(())
         });
@@ -191,34 +193,44 @@ async fn the_work_for_a_delivery_is_applied_once_and_only_by_the_holder() {
     assert_eq!(count(&mut first).await, Ok(None));
 
     assert_eq!(next(&mut first).await, ["|"]);
-    client.revoke(client.cursors(TIMEOUT).await.unwrap()[0].cursor.holder).await.unwrap();
+    Leases::new(client.router())
+        .revoke(
+            Cursors::new(client.router()).list(TIMEOUT).await.unwrap()[0].cursor.holder,
+            ChangeOptions::default(),
+        )
+        .await
+        .unwrap();
     let mut second = take(&client).await.unwrap();
     assert!(matches!(count(&mut first).await, Err(Error::Failed(_))));
     assert_eq!(next(&mut second).await, ["|"]);
     assert_eq!(count(&mut second).await, Ok(Some(())));
-    assert_eq!(client.read("count").await.unwrap().value, Some("||".into()));
+    assert_eq!(client.read("count").await.unwrap(), Some("||".into()));
 }
 
 #[tokio::test]
 async fn a_waiting_reader_moves_its_cursor_by_itself_and_ends_with_its_lease() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
-    let (name, range) = ("c".parse().unwrap(), Range::Key("k".into()));
-    let mut reader = client.cursor(&name, &range, Duration::from_secs(6)).await.unwrap();
-    let written = client.write("k", "v").await.unwrap().revision;
+    let (name, range) = ("c", Range::Key("k".into()));
+    let mut reader = client.cursor(name, range.into(), Duration::from_secs(6)).await.unwrap();
+    let written = client.write("k", "v").await.unwrap();
     next(&mut reader).await;
     reader.done();
     let waiting = tokio::spawn(async move { reader.next().await });
     let moved = async {
         loop {
-            let cursor = client.cursors(TIMEOUT).await.unwrap().remove(0).cursor;
+            let cursor =
+                Cursors::new(client.router()).list(TIMEOUT).await.unwrap().remove(0).cursor;
             if cursor.revision >= written {
                 return cursor.holder;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    client.revoke(tokio::time::timeout(TIMEOUT, moved).await.unwrap()).await.unwrap();
+    Leases::new(client.router())
+        .revoke(tokio::time::timeout(TIMEOUT, moved).await.unwrap(), ChangeOptions::default())
+        .await
+        .unwrap();
     assert_eq!(tokio::time::timeout(TIMEOUT, waiting).await.unwrap().unwrap(), Ok(Delivery::Ended));
 }
 
@@ -227,13 +239,13 @@ async fn a_backup_and_an_export_keep_headers() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
     let put = Put { headers: b"\0\xff".to_vec().into(), ..Put::of("k".into(), "v".into()) };
-    client.txn(Txn::of([Operation::Put(put)])).await.unwrap();
+    client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
     let mut last = Revision(0);
     for (save, load) in [("backup", "restore"), ("export", "import")] {
         fleet.run_ok(&[save, save]);
         fleet.run_ok(&["delete", "k"]);
         fleet.run_ok(&[load, save]);
-        let get = client.query(Txn::get("k"), ReadOptions::default());
+        let get = client.router().query(Txn::get("k"), ReadOptions::default());
         let item = get.await.unwrap().result.item().unwrap().clone();
         assert!(item.created > last);
         assert_eq!(item.headers.as_bytes(), b"\0\xff", "{save}");

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use quorate_client::Client;
+use quorate_client::router::{ChangeOptions, Leases, LockQueue};
 use quorate_harness::{Fleet, Process, is_alive, stderr, wait_until};
 use rustix::process::Signal;
 
@@ -53,8 +54,8 @@ async fn a_waiter_that_lost_its_place_never_gets_the_lock() {
     let first = client.lock("locks/x", std::time::Duration::from_secs(600)).await.unwrap();
     let mut waiters =
         ["revoked", "deleted", "next"].map(|name| Holder::queue(&fleet, "lock", name));
-    let (keys, _) = client.lock_queue(b"locks/x").await.unwrap();
-    client.revoke(keys[1].lease).await.unwrap();
+    let (keys, _) = LockQueue::new(client.router(), b"locks/x").read().await.unwrap();
+    Leases::new(client.router()).revoke(keys[1].lease, ChangeOptions::default()).await.unwrap();
     client.delete(keys[2].key.clone()).await.unwrap();
     first.unlock().await.unwrap();
     waiters[2].wait_holds(&fleet);

@@ -6,10 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use quorate_client::command::{Command, Get, Operation, OperationResult, Range, Txn};
-use quorate_client::{
-    Client, Credentials, Denial, Error, Login, ReadOptions, Refused, Revision, Tls,
-};
+use quorate_client::router::command::{Command, Get, Operation, OperationResult, Range, Txn};
+use quorate_client::router::{Changes, Credentials, Denial, Login, ReadOptions, Refused, Tls};
+use quorate_client::{Error, Revision};
 use quorate_harness::{
     Fleet, assert_frozen_metrics, free_pair, quorate, run_ok, stderr, stdout, wait_until,
 };
@@ -331,7 +330,7 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     machine.wait_for_audit("wrong password for user root", 1);
 
     // A name cannot forge a line of the log.
-    let forger = Client::connect_as([&machine.server], with("a\nforged", "wrong")).await;
+    let forger = quorate_harness::connect_as([&machine.server], with("a\nforged", "wrong")).await;
     let forger = forger.unwrap();
     let is_logged = || machine.log().contains("wrong password for user with an invalid name");
     let deadline = Instant::now() + quorate_harness::TIMEOUT;
@@ -344,7 +343,8 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     }
     assert!(!machine.log().contains("forged"));
 
-    let client = Client::connect_as([&machine.server], with("root", "right")).await.unwrap();
+    let client =
+        quorate_harness::connect_as([&machine.server], with("root", "right")).await.unwrap();
     client.write("k", "v").await.unwrap();
 }
 
@@ -354,9 +354,10 @@ async fn a_user_gets_no_further_than_the_prefix() {
     machine.run_ok("machine", &["write", "secret", "v"]);
     machine.add_users();
     machine.run_ok("machine", &["write", "held", "v", "--ttl", "1h"]);
-    let alice = Client::connect_as([&machine.server], machine.credentials("alice")).await.unwrap();
+    let alice =
+        quorate_harness::connect_as([&machine.server], machine.credentials("alice")).await.unwrap();
     alice.write("app/x", "1").await.unwrap();
-    assert_eq!(alice.read("app/x").await.unwrap().value.unwrap(), "1".into());
+    assert_eq!(alice.read("app/x").await.unwrap().unwrap(), "1".into());
 
     #[track_caller]
     fn denied<T: std::fmt::Debug>(outcome: &Result<T, Error>) {
@@ -366,19 +367,20 @@ async fn a_user_gets_no_further_than_the_prefix() {
     denied(&alice.read("secret").await);
     denied(&alice.write("secret", "mine").await);
     denied(&alice.delete("secret").await);
-    denied(&alice.query(Txn::of([Operation::Get(Get::of(Range::all()))]), read).await);
+    denied(&alice.router().query(Txn::of([Operation::Get(Get::of(Range::all()))]), read).await);
     let nested = Txn::of([Operation::Txn(Box::new(Txn::put("secret", "mine")))]);
-    denied(&alice.txn(nested).await);
-    let mut changes = alice.changes(Range::all(), Revision(0));
+    denied(&alice.router().txn(nested).await);
+    let mut changes = Changes::new(alice.router(), Range::all(), Revision(0));
     denied(&changes.next().await);
     denied(&alice.lock("secret", Duration::from_secs(5)).await);
 
     // Revoking a lease deletes its keys, so only its owner may.
-    let root = Client::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
-    let held = root.query(Txn::get("held"), read).await.unwrap();
+    let root =
+        quorate_harness::connect_as([&machine.server], machine.credentials("root")).await.unwrap();
+    let held = root.router().query(Txn::get("held"), read).await.unwrap();
     let [OperationResult::Get(got)] = &held.result.results[..] else { panic!("{held:?}") };
     let command = Command::Revoke { lease: got.items[0].lease, granted_at: None, key: None };
-    let change = Change { token: alice.token(TIMEOUT).await.unwrap(), command };
+    let change = Change { token: (&alice.router().token(TIMEOUT).await.unwrap()).into(), command };
     let known = KnownCluster::with_credentials(machine.credentials("alice"));
     let link = Link::<KvRequest, KvResponse>::new(machine.node(), Service::Kv, known);
     let answer = link.call(KvRequest::Change { change, user: None }, TIMEOUT).await.unwrap();

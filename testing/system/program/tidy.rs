@@ -203,10 +203,15 @@ fn tests(dir: &Path) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for file in sources(dir) {
         let text = fs::read_to_string(&file).unwrap();
-        let is_scenario =
-            ["scenarios.rs", "promises.rs", "network/mqtt.rs", "network/observers.rs"]
-                .iter()
-                .any(|name| file.ends_with(name));
+        let is_scenario = [
+            "scenarios.rs",
+            "promises.rs",
+            "network/mqtt.rs",
+            "network/observers.rs",
+            "tunnels.rs",
+        ]
+        .iter()
+        .any(|name| file.ends_with(name));
         let mut is_test = false;
         for line in text.lines().map(str::trim) {
             let function = line.trim_start_matches("pub(crate) ").trim_start_matches("async ");

@@ -151,3 +151,21 @@ fn contexts_users_and_roles_are_listed_truthfully() {
     let grant = json!({ "prefix": "a/", "read": true, "write": false });
     assert!(listed("role").contains(&json!({ "role": "r", "grants": [grant] })));
 }
+
+#[test]
+fn a_command_waits_for_a_listener_as_long_as_its_timeout_says() {
+    let mut fleet = quorate_harness::Fleet::new(1);
+    let commands = [&["write", "k", "v"][..], &["run", "read k"], &["settings"], &["upgrade"]];
+    let patient =
+        commands.map(|words| fleet.command(words).env("QUORATE_TIMEOUT", "60s").spawn().unwrap());
+    // Without the option it gives up sooner, so the others have waited for longer than that.
+    for _ in 0..2 {
+        assert_eq!(fleet.run(&["write", "k", "v"]).status.code(), Some(5));
+    }
+    fleet.start(0, 1, &[]);
+    for command in patient {
+        let output = command.wait_with_output().unwrap();
+        assert!(!stderr(&output).contains("nobody listens"), "{output:?}");
+    }
+    assert_eq!(fleet.run_ok(&["read", "k"]).trim(), "v");
+}

@@ -1,9 +1,8 @@
 //! TLS, users and rights over shards.
 
-use quorate_client::command::{Attempt, Range, ShardCommand, Txn};
-use quorate_client::{
-    ChangeOptions, Client, Credentials, Denial, Error, Login, Refused, Revision, ShardId, Tls,
-};
+use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
+use quorate_client::router::{ChangeOptions, Credentials, Denial, Login, Refused, ShardId, Tls};
+use quorate_client::{Client, Error, Revision};
 use quorate_harness::eventually;
 use quorate_protocol::ids::AttemptId;
 
@@ -18,7 +17,7 @@ fn has_no_right<T>(outcome: &Result<T, Error>) -> bool {
 }
 
 async fn send(client: &Client, command: ShardCommand) -> Result<(), Error> {
-    client.pinned().command(command.into(), ChangeOptions::default()).await.map(drop)
+    client.router().pinned().command(command.into(), ChangeOptions::default()).await.map(drop)
 }
 
 /// Knows the authority, and has no certificate.
@@ -50,10 +49,10 @@ fn users_and_their_rights_hold_in_every_shard() {
     let alice = cluster.client_with(2, cluster.credentials("alice"));
     let nobody = cluster.client_with(2, stranger(&cluster));
     cluster.block_on(async {
-        alice.txn(put_both("app/1/k", "app/2/k")).await.unwrap();
+        alice.router().txn(put_both("app/1/k", "app/2/k")).await.unwrap();
         assert!(has_no_right(&alice.read("secret/k").await));
-        assert!(has_no_right(&alice.txn(put_both("app/1/half", "secret/k")).await));
-        assert_eq!(alice.read("app/1/half").await.unwrap().value, None);
+        assert!(has_no_right(&alice.router().txn(put_both("app/1/half", "secret/k")).await));
+        assert_eq!(alice.read("app/1/half").await.unwrap(), None);
         assert_eq!(nobody.read("app/2/k").await, Err(Error::Refused(Denial::NoLogin.into())));
     });
 
@@ -67,10 +66,11 @@ fn users_and_their_rights_hold_in_every_shard() {
     cluster.block_on(eventually("bob gets in", async || bob.read("app/2/k").await.ok()));
     let login = Some(Login::new("carol".to_owned(), "open sesame".to_owned()));
     let carol = cluster.client_with(1, Credentials { login, ..stranger(&cluster) });
-    cluster.block_on(carol.txn(put_both("app/1/carol", "app/2/carol"))).unwrap();
+    cluster.block_on(carol.router().txn(put_both("app/1/carol", "app/2/carol"))).unwrap();
 
     // With its home down, a part stays until its owner drops it.
-    let born = cluster.block_on(cluster.operator.shard(3).txn(Txn::default())).unwrap().entry_id;
+    let born =
+        cluster.block_on(cluster.operator.shard(3).router().txn(Txn::default())).unwrap().entry_id;
     cluster.fleet_mut(3).kill(0);
     let attempt = Attempt { id: AttemptId(7), home: ShardId(3), born };
     let root = cluster.client_with(2, cluster.credentials("root"));
@@ -108,5 +108,5 @@ async fn only_the_owner_drops_a_part(
     assert!(has_no_right(&send(bob, finish(false)).await));
     assert_eq!(cluster.operator.status(2).await.unwrap().parts, [(ShardId(3), 1)]);
     send(alice, finish(false)).await.unwrap();
-    assert_eq!(alice.read("app/2/part").await.unwrap().value, None);
+    assert_eq!(alice.read("app/2/part").await.unwrap(), None);
 }

@@ -9,8 +9,11 @@ use std::thread::ScopedJoinHandle;
 use std::time::Duration;
 
 use quorate_admin::backup::BackupReader;
-use quorate_client::command::{CommandError, Get, Item, Operation, OperationResult, Range, Txn};
-use quorate_client::{Changes, Client, Error, Key, ReadOptions, Transaction, Value};
+use quorate_client::router::command::{
+    CommandError, Get, Item, Operation, OperationResult, Range, Txn,
+};
+use quorate_client::router::{Changes, Listing, ReadOptions};
+use quorate_client::{Client, Error, Key, Transaction, Value};
 use quorate_harness::{Process, TIMEOUT, wait_until};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::seeded::SeededRng;
@@ -78,7 +81,7 @@ const ACTORS: [Actor; 7] = [
 ];
 
 enum Ended {
-    Saw(Vec<Item>),
+    Saw(Vec<i64>),
     Failed(Error),
 }
 
@@ -88,10 +91,10 @@ impl From<Error> for Ended {
     }
 }
 
-async fn read_halves(transaction: Transaction) -> Result<Vec<Item>, Error> {
-    let mut items = transaction.range(accounts(0, ACCOUNTS / 2 - 1)).await?;
-    items.extend(transaction.range(accounts(ACCOUNTS / 2, ACCOUNTS - 1)).await?);
-    Ok(items)
+async fn read_halves(transaction: Transaction) -> Result<Vec<i64>, Error> {
+    let mut items = transaction.list(accounts(0, ACCOUNTS / 2 - 1).into()).await?;
+    items.extend(transaction.list(accounts(ACCOUNTS / 2, ACCOUNTS - 1).into()).await?);
+    Ok(items.iter().map(|(_, value)| number(value)).collect())
 }
 
 impl Reader {
@@ -99,22 +102,27 @@ impl Reader {
         let (all, options) = (Get::of(all_accounts()), ReadOptions::default());
         let items = match self {
             Self::Range => {
-                let mut found = client.query(Txn::of([Operation::Get(all)]), options).await?;
+                let mut found =
+                    client.router().query(Txn::of([Operation::Get(all)]), options).await?;
                 let Some(OperationResult::Get(got)) = found.result.results.pop() else {
                     panic!("{found:?}")
                 };
                 got.items
             }
-            Self::Closure => client.transaction(read_halves).await?,
+            Self::Closure => return client.transaction(read_halves).await,
             Self::FailingClosure => {
                 let fail = |it| async move { Err::<(), _>(Ended::Saw(read_halves(it).await?)) };
                 match client.transaction(fail).await.unwrap_err() {
-                    Ended::Saw(items) => items,
+                    Ended::Saw(balances) => return Ok(balances),
                     Ended::Failed(error) => return Err(error),
                 }
             }
             // About two accounts on a page.
-            Self::List => client.list(Get { bytes_max: Some(150), ..all }, options).all().await?,
+            Self::List => {
+                Listing::new(client.router(), Get { bytes_max: Some(150), ..all }, options)
+                    .all()
+                    .await?
+            }
             Self::Backup => return balances_in_backup(client).await,
         };
         Ok(items.iter().map(|item| number(&item.value)).collect())
@@ -122,8 +130,12 @@ impl Reader {
 }
 
 async fn balances_in_backup(client: &Client) -> Result<Vec<i64>, Error> {
-    let mut backup =
-        quorate_admin::backup::Backup::new(client, Range::all(), None, ReadOptions::default());
+    let mut backup = quorate_admin::backup::Backup::new(
+        client.router(),
+        Range::all(),
+        None,
+        ReadOptions::default(),
+    );
     let mut bytes = Vec::new();
     while let Some(lines) = backup.next().await? {
         bytes.extend(lines);
@@ -148,8 +160,8 @@ async fn transfer(client: &Client, random: &mut SeededRng) -> Result<(), Error> 
         &[(other(0), -2 * amount), (other(4), amount), (other(8), amount), (RECEIPTS.into(), 1)];
     let run = |transaction: Transaction| async move {
         for (key, change) in changes {
-            let before = transaction.get(key.clone()).await?.expect("no key is ever missing");
-            transaction.put(key.clone(), (number(&before) + change).to_string());
+            let before = transaction.read(key.clone()).await?.expect("no key is ever missing");
+            transaction.write(key.clone(), (number(&before) + change).to_string());
         }
         Ok::<_, Error>(())
     };
@@ -234,7 +246,8 @@ impl Customer {
         let args = ["bench", "--workload", "transfer", "--keys", &keys, "--clients", "2"];
         // Each transfer changes two accounts; one of the teller changes three.
         let changes = || {
-            let listing = client.list(Get::of(all_accounts()), ReadOptions::default());
+            let listing =
+                Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default());
             let all: u64 = cluster.block_on(listing.all()).ok()?.iter().map(|it| it.changes).sum();
             all.checked_sub(3 * scene.counts()[0])
         };
@@ -298,10 +311,13 @@ async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item>
         assert_eq!(owned.iter().filter(|range| range.contains(&key)).count(), 1, "{owned:?}");
     }
     check_total(Reader::Range, &Reader::Range.balances(client).await.unwrap());
-    let receipts = number(&client.read(RECEIPTS).await.unwrap().value.unwrap()) as u64;
+    let receipts = number(&client.read(RECEIPTS).await.unwrap().unwrap()) as u64;
     let (done, unknown) = (scene.counts()[0], scene.unknown.load(Ordering::Relaxed));
     assert!((done..=done + unknown).contains(&receipts), "{receipts} for {done} + {unknown}");
-    client.list(Get::of(all_accounts()), ReadOptions::default()).all().await.unwrap()
+    Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default())
+        .all()
+        .await
+        .unwrap()
 }
 
 #[test]
@@ -311,7 +327,8 @@ fn a_bank_keeps_its_total_while_processes_die_and_accounts_move() {
     let (mut cluster, scene) = (open_bank(), &Scene::default());
     let (runtime, operator) = (&cluster.runtime.clone(), &cluster.operator.clone());
     let client = cluster.client(1);
-    let mut listing = client.list(Get::of(all_accounts()), ReadOptions::default());
+    let mut listing =
+        Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default());
     let mut first = Vec::new();
     while let Some(page) = runtime.block_on(listing.next()).unwrap() {
         first.extend(page);

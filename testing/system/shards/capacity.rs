@@ -1,8 +1,10 @@
 //! Shards together hold more than one of them may.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::command::{Get, Range};
-use quorate_client::{ChangeOptions, Client, Error, ReadOptions, Refused, Value};
+use quorate_admin::Operator;
+use quorate_client::router::command::{Get, Range, Txn};
+use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Refused};
+use quorate_client::{Client, Error, Value};
 use quorate_harness::{TIMEOUT, eventually};
 
 use crate::cluster::Cluster;
@@ -25,7 +27,7 @@ fn value(key: &str) -> Value {
 async fn fill(client: &Client, prefix: u32, numbers: std::ops::Range<usize>) -> Result<(), Error> {
     let write = |number| async move {
         let (key, options) = (key(prefix, number), ChangeOptions::default().timeout(TIMEOUT));
-        client.write_with(key.as_str(), value(&key), options).await.map(drop)
+        client.router().txn_with(Txn::put(key.as_str(), value(&key)), options).await.map(drop)
     };
     stream::iter(numbers).map(write).buffer_unordered(16).try_collect().await
 }
@@ -35,9 +37,13 @@ fn four_shards_of_256_mib_hold_700_mib() {
     let cluster = Cluster::start(4, 1);
     for shard in (1..=4).map(|shard| cluster.operator.shard(shard)) {
         cluster.block_on(async {
-            shard.set_setting("state_bytes_max", "256MiB", TIMEOUT).await.unwrap();
+            Operator::new(shard.router())
+                .set_setting("state_bytes_max", "256MiB", TIMEOUT)
+                .await
+                .unwrap();
             eventually("the node has the limit", async || {
-                let node = shard.status(TIMEOUT).await.nodes.pop()?.status.ok()?;
+                let node =
+                    Operator::new(shard.router()).status(TIMEOUT).await.nodes.pop()?.status.ok()?;
                 (node.state_bytes_max == STATE_BYTES_MAX).then_some(())
             })
             .await;
@@ -51,7 +57,8 @@ fn four_shards_of_256_mib_hold_700_mib() {
     }
     cluster.block_on(async {
         let options = ReadOptions::default().timeout(TIMEOUT);
-        let (mut listing, mut bytes) = (client.list(Get::of(Range::all()), options), 0);
+        let (mut listing, mut bytes) =
+            (Listing::new(client.router(), Get::of(Range::all()), options), 0);
         while let Some(page) = listing.next().await.unwrap() {
             for item in page {
                 assert!(item.value == value(&item.key.to_string()), "{}", item.key);

@@ -7,8 +7,11 @@ use std::process::Output;
 use std::time::{Duration, Instant};
 
 use quorate_admin::health::Health;
-use quorate_client::command::{Answer, CommandError, Range, ShardAnswer, ShardCommand, ShardError};
-use quorate_client::{ChangeOptions, Client, Credentials, Error, ShardId, Tls};
+use quorate_client::router::command::{
+    Answer, CommandError, Range, ShardAnswer, ShardCommand, ShardError,
+};
+use quorate_client::router::{ChangeOptions, Credentials, Router, ShardId, Tls};
+use quorate_client::{Client, Error};
 use quorate_harness::{Fleet, POLL_INTERVAL, TIMEOUT, eventually, run_ok, succeeds, within};
 use quorate_protocol::rpc::steward::ShardStatus;
 use quorate_protocol::shard::Site;
@@ -77,8 +80,8 @@ impl Cluster {
             let args = args(shard);
             let args: Vec<_> = args.iter().map(String::as_str).collect();
             (0..machines).for_each(|machine| cluster.start_machine(shard, machine, &args));
-            let client = cluster.client(shard).pinned();
-            cluster.operator.0.push(client);
+            let client = cluster.client(shard).router().pinned();
+            cluster.operator.0.push(client.into());
         }
         (1..=shards).for_each(|shard| cluster.wait_whole(shard));
         cluster
@@ -107,7 +110,11 @@ impl Cluster {
     }
 
     async fn site(&self, shard: u32) -> Site {
-        let cluster = self.operator.shard(shard).status(TIMEOUT).await.cluster.unwrap();
+        let cluster = quorate_admin::Operator::new(self.operator.shard(shard).router())
+            .status(TIMEOUT)
+            .await
+            .cluster
+            .unwrap();
         Site { cluster, addresses: self.fleet(shard).addresses.clone() }
     }
 
@@ -130,7 +137,7 @@ impl Cluster {
 
     pub(crate) fn client_with(&self, shard: u32, credentials: Credentials) -> Client {
         let _runtime = self.runtime.enter();
-        Client::connect_lazily(&self.fleet(shard).addresses, credentials).unwrap()
+        Router::open(&self.fleet(shard).addresses, credentials).unwrap().into()
     }
 
     /// The directory for `--tls`, if the cluster has TLS.
@@ -177,7 +184,7 @@ impl Cluster {
     pub(crate) fn wait_whole(&self, shard: u32) {
         let machines = self.fleet(shard).addresses.len();
         self.block_on(eventually("all machines take part", async || {
-            let health = Health::take(self.operator.shard(shard), STATUS_TIMEOUT).await;
+            let health = Health::take(self.operator.shard(shard).router(), STATUS_TIMEOUT).await;
             let is_whole = health.outage().is_none() && health.may_lose() == (machines - 1) / 2;
             is_whole.then_some(())
         }));
@@ -187,7 +194,7 @@ impl Cluster {
     pub(crate) fn coordinator(&self, shard: u32) -> usize {
         let fleet = self.fleet(shard);
         self.block_on(eventually("there is a coordinator", async || {
-            let health = Health::take(self.operator.shard(shard), STATUS_TIMEOUT).await;
+            let health = Health::take(self.operator.shard(shard).router(), STATUS_TIMEOUT).await;
             let coordinator = health.view?.coordinator;
             let node = health.found.nodes.iter().find(|it| it.node == Some(coordinator))?;
             let pid = node.status.as_ref().ok()?.pid;
@@ -204,12 +211,12 @@ impl Operator {
 
     pub(crate) async fn send(&self, shard: u32, command: ShardCommand) -> Result<Answer, Error> {
         let options = ChangeOptions::default().timeout(TIMEOUT);
-        Ok(self.shard(shard).command(command.into(), options).await?.1)
+        Ok(self.shard(shard).router().command(command.into(), options).await?.1)
     }
 
     /// `None` if the shard does not answer, or has not joined.
     pub(crate) async fn status(&self, shard: u32) -> Option<ShardStatus> {
-        self.shard(shard).shard_status(STATUS_TIMEOUT).await.ok().flatten()
+        self.shard(shard).router().shard_status(STATUS_TIMEOUT).await.ok().flatten()
     }
 
     pub(crate) async fn wait_for(

@@ -2,8 +2,9 @@
 
 use std::io::{BufRead as _, BufReader};
 
-use quorate_client::command::{Operation, Put, Range, Txn};
-use quorate_client::{ReadOptions, Revision};
+use quorate_client::Revision;
+use quorate_client::router::command::{Operation, Put, Range, Txn};
+use quorate_client::router::{Part, ReadOptions};
 use quorate_harness::{stderr, wait_until};
 use serde_json::Value as Json;
 
@@ -91,7 +92,7 @@ fn leases(cluster: &Cluster) {
 /// `ls` needs several pages, and the shards are at different revisions.
 fn lists(cluster: &Cluster) {
     let keys = (0..600).map(|number| format!("d/{number:03}"));
-    cluster.block_on(cluster.client(1).txn(puts(keys.clone(), "v"))).unwrap();
+    cluster.block_on(cluster.client(1).router().txn(puts(keys.clone(), "v"))).unwrap();
     cluster.move_prefix("d/3", 2);
     ok(cluster, "write d plain");
     let expected: String = keys.map(|key| key + "\n").collect();
@@ -112,8 +113,8 @@ fn the_past(cluster: &Cluster) {
     assert_eq!(ok(cluster, &format!("list b/past/ --at {first}")), "b/past/k\t1\n");
     // The first shard is far ahead, so its revision of that time would be in the second one's future.
     let first_shard = cluster.operator.shard(1);
-    let skip = quorate_client::command::Command::SkipTo { revision: Revision(1 << 20) };
-    cluster.block_on(first_shard.command(skip, Default::default())).unwrap();
+    let skip = quorate_client::router::command::Command::SkipTo { revision: Revision(1 << 20) };
+    cluster.block_on(first_shard.router().command(skip, Default::default())).unwrap();
     assert_eq!(cluster.run_ok(&["read", "b/past/k", "--at", "0s ago"]), "2\n");
     for command in ["list", "ls"] {
         fails(cluster, &[command, "--at", &first], 3, "several shards");
@@ -171,7 +172,7 @@ fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
     }
     // The limit falls into a revision that takes several answers.
     let large = puts((0..60).map(|number| format!("b/{number}")), &"v".repeat(30_000));
-    cluster.block_on(client.txn(large)).unwrap();
+    cluster.block_on(client.router().txn(large)).unwrap();
     assert_eq!(std::iter::from_fn(next_key).count(), 60);
     assert!(watch.wait().unwrap().success());
 }
@@ -180,7 +181,7 @@ fn a_watch_follows_all_shards_and_keeps_revisions_whole() {
 fn a_backup_of_shards_restores_into_any_number_of_them() {
     let cluster = two_shards();
     let keys = (0..700).map(|number| format!("{}/{number}", ["a", "b", "c"][number % 3]));
-    cluster.block_on(cluster.client(1).txn(puts(keys, "v"))).unwrap();
+    cluster.block_on(cluster.client(1).router().txn(puts(keys, "v"))).unwrap();
     ok(&cluster, "settings set value_bytes_max 2KiB");
     ok(&cluster, "role allow app a/");
     let file = cluster.dir().join("backup").display().to_string();
@@ -199,7 +200,8 @@ fn a_backup_of_shards_restores_into_any_number_of_them() {
         }
         new.run_ok(&["restore", &file]);
         assert_eq!(ok(&new, "list"), ok(&cluster, "list"));
-        let parts = new.block_on(new.client(1).parts(Range::all(), ReadOptions::default()));
+        let parts =
+            new.block_on(Part::all(new.client(1).router(), Range::all(), ReadOptions::default()));
         assert!(parts.unwrap().iter().all(|part| part.revision.0 > 1_000_000_000));
         let last = new.fleet(shards);
         assert_eq!(last.run_ok(&["settings", "get", "value_bytes_max"]), "2KiB\n");

@@ -5,8 +5,9 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::sync::Arc;
 
-use quorate_client::command::{CommandError, Range};
-use quorate_client::{Error, ReadOptions};
+use quorate_client::Error;
+use quorate_client::router::ReadOptions;
+use quorate_client::router::command::{CommandError, Range};
 use quorate_gateway::{Delivery, Feed, Subscriber, WatchId};
 use quorate_harness::postgres::Postgres;
 use quorate_harness::{TIMEOUT, free_pairs, stderr, wait_until};
@@ -33,10 +34,11 @@ async fn next(subscriber: &mut Subscriber<()>, count: usize) -> Vec<(WatchId, bo
 fn a_move_ends_the_watches_of_a_gateway_that_it_touches_and_no_others() {
     let cluster = Cluster::start(2, 1);
     let own = cluster.operator.shard(1);
-    let feed = Feed::<()>::new(own.clone());
+    let feed = Feed::<()>::new(own.router().clone());
     let running = feed.clone();
     cluster.runtime.spawn(async move { running.run().await });
-    let mut subscriber = Subscriber::new(feed, own.clone(), Arc::new(Budget::new(1 << 20)));
+    let mut subscriber =
+        Subscriber::new(feed, own.router().clone(), Arc::new(Budget::new(1 << 20)));
     let (options, prefix) = (ReadOptions::default(), |text: &str| Range::prefix(&text.into()));
     let before = cluster.block_on(async {
         subscriber.add(1, prefix("a/"), None, options).await.unwrap();

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{CommandError, Get, Operation, Put, Range, Txn};
-use quorate_client::{Changes, Client, Error, Lease, ReadOptions};
+use quorate_client::router::command::{CommandError, Get, Operation, Put, Range, Txn};
+use quorate_client::router::{Changes, Listing, LockQueue, ReadOptions, held_condition};
+use quorate_client::{Client, Error, Lease};
 use quorate_harness::{TIMEOUT, eventually};
 use tokio::time::timeout;
 
@@ -25,7 +26,7 @@ async fn next(changes: &mut Changes, count: usize) -> Vec<String> {
 async fn write_leased(client: &Client, key: &str, ttl: Duration) -> Lease {
     let lease = client.lease_for(key, ttl).await.unwrap();
     let put = Put { lease: Some(lease.id()), ..Put::of(key.into(), "here".into()) };
-    client.txn(Txn::of([Operation::Put(put)])).await.unwrap();
+    client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
     lease
 }
 
@@ -35,10 +36,18 @@ fn keys_and_watches_outlast_moves_there_and_back() {
     let (client, options) = (cluster.client(1), ReadOptions::default());
     let app = Range::prefix(&"app/".into());
     // Both watches begin before there are any shards. One of them is not polled until the end.
-    let begin = || cluster.block_on(client.changes_from_now(app.clone(), options)).unwrap();
+    let begin = || {
+        let mut listing = Listing::new(client.router(), Get::of(app.clone()), options);
+        cluster.block_on(listing.next()).unwrap();
+        listing.changes().unwrap()
+    };
     let (mut eager, mut late) = (begin(), begin());
-    let write = |key, value| cluster.block_on(client.write(key, value)).unwrap().revision;
-    let list = || cluster.block_on(client.list(Get::of(app.clone()), options).all()).unwrap();
+    let write = |key, value| cluster.block_on(client.write(key, value)).unwrap();
+    let list = || {
+        cluster
+            .block_on(Listing::new(client.router(), Get::of(app.clone()), options).all())
+            .unwrap()
+    };
     let mut last = write("app/a", "1");
     assert_eq!(cluster.block_on(next(&mut eager, 1)), ["app/a=1"]);
     cluster.join(2);
@@ -52,7 +61,7 @@ fn keys_and_watches_outlast_moves_there_and_back() {
         assert!(revision > std::mem::replace(&mut last, revision));
         assert_eq!(cluster.block_on(next(&mut eager, 1)), [format!("app/a={value}")]);
         let there = cluster.block_on(cluster.operator.shard(to).read("app/a")).unwrap();
-        assert_eq!(there.value, Some(value.into()));
+        assert_eq!(there, Some(value.into()));
     }
     let gone = cluster.block_on(cluster.operator.shard(1).read("app/a"));
     assert!(matches!(gone, Err(Error::Failed(CommandError::Moved(_)))), "{gone:?}");
@@ -77,14 +86,14 @@ fn leases_and_locks_outlast_a_move() {
         (kept, dropped, client.lock("app/lock", ttl).await.unwrap())
     });
     let waiter = cluster.runtime.spawn(async move { other.lock("app/lock", ttl).await });
-    let queue = async || client.lock_queue(b"app/lock").await.unwrap().0.len();
+    let queue = async || LockQueue::new(client.router(), b"app/lock").read().await.unwrap().0.len();
     cluster.block_on(eventually("one waits", async || (queue().await == 2).then_some(())));
 
     cluster.move_prefix("app/", 2);
     let (moved, target) = (tokio::time::Instant::now(), cluster.operator.shard(2));
     drop(dropped);
     cluster.block_on(async {
-        let has = async |key: &str| target.read(key).await.unwrap().value.is_some();
+        let has = async |key: &str| target.read(key).await.unwrap().is_some();
         let is_renewed = async || (kept.alive_until() > moved + ttl).then_some(());
         eventually("keepalives follow the lease", is_renewed).await;
         eventually("the target ends a lease", async || (!has("app/dropped").await).then_some(()))
@@ -96,12 +105,15 @@ fn leases_and_locks_outlast_a_move() {
         assert!(client.try_lock("app/lock", ttl, Duration::ZERO).await.unwrap().is_none());
         assert!(!waiter.is_finished());
         // The condition is in one shard, and the write in the other.
-        let guarded = Txn { compares: vec![lock.held_condition()], ..Txn::put("work", "done") };
-        assert!(client.txn(guarded.clone()).await.unwrap().result.succeeded);
+        let guarded = Txn {
+            compares: vec![held_condition(lock.key().clone(), lock.token())],
+            ..Txn::put("work", "done")
+        };
+        assert!(client.router().txn(guarded.clone()).await.unwrap().result.succeeded);
         let first = lock.token();
         lock.unlock().await.unwrap();
         let second = timeout(TIMEOUT, waiter).await.expect("it is its turn").unwrap().unwrap();
-        assert!(!client.txn(guarded).await.unwrap().result.succeeded);
+        assert!(!client.router().txn(guarded).await.unwrap().result.succeeded);
         let tokens = [first, second.token()];
         second.unlock().await.unwrap();
         let third = client.lock("app/lock", ttl).await.unwrap().token();

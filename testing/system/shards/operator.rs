@@ -4,8 +4,8 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Output};
 
-use quorate_client::command::{Attempt, Operation, Put, ShardCommand, Txn};
-use quorate_client::{EntryId, ShardId};
+use quorate_client::router::command::{Attempt, Operation, Put, ShardCommand, Txn};
+use quorate_client::router::{EntryId, ShardId};
 use quorate_harness::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
 use quorate_protocol::ids::AttemptId;
 use rustix::process::{Pid, Signal, kill_process};
@@ -61,7 +61,7 @@ fn fill(cluster: &Cluster, prefix: &str, keys: u32, value_bytes: usize) {
         Operation::Put(Put::of(key.into(), vec![b'v'; value_bytes].into()))
     };
     let txn = Txn::of((0..keys).map(put).collect::<Vec<_>>());
-    cluster.block_on(cluster.client(1).txn(txn)).unwrap();
+    cluster.block_on(cluster.client(1).router().txn(txn)).unwrap();
 }
 
 #[test]

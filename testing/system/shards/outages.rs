@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
-use quorate_client::{ChangeOptions, Client, Error, ReadOptions, ShardId};
+use quorate_client::router::command::{Answer, Attempt, Get, Range, ShardCommand, ShardError, Txn};
+use quorate_client::router::{ChangeOptions, Listing, ReadOptions, ShardId};
+use quorate_client::{Client, Error};
 use quorate_harness::TIMEOUT;
 use quorate_protocol::ids::AttemptId;
 
@@ -26,28 +27,30 @@ fn put_all(keys: &[&str], value: &str) -> Txn {
 
 #[track_caller]
 fn read(cluster: &Cluster, client: &Client, key: &str) -> String {
-    let reading = cluster.block_on(client.read_with(key, ReadOptions::default().timeout(TIMEOUT)));
-    reading.unwrap().value.unwrap_or_default().as_str().unwrap().to_owned()
+    let reading = cluster
+        .block_on(client.router().query(Txn::get(key), ReadOptions::default().timeout(TIMEOUT)));
+    reading.unwrap().value().cloned().unwrap_or_default().as_str().unwrap().to_owned()
 }
 
 #[test]
 fn a_shard_that_is_down_takes_only_its_own_keys() {
     let mut cluster = three_shards();
     let client = cluster.client(1);
-    cluster.block_on(client.txn(put_all(&["1/k", "2/k", "3/k"], "old"))).unwrap();
+    cluster.block_on(client.router().txn(put_all(&["1/k", "2/k", "3/k"], "old"))).unwrap();
     assert_eq!(read(&cluster, &client, "2/k"), "old");
 
     cluster.fleet_mut(2).kill(0);
     cluster.block_on(async {
-        let lost = client.read_with("2/k", ReadOptions::default().timeout(BRIEF)).await;
+        let lost =
+            client.router().query(Txn::get("2/k"), ReadOptions::default().timeout(BRIEF)).await;
         let Err(Error::Unavailable { why }) = lost else { panic!("{lost:?}") };
         assert!(why.contains("shard 2"), "{why}");
         let (all, brief) = (put_all(&["1/k", "2/k"], "half"), ChangeOptions::default());
-        let lost = client.txn_with(all, brief.timeout(BRIEF)).await;
+        let lost = client.router().txn_with(all, brief.timeout(BRIEF)).await;
         assert!(matches!(lost, Err(Error::Unavailable { .. })), "{lost:?}");
     });
     assert_eq!(read(&cluster, &client, "1/k"), "old");
-    cluster.block_on(client.txn(put_all(&["1/k", "3/k"], "without 2"))).unwrap();
+    cluster.block_on(client.router().txn(put_all(&["1/k", "3/k"], "without 2"))).unwrap();
     assert_eq!(read(&cluster, &cluster.client(3), "1/k"), "without 2");
     assert_eq!(read(&cluster, &client, "3/k"), "without 2");
     cluster.start_machine(2, 0, &[]);
@@ -55,7 +58,7 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
 
     // The first shard keeps the map. Each of the others has a copy, and they even move keys without it.
     cluster.fleet_mut(1).kill(0);
-    cluster.block_on(client.txn(put_all(&["2/k", "3/k"], "without 1"))).unwrap();
+    cluster.block_on(client.router().txn(put_all(&["2/k", "3/k"], "without 1"))).unwrap();
     assert_eq!(read(&cluster, &cluster.client(2), "3/k"), "without 1");
     let range = Range::prefix(&"3/".into());
     cluster.block_on(cluster.operator.move_range(&range, 2)).unwrap();
@@ -66,7 +69,10 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
 }
 
 fn new_attempt(cluster: &Cluster, home: u32) -> Attempt {
-    let born = cluster.block_on(cluster.operator.shard(home).txn(Txn::default())).unwrap().entry_id;
+    let born = cluster
+        .block_on(cluster.operator.shard(home).router().txn(Txn::default()))
+        .unwrap()
+        .entry_id;
     Attempt { id: AttemptId(home.into()), home: ShardId(home), born }
 }
 
@@ -104,7 +110,7 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     let waits = cluster.block_on(cluster.operator.status(3)).unwrap().parts;
     assert_eq!(waits, [(ShardId(2), 1)]);
     let brief = ChangeOptions::default().timeout(BRIEF);
-    let locked = cluster.block_on(client.write_with("3/abandoned", "", brief));
+    let locked = cluster.block_on(client.router().txn_with(Txn::put("3/abandoned", ""), brief));
     assert!(locked.is_err(), "{locked:?}");
     cluster.start_machine(2, 0, &[]);
     assert_eq!(read(&cluster, &client, "3/abandoned"), "");
@@ -141,7 +147,11 @@ fn a_list_gets_through_although_some_key_is_always_locked() {
     };
     cluster.block_on(async {
         prepare(1).await.unwrap();
-        let listing = client.list(Get::of(Range::all()), ReadOptions::default().timeout(TIMEOUT));
+        let listing = Listing::new(
+            client.router(),
+            Get::of(Range::all()),
+            ReadOptions::default().timeout(TIMEOUT),
+        );
         tokio::select! {
             () = relay => unreachable!(),
             all = listing.all() => assert_eq!(all.unwrap(), []),

@@ -3,8 +3,8 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use quorate_client::command::{Attempt, Range, ShardCommand, Txn};
-use quorate_client::{EntryId, ShardId};
+use quorate_client::router::command::{Attempt, Range, ShardCommand, Txn};
+use quorate_client::router::{EntryId, ShardId};
 use quorate_harness::browser::{self, Browser};
 use quorate_harness::{assert_frozen_metrics, free_address, stderr, stdout, wait_until};
 use quorate_protocol::ids::AttemptId;

@@ -5,7 +5,7 @@ use std::io::{BufRead as _, BufReader};
 use std::ops::RangeInclusive;
 use std::process::Command;
 
-use quorate_client::take_bytes;
+use quorate_admin::json::take_bytes;
 use quorate_harness::{Fleet, stderr, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value as Json;

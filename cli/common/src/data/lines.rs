@@ -1,8 +1,8 @@
 //! How keys and changes are printed: one line each, as text or as JSON.
 
-use quorate_client::command::{Item, KeyChange};
-use quorate_client::json::BytesField;
-use quorate_client::{device_time, item_json};
+use quorate_admin::json::{BytesField, item_json};
+use quorate_client::device_time;
+use quorate_client::router::command::{Item, KeyChange};
 use quorate_protocol::access::Name;
 use serde::Serialize;
 

@@ -6,11 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_client::command::{
+use quorate_admin::json::item_json;
+use quorate_client::router::command::{
     Compare, Delete, Get, Item, Operation, OperationResult, Publish, Put, Range, Relation, Target,
     Txn, TxnResult,
 };
-use quorate_client::{Key, Lease, Revision, item_json};
+use quorate_client::{Key, Lease, Revision};
 use serde::Serialize;
 use serde_json::Value as Json;
 

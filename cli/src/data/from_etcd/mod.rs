@@ -13,9 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use quorate_client::command::{Command, CommandError};
-use quorate_client::json::BytesField;
-use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision};
+use quorate_admin::Operator;
+use quorate_admin::json::BytesField;
+use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY};
+use quorate_client::router::command::{Command, CommandError};
+use quorate_client::router::{ChangeOptions, Leases, Router};
+use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_etcd::source::{Certificates, Endpoint, Source, SourceError, SourceKey};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
@@ -24,7 +27,6 @@ use serde::Serialize;
 use self::spool::{Spool, Spooled};
 use super::backup::destination;
 use crate::args::{self};
-use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{
@@ -143,12 +145,12 @@ impl RefusedKeys {
 }
 
 pub(crate) async fn import(
-    client: &Client,
+    client: &Router,
     args: &args::Restore,
     origin: &Origin,
 ) -> Result<(), Failure> {
     destination(client, args)?.check_empty().await?;
-    let settings = client.settings(args.common.request.timeout).await?;
+    let settings = Operator::new(client).settings(args.common.request.timeout).await?;
     // The user may just have raised a limit for this import.
     let limits_hold = Instant::now() + SETTINGS_DELAY;
     let patterns = Patterns::compile(&settings).map_err(Failure::refused)?;
@@ -235,7 +237,7 @@ fn leases_of(keys: &[Spooled]) -> BTreeSet<LeaseId> {
 }
 
 async fn write(
-    client: &Client,
+    client: &Router,
     args: &args::Restore,
     Snapshot { spool, leases, .. }: &Snapshot,
     limits_hold: Instant,
@@ -277,7 +279,7 @@ fn first_batch(keys: &[Spooled]) -> &[Spooled] {
 
 /// Grants a lease, or renews it if an earlier batch or import has granted it.
 async fn grant(
-    client: &Client,
+    client: &Router,
     lease: LeaseId,
     ttl: Duration,
     timeout: Duration,
@@ -286,7 +288,7 @@ async fn grant(
     let options = ChangeOptions::default().timeout(timeout);
     match client.command(Command::Grant { lease, ttl, key: None }, options).await {
         Err(Error::Failed(CommandError::LeaseExists { .. })) => {
-            client.keep_alive(lease, timeout).await.map(drop)
+            Leases::new(client).keep_alive(lease, timeout).await.map(drop)
         }
         granted => granted.map(drop),
     }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 
 use bytes::Bytes;
 use quorate_client::LeaseId;
-use quorate_client::command::Put;
+use quorate_client::router::command::Put;
 use quorate_etcd::source::SourceKey;
 
 use quorate_cli_common::exit::Failure;

@@ -28,6 +28,9 @@ const ASK_TIMEOUT_MAX: Millis = Millis(4_000);
 /// The round trips of a call that needs a new connection: TCP, TLS, the hello, the call, and one to spare.
 const ASK_ROUND_TRIPS: u64 = 5;
 
+/// How long a silent address is waited for before an observer that is cut off may decide which cluster this is.
+const SILENT_MACHINE_TIMEOUT: Millis = Millis(2_000);
+
 /// If a request finds the known addresses older than this, a round updates them.
 const ADDRESSES_AGE_MAX: Millis = Millis(10_000);
 
@@ -114,6 +117,10 @@ impl Discovery {
 
     pub(super) fn nodes(&self) -> &BTreeMap<NodeId, Address> {
         &self.nodes
+    }
+
+    pub(super) fn has_only_nodes(&self) -> bool {
+        self.given.iter().all(|address| self.given_nodes.contains(address))
     }
 
     pub(super) fn target(&self) -> Option<&Target> {
@@ -210,8 +217,7 @@ impl Discovery {
         }
         let mut asked: BTreeSet<_> = self.given.iter().chain(&self.own_node).cloned().collect();
         // A node that is cut off from the others still answers, with old data. A server notices that it is cut off.
-        let has_only_nodes = self.given.iter().all(|address| self.given_nodes.contains(address));
-        if self.asks_everyone || self.is_doubted || has_only_nodes {
+        if self.asks_everyone || self.is_doubted || self.has_only_nodes() {
             let skipped = self.target.as_ref().filter(|_| self.skips_target).map(|it| &it.address);
             asked.extend(self.nodes.values().filter(|address| Some(*address) != skipped).cloned());
         }
@@ -266,6 +272,12 @@ impl Discovery {
         let Round { began, mut answers, mut failures, fastest, .. } =
             self.round.take().expect("a round is complete");
         self.may_begin_at = now + ROUND_INTERVAL;
+        if self.may_miss_a_machine(&answers, &failures) {
+            self.ask_timeout = SILENT_MACHINE_TIMEOUT;
+            self.is_wanted = true;
+            self.silence = Some(failures);
+            return;
+        }
         let has_run_out = now + ROUND_INTERVAL >= began + self.ask_timeout;
         let timeout = match fastest {
             Some(fastest) => fastest.times(ASK_ROUND_TRIPS),
@@ -292,14 +304,25 @@ impl Discovery {
         self.learn(now, trusted.map(|found| found.info).collect());
     }
 
+    /// Whether only cut-off observers have answered, perhaps just because they are nearer than the cluster's machines.
+    fn may_miss_a_machine(
+        &self,
+        answers: &BTreeMap<Address, Found>,
+        failures: &BTreeMap<Address, Failure>,
+    ) -> bool {
+        let is_slow = |it: &Failure| matches!(it, Failure::Silent(_) | Failure::TimedOut(_));
+        self.cluster.is_none()
+            && self.ask_timeout < SILENT_MACHINE_TIMEOUT
+            && !answers.is_empty()
+            && answers.values().all(|found| is_observer(found) && found.info.electing)
+            && failures.values().any(is_slow)
+    }
+
     /// The given addresses may be of several shards, or of an observer that still has the cluster from before a restore.
     /// Machines count more than observers, and among equals the first address decides.
     fn choose_cluster(&self, answers: &BTreeMap<Address, Found>) -> Option<ClusterId> {
         let in_order = self.own_node.iter().chain(&self.given).filter_map(|it| answers.get(it));
-        let rank = |found: &&Found| {
-            let is_observer = found.info.nodes.iter().any(|(node, _)| node.is_observer());
-            (is_observer, is_observer && found.info.electing)
-        };
+        let rank = |found: &&Found| (is_observer(found), is_observer(found) && found.info.electing);
         let with_cluster = in_order.filter(|found| found.cluster != ClusterId::default());
         with_cluster.min_by_key(rank).map(|found| found.cluster)
     }
@@ -340,6 +363,10 @@ impl Discovery {
             (None, _) => {}
         }
     }
+}
+
+fn is_observer(found: &Found) -> bool {
+    found.info.nodes.iter().any(|(node, _)| node.is_observer())
 }
 
 /// Why none of these processes answered. Addresses with the same reason share it.

@@ -147,6 +147,12 @@ impl Core {
         self.shared.discovery.nodes()
     }
 
+    /// Whether all given addresses are known to be those of nodes or observers.
+    #[must_use]
+    pub fn has_only_nodes(&self) -> bool {
+        self.shared.discovery.has_only_nodes()
+    }
+
     /// The newest entry in any answer.
     #[must_use]
     pub fn newest_entry(&self) -> EntryId {

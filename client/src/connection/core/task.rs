@@ -188,7 +188,7 @@ impl ChangeTask {
     ) -> End {
         cx.reset();
         let is_own_token = self.delivery == Delivery::NewToken;
-        let unknown = |why: String| Err(Error::Unknown { token, why });
+        let unknown = |why: String| Err(Error::Unknown { token: token.into(), why });
         let outcome = match reply {
             Ok((by, KvResponse::Change(ChangeReply::Applied { entry_id, answer }))) => {
                 cx.shared.note_answer(entry_id, &answer);
@@ -220,7 +220,7 @@ impl ChangeTask {
                         false => self.begin(cx),
                     };
                 }
-                Err(Error::Expired { token })
+                Err(Error::Expired { token: token.into() })
             }
             Ok(_) => unknown(MISMATCH.to_owned()),
             Err(Error::Refused(refused)) if is_uncertain => unknown(format!(

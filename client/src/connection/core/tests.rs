@@ -157,6 +157,24 @@ fn an_observer_of_an_older_cluster_does_not_decide() {
 }
 
 #[test]
+fn a_near_observer_that_is_cut_off_decides_only_after_a_long_silence_of_the_machines() {
+    let mut cut_off = observer(1);
+    cut_off.info.electing = true;
+    let silent = || Err(Failure::Silent("no answer".to_owned()));
+    for (answer, cluster) in [(Ok(machine(2, &["a:2"])), 2), (silent(), 1)] {
+        let mut shell = Shell::new(&["o:2", "a:2"]);
+        shell.begin(Request::Token);
+        shell.found("o:2", Ok(cut_off.clone()));
+        shell.found("a:2", silent());
+        assert_eq!((shell.identified(), shell.call()), (None, None));
+        shell.run_timer();
+        shell.found("o:2", Ok(cut_off.clone()));
+        shell.found("a:2", answer);
+        assert_eq!(shell.identified(), Some(ClusterId(cluster)));
+    }
+}
+
+#[test]
 fn an_answer_without_a_cluster_gives_no_addresses() {
     let mut shell = Shell::new(&["a:2"]);
     shell.begin(Request::Token);

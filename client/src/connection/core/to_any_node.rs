@@ -109,7 +109,7 @@ impl ToAnyNode {
 
     fn take_refusal(&mut self, refused: &Refused, cx: &mut Context<'_>) -> Option<Reply> {
         match refused {
-            Refused::Invalid { .. } | Refused::NoMajority { .. } => {
+            _ if refused.is_permanent() || matches!(refused, Refused::NoMajority { .. }) => {
                 Some(Err(Error::Refused(refused.clone())))
             }
             Refused::Denied(_) => {

@@ -32,11 +32,9 @@ impl ToOneNode {
             Input::Stalled(_) | Input::Unreachable | Input::NewCoordinator => return None,
             Input::Answered(_, Ok(response)) => match response.refused() {
                 None => return Some(Ok((NodeId::default(), response))),
-                Some(
-                    refused @ (Refused::Invalid { .. }
-                    | Refused::NoMajority { .. }
-                    | Refused::Denied(_)),
-                ) => return Some(Err(Error::Refused(refused.clone()))),
+                Some(refused) if is_final(refused) => {
+                    return Some(Err(Error::Refused(refused.clone())));
+                }
                 Some(refused) => refused.to_string(),
             },
             Input::Answered(_, Err(Failure::Refused(refused))) => {
@@ -80,4 +78,9 @@ impl ToOneNode {
         let why = self.why.take().unwrap_or_else(|| cx.shared.discovery.why_unavailable());
         Err(Error::Unavailable { why })
     }
+}
+
+/// Whether waiting for the node would not change its refusal.
+fn is_final(refused: &Refused) -> bool {
+    refused.is_permanent() || matches!(refused, Refused::NoMajority { .. } | Refused::Denied(_))
 }

@@ -7,9 +7,10 @@ use quorate_protocol::command::{Answer, Attempt, Command, ShardCommand, Txn, Txn
 use quorate_protocol::ids::ShardId;
 
 use super::retry::Retries;
-use super::split::{Owners, Split};
+use super::split::{Owners, Split, join};
 use super::{Applied, Shards};
 use crate::error::Error;
+use crate::token::SentCommit;
 
 /// Sends a command to the shard that it is for, and follows its keys if they move.
 ///
@@ -63,26 +64,40 @@ async fn attempt(shards: &impl Shards, txn: &Txn, split: &Split) -> Result<Appli
             Err(error) => drop(ended.get_or_insert(Err(never_committed(error)))),
         }
     }
+    let command = ShardCommand::Commit { attempt, txn: split.parts[&home].clone(), others };
+    let commit = SentCommit { command, decider: home, places: split.places.clone(), results };
     let outcome = match ended {
         Some(ended) => ended,
-        None => {
-            let commit = ShardCommand::Commit { attempt, txn: split.parts[&home].clone(), others };
-            shards.change(home, commit.into()).await
-        }
+        None => shards.change(home, commit.command.clone().into()).await,
     };
     match outcome {
-        Ok((entry_id, Answer::Txn(result), by)) if result.succeeded => {
-            let revision = result.revision;
-            results.insert(home, result);
-            let results = split.join(txn, results).unwrap_or_default();
-            Ok((entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by))
-        }
+        Ok(applied) if has_succeeded(&applied) => Ok(complete(txn, &commit, applied)),
         // It may have committed. The parts find out from the home.
-        Err(error @ (Error::Unknown { .. } | Error::Expired { .. })) => Err(error),
+        Err(Error::Unknown { token, why }) => {
+            Err(Error::Unknown { token: token.with_commit(commit), why })
+        }
+        Err(error @ Error::Expired { .. }) => Err(error),
         outcome => {
-            join_all(results.keys().map(|shard| shards.abort(*shard, attempt.id))).await;
+            join_all(commit.results.keys().map(|shard| shards.abort(*shard, attempt.id))).await;
             outcome
         }
+    }
+}
+
+fn has_succeeded((_, answer, _): &Applied) -> bool {
+    matches!(answer, Answer::Txn(result) if result.succeeded)
+}
+
+/// Adds the results of the participants to the answer of the deciding shard.
+pub(crate) fn complete(txn: &Txn, commit: &SentCommit, applied: Applied) -> Applied {
+    match applied {
+        (entry_id, Answer::Txn(result), by) if result.succeeded => {
+            let (revision, mut parts) = (result.revision, commit.results.clone());
+            parts.insert(commit.decider, result);
+            let results = join(txn, &commit.places, parts).unwrap_or_default();
+            (entry_id, Answer::Txn(TxnResult { revision, succeeded: true, results }), by)
+        }
+        applied => applied,
     }
 }
 

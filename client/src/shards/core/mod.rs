@@ -18,6 +18,7 @@ use std::sync::Arc;
 use quorate_protocol::command::{Command, CommandError, Range, ShardError, Txn};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{AttemptId, Revision, ShardId};
+use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::shard::ShardMap;
 use quorate_protocol::time::Millis;
@@ -27,6 +28,8 @@ use crate::results::QueryResult;
 
 pub use crate::results::Applied;
 pub use commit::change;
+pub(crate) use commit::complete;
+pub(crate) use read::cut_of_ranges;
 pub use read::{cut, read};
 pub use retry::Retries;
 pub use watch::{Interrupted, Poll, Watcher};
@@ -66,10 +69,26 @@ impl Cut {
     /// The same moment for a part of its keys.
     #[must_use]
     pub fn within(&self, range: &Range) -> Self {
-        let parts = self.0.iter();
-        let within =
-            parts.filter_map(|(part, shard, at)| Some((common_keys(part, range)?, *shard, *at)));
-        Self(within.collect())
+        // The parts may overlap, if several ranges were read. All parts of one shard have the same revision.
+        let mut owners = RangeMap::of(None);
+        for (part, shard, at) in self.0.iter().filter(|(part, ..)| part.overlaps(range)) {
+            owners.set(part, &Some((*shard, *at)));
+        }
+        let pieces = owners.runs(range, |owner| *owner).into_iter();
+        Self(
+            pieces
+                .filter_map(|(piece, owner)| owner.map(|(shard, at)| (piece, shard, at)))
+                .collect(),
+        )
+    }
+
+    /// Whether it has a revision for every key of the range.
+    pub(crate) fn covers(&self, range: &Range) -> bool {
+        let mut covered = RangeMap::of(false);
+        for (part, ..) in self.0.iter().filter(|(part, ..)| part.overlaps(range)) {
+            covered.set(part, &true);
+        }
+        !range.is_empty() && covered.cut(range).all(|(_, is_covered)| *is_covered)
     }
 }
 

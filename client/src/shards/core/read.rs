@@ -1,7 +1,7 @@
 //! Reads. One that spans shards reads each. When all have answered, it asks each whether anything has changed since. If
 //! not, all of it was there at once, between the two rounds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
 use quorate_protocol::command::{CommandError, Compare, Range, Target, Txn};
@@ -10,7 +10,7 @@ use quorate_protocol::rpc::kv::Level;
 use quorate_protocol::time::Millis;
 
 use super::retry::Retries;
-use super::split::{Owners, Split};
+use super::split::{Owners, Split, join};
 use super::{Cut, Shards};
 use crate::error::Error;
 use crate::results::QueryResult;
@@ -48,8 +48,14 @@ pub async fn cut(
     range: &Range,
     level: Level,
 ) -> Result<(QueryResult, Cut), Error> {
-    let txn = Txn { compares: vec![Compare::unchanged(range.clone(), ANY)], ..Txn::default() };
-    read(shards, &txn, level).await
+    read(shards, &cut_of_ranges([range.clone()]), level).await
+}
+
+/// A read that returns nothing but one moment of these ranges.
+pub(crate) fn cut_of_ranges(ranges: impl IntoIterator<Item = Range>) -> Txn {
+    let ranges: BTreeSet<_> = ranges.into_iter().collect();
+    let compares = ranges.into_iter().map(|range| Compare::unchanged(range, ANY)).collect();
+    Txn { compares, ..Txn::default() }
 }
 
 /// Nothing has changed after this revision, so a condition on it only meets the locks of its range.
@@ -175,7 +181,7 @@ async fn read_twice(
     let newest = found.values().max_by_key(|it| it.result.revision).expect("it spans shards");
     let heard_ms_ago = found.values().filter_map(|it| it.heard_ms_ago).max();
     let mut joined = QueryResult { heard_ms_ago, ..newest.clone() };
-    joined.result.results =
-        split.join(txn, found.into_iter().map(|(shard, it)| (shard, it.result)).collect())?;
+    let parts = found.into_iter().map(|(shard, it)| (shard, it.result)).collect();
+    joined.result.results = join(txn, &split.places, parts)?;
     Ok(Some((cut, joined)))
 }

@@ -10,7 +10,7 @@ use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::shard::{ShardMap, is_in_no_map};
 
 use super::{invalid, one_revision};
-use crate::error::{Error, MISMATCH};
+use crate::error::Error;
 
 /// Who owns which keys, for one try.
 pub(super) struct Owners<'a> {
@@ -22,7 +22,7 @@ pub(super) struct Owners<'a> {
 pub(super) struct Split {
     pub(super) parts: BTreeMap<ShardId, Txn>,
     /// For each operation, the shards of its pieces, in the order of their results.
-    places: Vec<Vec<ShardId>>,
+    pub(super) places: Vec<Vec<ShardId>>,
 }
 
 impl Owners<'_> {
@@ -114,22 +114,20 @@ fn holds_piece_by_piece(compare: &Compare) -> bool {
     }
 }
 
-impl Split {
-    /// The results of `txn`, from those of its parts. All of them have succeeded.
-    pub(super) fn join(
-        &self,
-        txn: &Txn,
-        parts: BTreeMap<ShardId, TxnResult>,
-    ) -> Result<Vec<OperationResult>, Error> {
-        let mut parts: BTreeMap<_, _> =
-            parts.into_iter().map(|(shard, it)| (shard, it.results.into_iter())).collect();
-        let joined = txn.then.iter().zip(&self.places).map(|(operation, shards)| {
-            let mut pieces = shards.iter().map(|shard| parts.get_mut(shard)?.next());
-            let first = pieces.next()??;
-            pieces.try_fold(first, |sum, piece| add(operation, sum, piece?))
-        });
-        joined.collect::<Option<_>>().ok_or_else(|| Error::Unavailable { why: MISMATCH.to_owned() })
-    }
+/// The results of `txn`, from those of its parts. All of them have succeeded.
+pub(super) fn join(
+    txn: &Txn,
+    places: &[Vec<ShardId>],
+    parts: BTreeMap<ShardId, TxnResult>,
+) -> Result<Vec<OperationResult>, Error> {
+    let mut parts: BTreeMap<_, _> =
+        parts.into_iter().map(|(shard, it)| (shard, it.results.into_iter())).collect();
+    let joined = txn.then.iter().zip(places).map(|(operation, shards)| {
+        let mut pieces = shards.iter().map(|shard| parts.get_mut(shard)?.next());
+        let first = pieces.next()??;
+        pieces.try_fold(first, |sum, piece| add(operation, sum, piece?))
+    });
+    joined.collect::<Option<_>>().ok_or_else(Error::mismatch)
 }
 
 /// Adds the result of the next piece of an operation.

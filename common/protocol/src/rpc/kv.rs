@@ -15,10 +15,11 @@ use crate::ids::{
 use crate::list;
 use crate::metrics::Metrics;
 use crate::record::Key;
-use crate::rpc::registry::CoordinatorInfo;
+use crate::rpc::registry::{CoordinatorInfo, SERVERS_MAX};
 use crate::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
 use crate::settings::{REVOKED_MAX, Settings};
 use crate::shard::Tenure;
+use crate::since::Since;
 use crate::time::{Millis, Timestamp};
 use crate::view::{Directory, Members, NODES_MAX, View};
 
@@ -523,7 +524,16 @@ pub struct NodeStatus {
     pub observers: Vec<ObserverReport>,
     /// Which shard this is, if the cluster is one.
     pub shard: Option<ShardId>,
+    /// The servers in its configuration, for an operator who has only the address of a node.
+    #[serde(with = "Since::<22>")]
+    pub servers: Servers,
 }
+
+/// Addresses of servers.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Servers(
+    #[serde(deserialize_with = "list::at_most::<_, _, SERVERS_MAX>")] pub Vec<String>,
+);
 
 /// The most observers that one node keeps reports of.
 pub const OBSERVERS_MAX: usize = 256;

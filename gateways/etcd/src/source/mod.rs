@@ -11,7 +11,7 @@ mod grpc;
 use std::time::Duration;
 
 use prost::Message;
-use quorate_client::command::Range;
+use quorate_client::router::command::Range;
 use quorate_client::{Key, LeaseId, Revision, Value};
 use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;

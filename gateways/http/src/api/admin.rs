@@ -1,8 +1,10 @@
 //! Users, roles and settings. The page only shows them.
 
-use quorate_client::command::Range;
-use quorate_client::json::to_json;
-use quorate_client::{Client, Error};
+use quorate_admin::json::to_json;
+use quorate_admin::{Access, Operator};
+use quorate_client::Error;
+use quorate_client::router::Router;
+use quorate_client::router::command::Range;
 use quorate_protocol::access::Name;
 use quorate_protocol::settings::Settings;
 use serde::Serialize;
@@ -37,12 +39,12 @@ struct UsersJson {
 }
 
 /// Users and roles. The store shows them to administrators only.
-pub(super) async fn users(client: &Client) -> Result<Json, Error> {
-    let users = client.users(options()).await?.into_iter().map(|(name, user)| {
+pub(super) async fn users(client: &Router) -> Result<Json, Error> {
+    let users = Access::new(client).users(options()).await?.into_iter().map(|(name, user)| {
         let roles = user.roles.iter().map(Name::as_str).collect();
         to_json(UserJson { name: name.as_str(), password: user.password.is_some(), roles })
     });
-    let roles = client.roles(options()).await?.into_iter().map(|(name, role)| {
+    let roles = Access::new(client).roles(options()).await?.into_iter().map(|(name, role)| {
         let grants = role.grants.iter();
         let grants = grants.map(|it| GrantJson { rights: it.rights(), keys: describe(&it.keys) });
         to_json(RoleJson { name: name.as_str(), grants: grants.collect() })
@@ -65,8 +67,8 @@ struct SettingJson {
 }
 
 /// The settings in force, with their defaults.
-pub(super) async fn settings(client: &Client) -> Result<Json, Error> {
-    let settings = client.settings(CLUSTER_TIMEOUT).await;
+pub(super) async fn settings(client: &Router) -> Result<Json, Error> {
+    let settings = Operator::new(client).settings(CLUSTER_TIMEOUT).await;
     let settings = settings.map_err(|why| Error::Unavailable { why: why.to_string() })?;
     let defaults = Settings::default();
     let rows = settings.iter().zip(defaults.iter());

@@ -2,8 +2,9 @@
 
 use std::cmp::Reverse;
 
-use quorate_client::json::to_json;
-use quorate_client::{Client, Error};
+use quorate_admin::json::to_json;
+use quorate_client::Error;
+use quorate_client::router::{Cursors, Router};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -31,8 +32,8 @@ struct CursorsJson<'a> {
 }
 
 /// The cursors of this user.
-pub(super) async fn all(client: &Client) -> Result<Json, Error> {
-    let mut all = client.cursors(CLUSTER_TIMEOUT).await?;
+pub(super) async fn all(client: &Router) -> Result<Json, Error> {
+    let mut all = Cursors::new(client).list(CLUSTER_TIMEOUT).await?;
     let count = all.len();
     all.sort_by_key(|it| Reverse(it.behind));
     all.truncate(CURSORS_MAX);

@@ -3,11 +3,12 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use quorate_client::command::{
+use quorate_admin::json::{BytesField, take_bytes, to_json};
+use quorate_client::router::command::{
     Compare, Delete, Get, Item, Operation, Put, Range, Relation, Target, Txn,
 };
-use quorate_client::json::{BytesField, to_json};
-use quorate_client::{ChangeOptions, Client, Error, Key, LeaseId, Revision, Value, take_bytes};
+use quorate_client::router::{ChangeOptions, Changes, Listing, Router};
+use quorate_client::{Error, Key, LeaseId, Revision, Value};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -49,7 +50,7 @@ struct LevelJson<'a> {
 }
 
 /// The keys and folders directly below a prefix. A folder ends with `/`.
-pub(super) async fn level(client: &Client, prefix: &Key) -> Result<Json, Error> {
+pub(super) async fn level(client: &Router, prefix: &Key) -> Result<Json, Error> {
     let Range::Span(mut from, end) = Range::prefix(prefix) else {
         unreachable!("a prefix is a span")
     };
@@ -57,7 +58,7 @@ pub(super) async fn level(client: &Client, prefix: &Key) -> Result<Json, Error> 
     while paths.len() <= ENTRIES_MAX {
         let range = Range::Span(from, end.clone());
         let get = Get { limit: Some(PAGE_KEYS), keys_only: true, ..Get::of(range) };
-        let items = client.list(get, options()).all().await?;
+        let items = Listing::new(client, get, options()).all().await?;
         paths.extend(items.iter().map(|item| path_below(prefix, &item.key)));
         paths.dedup();
         let Some(last) = paths.last().filter(|_| items.len() == PAGE_KEYS as usize) else { break };
@@ -85,7 +86,7 @@ fn is_folder(prefix: &Key, path: &Key) -> bool {
 }
 
 /// One key; `null` if it does not exist.
-pub(super) async fn one(client: &Client, key: Key) -> Result<Json, Error> {
+pub(super) async fn one(client: &Router, key: Key) -> Result<Json, Error> {
     let found = client.query(Txn::get(key), options()).await?.result;
     Ok(to_json(found.item().map(|item| describe(item, VALUE_BYTES_MAX))))
 }
@@ -105,11 +106,11 @@ struct HistoryJson {
 }
 
 /// The last changes of a key, newest first.
-pub(super) async fn history(client: &Client, key: Key) -> Result<Json, Error> {
+pub(super) async fn history(client: &Router, key: Key) -> Result<Json, Error> {
     let now = client.query(Txn::get(key.clone()), options()).await?.result;
     let mut last = VecDeque::new();
-    let dropped = client
-        .history(&String::from_utf8_lossy(key.as_bytes()), &now, |changes| {
+    let dropped =
+        Changes::history(client, &String::from_utf8_lossy(key.as_bytes()), &now, |changes| {
             for change in changes.into_iter().filter(|change| change.key == key) {
                 last.push_front(ChangeJson {
                     revision: change.revision.0,
@@ -181,7 +182,7 @@ impl Edit {
         Some(Self { key: take_bytes(fields, "key")?.into(), value, seen })
     }
 
-    pub(crate) async fn apply(self, client: &Client) -> Result<Outcome, Error> {
+    pub(crate) async fn apply(self, client: &Router) -> Result<Outcome, Error> {
         let Self { key, value, seen } = self;
         let range = Range::Key(key.clone());
         let operation = match value {

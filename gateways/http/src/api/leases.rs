@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use quorate_client::json::to_json;
-use quorate_client::{Client, Error, Key, LeaseId};
+use quorate_admin::json::to_json;
+use quorate_client::router::{Leases, LockQueue, Router};
+use quorate_client::{Error, Key, LeaseId};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -42,12 +43,13 @@ struct LeasesJson {
 }
 
 /// The first leases of this user, and the queues in which they have a key. Locks and elections look the same.
-pub(super) async fn all(client: &Client) -> Result<Json, Error> {
-    let all = client.leases(None, CLUSTER_TIMEOUT).await?;
+pub(super) async fn all(client: &Router) -> Result<Json, Error> {
+    let all = Leases::new(client).list(None, CLUSTER_TIMEOUT).await?;
     let (mut leases, mut names) = (Vec::new(), BTreeSet::new());
     for listed in all.iter().take(LEASES_MAX) {
         // It may have ended meanwhile.
-        let Some(it) = client.leases(Some(listed.lease), CLUSTER_TIMEOUT).await?.pop() else {
+        let Some(it) = Leases::new(client).list(Some(listed.lease), CLUSTER_TIMEOUT).await?.pop()
+        else {
             continue;
         };
         names.extend(it.keys.iter().filter_map(|key| queue_of(key, it.lease)).take(SHOWN_MAX));
@@ -61,7 +63,7 @@ pub(super) async fn all(client: &Client) -> Result<Json, Error> {
     }
     let mut locks = Vec::new();
     for name in names.into_iter().take(LEASES_MAX) {
-        let queue = match client.lock_queue(name.as_bytes()).await {
+        let queue = match LockQueue::new(client, name.as_bytes()).read().await {
             // The user may read its own key, but not the others.
             Err(Error::Refused(_)) => continue,
             found => found?.0,

@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
 use quorate_cli_common::output::{CommandOutput, print_data};
-use quorate_client::command::{Operation, Put, Txn};
+use quorate_client::router::command::{Operation, Put, Txn};
 use quorate_client::{Key, Value};
 use quorate_ledger::{Error, Ledger};
 use serde::Serialize;

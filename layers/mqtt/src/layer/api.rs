@@ -2,9 +2,11 @@
 
 use std::collections::VecDeque;
 
-use quorate_client::command::{Item, KeyChange, Txn};
-use quorate_client::json::to_json;
-use quorate_client::{Client, Error, ReadOptions, Refused, Revision};
+use quorate_admin::Operator;
+use quorate_admin::json::to_json;
+use quorate_client::router::command::{Item, KeyChange, Txn};
+use quorate_client::router::{Changes, ReadOptions, Refused, Router};
+use quorate_client::{Error, Revision};
 use quorate_http::CLUSTER_TIMEOUT;
 use quorate_protocol::access::{Name, Principal};
 use serde::Serialize;
@@ -30,7 +32,7 @@ const READ_BYTES_MAX: usize = 4 << 20;
 const PAYLOAD_BYTES_MAX: usize = 300;
 
 /// The sessions. The store shows them to administrators only.
-pub(super) async fn sessions(client: &Client) -> Result<Json, Error> {
+pub(super) async fn sessions(client: &Router) -> Result<Json, Error> {
     let mut devices = Devices::read(client, options()).await?;
     let (count, online) = (devices.sessions.len(), devices.online());
     devices.sessions.sort_by_key(|it| std::cmp::Reverse(it.waiting_messages));
@@ -56,7 +58,7 @@ struct MessagesJson {
 }
 
 /// The messages that match a filter, from after a revision until now. Without a revision, only tells the current one.
-pub(super) async fn messages(client: &Client, parameters: &Json) -> Result<Json, Error> {
+pub(super) async fn messages(client: &Router, parameters: &Json) -> Result<Json, Error> {
     let filter = parameters["filter"].as_str().unwrap_or("#");
     if !topic::is_filter(filter) {
         let why = "this is not a topic filter; try one such as home/+/state or home/#".to_owned();
@@ -66,13 +68,13 @@ pub(super) async fn messages(client: &Client, parameters: &Json) -> Result<Json,
     let prefix = match fixed_prefix(&client.on_behalf_of(Principal::Machine), options()).await? {
         Some(prefix) => prefix,
         None => {
-            let settings = client.settings(CLUSTER_TIMEOUT).await;
+            let settings = Operator::new(client).settings(CLUSTER_TIMEOUT).await;
             settings.map_err(|why| Error::Unavailable { why: why.to_string() })?.mqtt_prefix
         }
     };
     let last = client.query(Txn::default(), options()).await?.result.revision;
     let after = parameters["after"].as_str().and_then(|it| it.parse().ok()).map_or(last, Revision);
-    let mut changes = client.changes(topic::keys(&prefix, filter), after).with_events();
+    let mut changes = Changes::new(client, topic::keys(&prefix, filter), after).with_events();
     let (mut messages, mut read_bytes, mut has_skipped) = (VecDeque::new(), 0, false);
     loop {
         let page = match changes.next_until(last).await {

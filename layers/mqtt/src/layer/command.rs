@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::time::Duration;
 
+use quorate_admin::users::change_access;
+use quorate_admin::{Access, ClusterStatus, Operator};
 use quorate_cli_common::data::time::span;
-use quorate_client::command::{Answer, Command, Delete, Get, Operation, Range, Txn};
-use quorate_client::{ChangeOptions, Client, ClusterStatus, ReadOptions, Revision};
+use quorate_client::Revision;
+use quorate_client::router::command::{Answer, Command, Delete, Get, Operation, Range, Txn};
+use quorate_client::router::{ChangeOptions, Listing, ReadOptions, Router};
 use quorate_protocol::access::{
     AccessChange, Grant, NAME_BYTES_MAX, Name, Password, USER_PLACEHOLDER, User,
 };
@@ -21,7 +24,6 @@ use serde::Serialize;
 use super::args::{DeviceCommand, NewDevice};
 use crate::core::records::{self, Part, SessionId};
 use crate::devices::{Device, Devices};
-use quorate_admin::users::change_access;
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
@@ -59,7 +61,7 @@ async fn run(command: DeviceCommand, args: &OperatorArgs, format: Format) -> Res
 }
 
 struct Admin {
-    client: Client,
+    client: Router,
     timeout: Duration,
     format: Format,
 }
@@ -91,7 +93,7 @@ impl Admin {
         if name.is_root() {
             return Err(Failure::usage("root is the administrator; choose another name"));
         }
-        let users = self.client.users(self.read_options()).await?;
+        let users = Access::new(&self.client).users(self.read_options()).await?;
         if let Some((_, user)) = users.iter().find(|(it, _)| it == name) {
             return Err(Failure::refused(match is_device(user) {
                 true => format!(
@@ -100,24 +102,25 @@ impl Admin {
                 false => format!("there is a user {name} already; choose another name"),
             }));
         }
-        let is_on = self.client.access_is_on(self.read_options()).await?;
+        let is_on = Access::new(&self.client).is_on(self.read_options()).await?;
         let prefix = match crate::devices::fixed_prefix(&self.client, self.read_options()).await? {
             Some(prefix) => prefix,
-            None => self.client.settings(self.timeout).await?.mqtt_prefix,
+            None => Operator::new(&self.client).settings(self.timeout).await?.mqtt_prefix,
         };
-        let status = self.client.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
         let (text, password) = new_password(&status, name)?;
 
         let mut changes =
             vec![AccessChange::AddUser { user: name.clone(), password: Some(password) }];
-        let mut grants = match self.client.role(&shared_role(), self.read_options()).await? {
-            Some(role) => role.grants,
-            None => {
-                let own = vec![grant(&format!("{prefix}{USER_PLACEHOLDER}/"), true, true)];
-                changes.extend(new_role(&shared_role(), &own));
-                own
-            }
-        };
+        let mut grants =
+            match Access::new(&self.client).role(&shared_role(), self.read_options()).await? {
+                Some(role) => role.grants,
+                None => {
+                    let own = vec![grant(&format!("{prefix}{USER_PLACEHOLDER}/"), true, true)];
+                    changes.extend(new_role(&shared_role(), &own));
+                    own
+                }
+            };
         let give = |role| AccessChange::SetRole { user: name.clone(), role, has: true };
         changes.push(give(shared_role()));
         let more = further_grants(new, &prefix);
@@ -182,9 +185,10 @@ impl Admin {
     }
 
     async fn set_password(&self, name: Name) -> Result<(), Failure> {
-        let user = self.client.user(&name, self.read_options()).await?;
+        let user = Access::new(&self.client).user(&name, self.read_options()).await?;
         check_is_device(&name, user.as_ref())?;
-        let (text, password) = new_password(&self.client.status(STATUS_TIMEOUT).await, &name)?;
+        let (text, password) =
+            new_password(&Operator::new(&self.client).status(STATUS_TIMEOUT).await, &name)?;
         let json = PasswordJson { user: name.as_str().to_owned(), password: &text };
         let change = AccessChange::SetPassword { user: name, password: Some(password) };
         self.change_access(vec![change]).await?;
@@ -196,7 +200,7 @@ impl Admin {
 
     /// The user goes first, so that it makes no new session. If only that step was done, a second run does the rest.
     async fn remove(&self, name: &Name) -> Result<(), Failure> {
-        let users = self.client.users(self.read_options()).await?;
+        let users = Access::new(&self.client).users(self.read_options()).await?;
         let user = users.iter().find(|(it, _)| it == name).map(|(_, user)| user);
         let sessions = records::keys_of_user(name);
         if user.is_none() && self.has_any(sessions.clone()).await? {
@@ -235,7 +239,7 @@ impl Admin {
 
     async fn list(&self) -> Result<(), Failure> {
         let devices = Devices::read(&self.client, self.read_options()).await?;
-        let users = self.client.users(self.read_options()).await?;
+        let users = Access::new(&self.client).users(self.read_options()).await?;
         let with_session: BTreeSet<_> = devices.sessions.iter().map(|it| it.id.user()).collect();
         let absent = users
             .iter()
@@ -250,7 +254,7 @@ impl Admin {
             print_message("no device is known; add one with `quorate device add NAME`");
             return Ok(());
         }
-        let status = self.client.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
         let machines =
             status.nodes.iter().filter_map(|it| Some((it.node?, host_of(&it.address)))).collect();
         let head = ["USER", "CLIENT ID", "STATE", "SINCE", "MACHINE", "FROM", "FILTERS", "WAITING"];
@@ -267,7 +271,7 @@ impl Admin {
     }
 
     async fn has_any(&self, keys: Range) -> Result<bool, Failure> {
-        let mut listing = self.client.list(Get::system(keys), self.read_options());
+        let mut listing = Listing::new(&self.client, Get::system(keys), self.read_options());
         Ok(listing.next().await?.is_some_and(|page| !page.is_empty()))
     }
 

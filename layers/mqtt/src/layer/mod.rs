@@ -10,7 +10,7 @@ mod args;
 mod command;
 
 use clap::Args;
-use quorate_client::Client;
+use quorate_client::router::Router;
 use quorate_http::{ApiResponse, Extension, Section};
 use quorate_machine::{Assembly, Error, Layer};
 use quorate_metrics::Scrape;
@@ -117,7 +117,7 @@ impl Extension for Dashboard {
 
     fn read<'a>(
         &self,
-        client: &'a Client,
+        client: &'a Router,
         path: &str,
         parameters: &'a Json,
     ) -> Option<ApiResponse<'a>> {

@@ -2,8 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{Answer, Command, CommandError, Operation, OperationResult, Txn};
-use quorate_client::{ChangeOptions, Client, Denial, Error, Level, ReadOptions, Refused};
+use quorate_client::Error;
+use quorate_client::router::command::{
+    Answer, Command, CommandError, Operation, OperationResult, Txn,
+};
+use quorate_client::router::{ChangeOptions, Denial, Level, ReadOptions, Refused, Router};
+use quorate_gateway::Logins;
 use quorate_protocol::access::Principal;
 use quorate_transport::audit;
 
@@ -15,7 +19,7 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay of a failure that may pass. The core may call again at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
-pub(super) async fn call(client: &Client, request: Request) -> Result<Reply, Failure> {
+pub(super) async fn call(client: &Router, request: Request) -> Result<Reply, Failure> {
     let is_own = !matches!(&request, Request::Change { who, .. } if *who != Principal::Machine);
     let outcome = attempt(client, request).await;
     let may_pass =
@@ -26,7 +30,7 @@ pub(super) async fn call(client: &Client, request: Request) -> Result<Reply, Fai
     outcome
 }
 
-async fn attempt(client: &Client, request: Request) -> Result<Reply, Failure> {
+async fn attempt(client: &Router, request: Request) -> Result<Reply, Failure> {
     let options = ReadOptions::default().timeout(TIMEOUT);
     match request {
         Request::Change { who, txn, needs_room } => {
@@ -60,7 +64,7 @@ async fn attempt(client: &Client, request: Request) -> Result<Reply, Failure> {
             }
         }
         Request::Rights(users) => {
-            client.rights(users, TIMEOUT).await.map(Reply::Rights).map_err(failure_of)
+            Logins::new(client).rights(users, TIMEOUT).await.map(Reply::Rights).map_err(failure_of)
         }
     }
 }

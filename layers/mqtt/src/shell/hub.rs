@@ -8,11 +8,12 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::{Client, OwnNode};
+use quorate_client::router::Router;
 use quorate_protocol::access::Name;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::time::{Moment, Timestamp};
+use quorate_transport::OwnNode;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::sync::essential;
 use quorate_transport::sync::{Mutex, MutexGuard};
@@ -74,7 +75,7 @@ impl Monitor {
 
 #[derive(Debug)]
 pub(super) struct Gateway {
-    pub(super) client: Client,
+    pub(super) client: Router,
     pub(super) node: OwnNode,
     hub: Monitor,
     began: Instant,
@@ -90,7 +91,7 @@ pub(super) struct Gateway {
 }
 
 impl Gateway {
-    pub(super) fn new(client: Client, node: OwnNode, hub: Monitor) -> Arc<Self> {
+    pub(super) fn new(client: Router, node: OwnNode, hub: Monitor) -> Arc<Self> {
         let (reported, counts) = watch::channel(None);
         node.add_status_hook(move |status| status.devices = *counts.borrow());
         Arc::new(Self {

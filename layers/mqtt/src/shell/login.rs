@@ -2,7 +2,10 @@
 
 use std::net::IpAddr;
 
-use quorate_client::{Client, Error, ReadOptions};
+use quorate_admin::Access;
+use quorate_client::Error;
+use quorate_client::router::{ReadOptions, Router};
+use quorate_gateway::Logins;
 use quorate_protocol::access::{Name, Principal};
 use quorate_transport::audit;
 use rmqtt_codec::v5::{Connect, ConnectAckReason as Reason};
@@ -14,7 +17,7 @@ use super::calls::TIMEOUT;
 /// # Errors
 /// What to tell the device.
 pub(super) async fn log_in(
-    client: &Client,
+    client: &Router,
     connect: &Connect,
     peer: Principal,
     from: IpAddr,
@@ -31,15 +34,17 @@ pub(super) async fn log_in(
         }
         return Ok(peer);
     };
-    if peer == Principal::Unknown && !client.access_is_on(options).await.map_err(unavailable)? {
+    if peer == Principal::Unknown
+        && !Access::new(client).is_on(options).await.map_err(unavailable)?
+    {
         // Many devices send a name whether it is needed or not. Only that of a user counts.
         let Ok(name) = name.parse::<Name>() else { return Ok(peer) };
-        if client.user(&name, options).await.map_err(unavailable)?.is_none() {
+        if Access::new(client).user(&name, options).await.map_err(unavailable)?.is_none() {
             return Ok(peer);
         }
     }
     let password = std::str::from_utf8(password).map_err(|_| Reason::BadUserNameOrPassword)?;
-    match client.log_in((name, password), from, options).await.map_err(unavailable)? {
+    match Logins::new(client).log_in((name, password), from, options).await.map_err(unavailable)? {
         Some((who, ..)) => Ok(who),
         None => Err(Reason::BadUserNameOrPassword),
     }

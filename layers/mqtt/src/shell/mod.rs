@@ -21,8 +21,9 @@ use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 
-use quorate_client::{Client, OwnNode};
+use quorate_client::router::Router;
 use quorate_protocol::access::Principal;
+use quorate_transport::OwnNode;
 use quorate_transport::Tls;
 use quorate_transport::port::serve_devices;
 use tokio::net::TcpListener;
@@ -53,7 +54,7 @@ pub struct Listener {
 /// When a port cannot be used, or the task that accepts its connections panics.
 pub async fn serve(
     listeners: Vec<Listener>,
-    client: Client,
+    client: Router,
     node: OwnNode,
     monitor: Monitor,
 ) -> io::Result<Infallible> {

@@ -3,8 +3,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::command::{Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope};
-use quorate_client::{Error, Lease, Level, Polled, ReadOptions, Revision};
+use quorate_client::router::command::{
+    Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
+};
+use quorate_client::router::{Level, Listing, Polled, ReadOptions, poll};
+use quorate_client::{Client, Error, Lease, Revision};
 use quorate_protocol::access::Principal;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::kv::{DeviceCounts, Watch};
@@ -66,7 +69,7 @@ pub(super) async fn run_brokers(gateway: &Gateway) -> Infallible {
         if is_observer(gateway) {
             wait_for_router(gateway).await;
         }
-        if let Ok(mut lease) = gateway.client.lease(LEASE_TTL).await {
+        if let Ok(mut lease) = Client::from(gateway.client.clone()).lease(LEASE_TTL).await {
             let mut leaving = gateway.leaving();
             let why = tokio::select! {
                 why = run(gateway, &mut lease, &mut standing) => Some(why),
@@ -194,7 +197,7 @@ async fn run(gateway: &Gateway, lease: &mut Lease, standing: &mut Receiver<Stand
     let lease_id = lease.id();
     let serve = async {
         let mut listing =
-            gateway.client.list(Get::system(records::all_keys()), ReadOptions::default());
+            Listing::new(&gateway.client, Get::system(records::all_keys()), ReadOptions::default());
         let mut items = Vec::new();
         while let Some(page) = listing.next().await? {
             items.extend(page);
@@ -233,7 +236,7 @@ async fn feed(
             scope: WatchScope::Layers,
             tenures_seen,
         };
-        match gateway.client.poll(watch, 2 * TIMEOUT).await {
+        match poll(&gateway.client, watch, 2 * TIMEOUT).await {
             Ok(Polled { changes, up_to, access_changed }) => {
                 let is_idle = changes.is_empty();
                 give_in_slices(gateway, changes, up_to.revision, access_changed).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use quorate_transport::tls::Socket;
-use quorate_transport::wrong_port::{Gateway, HelloGuard};
+use quorate_transport::wrong_port::HelloGuard;
 use tokio::io::{AsyncReadExt as _, AsyncWrite as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 use tokio_util::io::poll_read_buf;
@@ -48,7 +48,7 @@ pub(super) enum Event {
 
 impl Wire {
     pub(super) fn new(socket: Socket) -> Self {
-        let socket = HelloGuard::new(socket, Gateway::Mqtt);
+        let socket = HelloGuard::new(socket, *b"MQTT");
         Self {
             socket,
             frames: None,

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{Answer, ShardAnswer, ShardCommand};
-use quorate_client::{Client, Credentials, ShardId};
+use quorate_admin::Operator;
+use quorate_client::router::command::{Answer, ShardAnswer, ShardCommand};
+use quorate_client::router::{Credentials, Router, ShardId};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::AdminCommand;
 use quorate_protocol::shard::{ADDRESSES_MAX, Site};
@@ -17,7 +18,8 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::CommandOutput;
 
 const UNREACHABLE: &str = "start the new shard with `quorate serve`, with a --cluster list of its \
-    own. With TLS, its certificates must come from the authority of this cluster";
+    own. Behind a tunnel, forward one of its ports too. With TLS, its certificates must come from the \
+    authority of this cluster";
 
 /// An empty state may have one record, the version of the rules. Two records take more than this.
 const RULES_BYTES_MAX: u64 = 400;
@@ -98,7 +100,7 @@ pub async fn enter(
     check_empty(&node)?;
     // Each registry has its own list, and a shard trusts every machine that is not on it.
     for serial in first.node.revoked {
-        client.admin(AdminCommand::Revoke { serial }, timeout).await?;
+        Operator::new(&client).admin(AdminCommand::Revoke { serial }, timeout).await?;
     }
     let Answer::Shard(ShardAnswer::Added(id)) =
         shards.first().send(ShardCommand::Add { own, new }).await?
@@ -111,7 +113,7 @@ pub async fn enter(
 
 /// The status of its coordinator. That of a shard of another map may need a login, so it is not asked for.
 async fn coordinator_status(candidate: &Shard) -> Result<NodeStatus, Failure> {
-    let nodes = candidate.client.status(STATUS_TIMEOUT).await.nodes;
+    let nodes = Operator::new(&candidate.client).status(STATUS_TIMEOUT).await.nodes;
     match nodes.into_iter().filter_map(|it| it.status.ok()).find(|it| it.shard.is_some()) {
         Some(node) => Ok(node),
         None => Ok(candidate.report().await?.node),
@@ -136,8 +138,8 @@ fn check_empty(node: &NodeStatus) -> Result<(), Failure> {
 }
 
 /// Where a cluster runs, by its own registry: an operator's `localhost` would be of no use to other machines.
-async fn site(client: &Client) -> Result<Site, Failure> {
-    let (_, server) = client.status(STATUS_TIMEOUT).await.server?;
+async fn site(client: &Router) -> Result<Site, Failure> {
+    let (_, server) = Operator::new(client).status(STATUS_TIMEOUT).await.server?;
     let seats = server.servers.iter().map(|seat| seat.address.clone());
     let public = server.nodes.values().filter_map(|node| node.public_address.clone());
     let mut addresses: Vec<_> = seats.chain([server.address.clone()]).chain(public).collect();

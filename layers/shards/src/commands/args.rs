@@ -1,7 +1,7 @@
 //! Arguments of `quorate shard`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use quorate_client::ShardId;
+use quorate_client::router::ShardId;
 
 /// The end of `quorate shard --help`.
 pub const EXAMPLES: &str = "Examples:

@@ -6,8 +6,9 @@ use std::ops::ControlFlow;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::command::{Item, Range};
-use quorate_client::{Key, LeaseId, ShardId};
+use quorate_client::router::ShardId;
+use quorate_client::router::command::{Item, Range};
+use quorate_client::{Key, LeaseId};
 use serde::Serialize;
 use serde_json::Value as Json;
 

@@ -4,8 +4,9 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::command::{Range, ShardError};
-use quorate_client::{Key, ShardId};
+use quorate_client::Key;
+use quorate_client::router::ShardId;
+use quorate_client::router::command::{Range, ShardError};
 use serde::Serialize;
 use serde_json::Value as Json;
 

@@ -4,8 +4,11 @@ use std::ops::{AddAssign, ControlFlow};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use quorate_client::command::{Get, GetResult, Item, Operation, OperationResult, Range, Txn};
-use quorate_client::{Client, Level, ReadOptions};
+use quorate_admin::Operator;
+use quorate_client::router::command::{
+    Get, GetResult, Item, Operation, OperationResult, Range, Txn,
+};
+use quorate_client::router::{Level, ReadOptions, Router};
 use quorate_protocol::metrics::Histogram;
 
 use super::shards::Shard;
@@ -47,7 +50,7 @@ pub(super) struct Load {
 
 /// Reads pages until `each` has enough. Each page is of its own moment, so this needs no history and meets no lock.
 async fn read_pages(
-    reader: &Client,
+    reader: &Router,
     mut get: Get,
     mut each: impl FnMut(&GetResult) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
@@ -69,7 +72,7 @@ async fn read_pages(
 
 /// Reads the keys of a range with their values, until `each` has enough.
 pub(super) async fn scan(
-    reader: &Client,
+    reader: &Router,
     range: &Range,
     mut each: impl FnMut(&Item) -> ControlFlow<()>,
 ) -> Result<(), Failure> {
@@ -78,7 +81,7 @@ pub(super) async fn scan(
 }
 
 /// The size of some ranges. It reads all their values.
-pub(super) async fn size(reader: &Client, ranges: &[Range]) -> Result<Size, Failure> {
+pub(super) async fn size(reader: &Router, ranges: &[Range]) -> Result<Size, Failure> {
     let mut size = Size::default();
     for range in ranges {
         let add = |item: &Item| {
@@ -91,7 +94,7 @@ pub(super) async fn size(reader: &Client, ranges: &[Range]) -> Result<Size, Fail
 }
 
 /// How many keys some ranges have. It is only shown, so it skips a range that has just moved.
-pub(super) async fn count(reader: &Client, ranges: &[Range]) -> u64 {
+pub(super) async fn count(reader: &Router, ranges: &[Range]) -> u64 {
     let mut keys = 0;
     for range in ranges {
         let get = Get { limit: Some(0), count: true, ..Get::of(range.clone()) };
@@ -106,7 +109,7 @@ pub(super) async fn count(reader: &Client, ranges: &[Range]) -> u64 {
 
 /// Watches a shard for a while. `None` if no node answers.
 pub(super) async fn load(shard: &Shard, window: Duration) -> Option<Load> {
-    let nodes = shard.client.status(STATUS_TIMEOUT).await.nodes;
+    let nodes = Operator::new(&shard.client).status(STATUS_TIMEOUT).await.nodes;
     let answering = nodes.iter().filter(|node| node.status.is_ok());
     let loads = join_all(answering.map(|it| node_load(&shard.client, &it.address, window))).await;
     let add =
@@ -114,11 +117,11 @@ pub(super) async fn load(shard: &Shard, window: Duration) -> Option<Load> {
     loads.into_iter().flatten().reduce(add)
 }
 
-async fn node_load(client: &Client, address: &str, window: Duration) -> Option<Load> {
-    let before = client.metrics_of(address, STATUS_TIMEOUT).await.ok()?;
+async fn node_load(client: &Router, address: &str, window: Duration) -> Option<Load> {
+    let before = Operator::new(client).metrics_of(address, STATUS_TIMEOUT).await.ok()?;
     let began = Instant::now();
     tokio::time::sleep(window).await;
-    let after = client.metrics_of(address, STATUS_TIMEOUT).await.ok()?;
+    let after = Operator::new(client).metrics_of(address, STATUS_TIMEOUT).await.ok()?;
     let seconds = began.elapsed().as_secs_f64();
     let total = |it: &Histogram| it.counts.iter().sum::<u64>();
     let rate = |before: &Histogram, after: &Histogram| {

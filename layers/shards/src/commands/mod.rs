@@ -20,7 +20,7 @@ mod measure;
 mod shards;
 mod ranges;
 
-use quorate_client::ShardId;
+use quorate_client::router::ShardId;
 use quorate_transport::boxed;
 
 use quorate_cli_common::args::{Format, OperatorArgs};

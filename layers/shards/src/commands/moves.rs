@@ -1,8 +1,8 @@
 //! `shard move` and `shard cancel`. The sources carry out a move; this checks it, orders it and follows it.
 
 use futures::future::{join_all, try_join_all};
-use quorate_client::ShardId;
-use quorate_client::command::{Range, ShardCommand, ShardError};
+use quorate_client::router::command::{Range, ShardCommand, ShardError};
+use quorate_client::router::{Cursors, ShardId};
 use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value as Json;
@@ -217,7 +217,7 @@ pub(super) async fn check_cursors(
     at: &Report,
     moved: &[Range],
 ) -> Result<(), Failure> {
-    let cursors = at.reader.cursors(shards.timeout).await?.into_iter();
+    let cursors = Cursors::new(&at.reader).list(shards.timeout).await?.into_iter();
     let mut cursors = cursors.map(|it| it.cursor);
     match cursors.find(|cursor| moved.iter().any(|range| range.overlaps(&cursor.range))) {
         Some(cursor) => Err(Failure::refused(ShardError::Cursor(cursor.name))),

@@ -1,8 +1,8 @@
 //! Sets of ranges, and how ranges are typed and shown.
 
+use quorate_admin::json::{BytesField, to_json};
 use quorate_client::Key;
-use quorate_client::command::Range;
-use quorate_client::json::{BytesField, to_json};
+use quorate_client::router::command::Range;
 use quorate_protocol::range_map::RangeMap;
 use serde::Serialize;
 use serde_json::Value as Json;

@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_client::command::{CommandError, ShardCommand, ShardError};
-use quorate_client::{Error, ShardId};
+use quorate_client::Error;
+use quorate_client::router::ShardId;
+use quorate_client::router::command::{CommandError, ShardCommand, ShardError};
 use serde::Serialize;
 
 use super::moves;

@@ -5,8 +5,8 @@
 use std::fmt::Write as _;
 use std::time::Instant;
 
-use quorate_client::ShardId;
-use quorate_client::command::{Range, ShardCommand};
+use quorate_client::router::ShardId;
+use quorate_client::router::command::{Range, ShardCommand};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::shard::Site;
 use serde::Serialize;

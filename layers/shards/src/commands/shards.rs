@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use quorate_admin::Operator;
 use quorate_admin::health::Health;
-use quorate_client::command::{Answer, Range, ShardCommand, ShardError};
-use quorate_client::{ChangeOptions, Client, Error, ShardId};
+use quorate_client::Error;
+use quorate_client::router::command::{Answer, Range, ShardCommand, ShardError};
+use quorate_client::router::{ChangeOptions, Router, ShardId};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use quorate_protocol::rpc::steward::ShardStatus;
@@ -30,7 +32,7 @@ pub(super) struct Shard {
     pub(super) id: ShardId,
     pub(super) addresses: Vec<String>,
     /// For this shard only.
-    pub(super) client: Client,
+    pub(super) client: Router,
     /// `None` for a cluster that is in no map.
     cluster: Option<ClusterId>,
     timeout: Duration,
@@ -43,7 +45,7 @@ pub(super) struct Report {
     pub(super) status: ShardStatus,
     pub(super) node: NodeStatus,
     /// It reads at that coordinator.
-    pub(super) reader: Client,
+    pub(super) reader: Router,
 }
 
 /// The report of each shard, or why there is none.
@@ -66,12 +68,12 @@ impl Shards {
         };
         let mut shards = Self { map: status.map, timeout, all: BTreeMap::new() };
         if status.id != ShardId::FIRST {
-            shards.connect(target)?;
+            shards.connect(&entry.client)?;
             if let Ok(first) = shards.first().look().await {
                 shards.map.merge(&first.status.map);
             }
         }
-        shards.connect(target)?;
+        shards.connect(&entry.client)?;
         // The given addresses work even if those in the map are outdated. An observer's are of no use.
         let is_of_machines = entry.coordinator.get_mut().is_some();
         match shards.all.get_mut(&status.id) {
@@ -85,11 +87,10 @@ impl Shards {
         Ok(shards)
     }
 
-    fn connect(&mut self, target: &Target) -> Result<(), Failure> {
+    fn connect(&mut self, given: &Router) -> Result<(), Failure> {
         self.all.clear();
         for (id, site) in &self.map.shards {
-            let client = target.client_of(&site.addresses)?.pinned();
-            let shard = Shard::new(*id, &site.addresses, client, self.timeout);
+            let shard = Shard::new(*id, &site.addresses, given.open_site(site)?, self.timeout);
             self.all.insert(*id, Shard { cluster: Some(site.cluster), ..shard });
         }
         Ok(())
@@ -161,7 +162,7 @@ impl Shard {
     pub(super) fn new(
         id: ShardId,
         addresses: &[String],
-        client: Client,
+        client: Router,
         timeout: Duration,
     ) -> Self {
         let addresses = addresses.to_vec();
@@ -188,7 +189,7 @@ impl Shard {
     }
 
     async fn ask(&self, address: String) -> Result<Report, Failure> {
-        let node = self.client.status_of(&address, STATUS_TIMEOUT).await;
+        let node = Operator::new(&self.client).status_of(&address, STATUS_TIMEOUT).await;
         let node = node.map_err(|why| self.down(why))?;
         if self.cluster.is_some_and(|cluster| node.cluster != Some(cluster)) {
             return Err(self.down("another cluster runs at its addresses"));
@@ -197,10 +198,11 @@ impl Shard {
             return Err(self.down("its coordinator is changing"));
         }
         let reader = self.client.via(&address).map_err(|why| self.down(why))?;
+        let timeout = STATUS_TIMEOUT + reader.connection().links().setup_time();
         let status = match node.shard {
             // It has no users either, so it would refuse a login.
             None => None,
-            Some(_) => reader.shard_status(STATUS_TIMEOUT).await.map_err(|error| match error {
+            Some(_) => reader.shard_status(timeout).await.map_err(|error| match error {
                 Error::Unavailable { why } => self.down(why),
                 error => error.into(),
             })?,

@@ -4,16 +4,16 @@ use std::cell::Cell;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use quorate_client::shards::Peers;
-use quorate_client::{Client, ConnectError, Error};
+use quorate_client::router::{ChangeOptions, Router};
+use quorate_client::{ConnectError, Error};
 use quorate_machine::{Assembly, Layer};
 use quorate_protocol::command::{Answer, ShardCommand};
 use quorate_protocol::ids::ShardId;
 use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
 use quorate_protocol::rpc::steward::{ShardStatus, StewardQuery, StewardReply};
 use quorate_protocol::time::{Millis, Moment};
+use quorate_transport::OwnNode;
 use quorate_transport::own_node::{OwnLink, Standing};
-use quorate_transport::{Credentials, OwnNode};
 use tokio::time::Instant;
 
 use super::core::{self, Host};
@@ -37,17 +37,16 @@ impl Layer for Recovery {
         }
         assembly.allow_shards();
         let connect = assembly.connector();
-        let (credentials, node) = (assembly.credentials.clone(), assembly.node.clone());
-        assembly.process.spawn("shard-recovery", move || async move {
-            match run(connect, credentials, node).await? {}
-        })
+        let node = assembly.node.clone();
+        assembly
+            .process
+            .spawn("shard-recovery", move || async move { match run(connect, node).await? {} })
     }
 }
 
 /// Runs the core whenever `node` coordinates a shard.
 async fn run(
-    connect: impl Fn() -> Result<Client, ConnectError>,
-    credentials: Credentials,
+    connect: impl Fn() -> Result<Router, ConnectError>,
     node: OwnNode,
 ) -> Result<Infallible, ConnectError> {
     let mut standing = node.standing();
@@ -59,7 +58,7 @@ async fn run(
         drop(standing.wait_for(coordinates).await);
         let host = OwnShard {
             node: node.link(),
-            peers: Peers::new(connect()?, credentials.clone()),
+            shards: Router::new(connect()?.connection().clone()),
             began: Instant::now(),
             logged_at: Cell::new(None),
         };
@@ -72,7 +71,8 @@ async fn run(
 
 struct OwnShard {
     node: OwnLink,
-    peers: Peers,
+    /// Only its routers for single shards are used: a command must never follow a redirection.
+    shards: Router,
     began: Instant,
     logged_at: Cell<Option<Instant>>,
 }
@@ -87,11 +87,16 @@ impl Host for OwnShard {
     }
 
     async fn send(&self, to: ShardId, command: ShardCommand) -> Result<Answer, Error> {
-        self.peers.send(to, command, TIMEOUT).await
+        // Only an answer of that shard may count as a failure of the command.
+        let shard = self.shards.shard(to);
+        let shard = shard.map_err(|error| Error::Unavailable { why: error.to_string() })?;
+        let options = ChangeOptions::default().timeout(TIMEOUT);
+        let (_, answer, _) = shard.command(command.into(), options).await?;
+        Ok(answer)
     }
 
     fn note_status(&self, status: &ShardStatus) {
-        self.peers.learn(status);
+        self.shards.learn(status);
     }
 
     fn note_failure(&self, job: &'static str, error: &Error) {

@@ -4,12 +4,11 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{
+use quorate_client::router::command::{
     CommandError, CursorError, CursorName, Operation, Range, SetCursor, Txn,
 };
-use quorate_client::{
-    ChangeOptions, Client, Denial, Error as ClientError, Lease, Refused, Revision,
-};
+use quorate_client::router::{ChangeOptions, Denial, Refused, Router};
+use quorate_client::{Client, Error as ClientError, Lease, Revision};
 use quorate_protocol::access::Forbidden;
 use tokio::time::{Instant, timeout};
 
@@ -28,7 +27,7 @@ const MOVE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEASE_TTL: Duration = Duration::from_secs(15);
 
 pub(crate) struct Cursor {
-    client: Client,
+    client: Router,
     pub(crate) name: CursorName,
     range: Range,
     lease: Option<Lease>,
@@ -41,7 +40,7 @@ pub(crate) struct Cursor {
 }
 
 impl Cursor {
-    pub(crate) fn new(client: Client, name: CursorName, range: Range) -> Self {
+    pub(crate) fn new(client: Router, name: CursorName, range: Range) -> Self {
         Self {
             client,
             name,
@@ -113,7 +112,9 @@ impl Cursor {
         self.at = None;
         let holder = match &self.lease {
             Some(lease) => lease.id(),
-            None => self.lease.insert(self.client.lease(LEASE_TTL).await?).id(),
+            None => {
+                self.lease.insert(Client::from(self.client.clone()).lease(LEASE_TTL).await?).id()
+            }
         };
         let (name, range) = (self.name.clone(), self.range.clone());
         let set = SetCursor { name, range, holder, from: None, to: Some(self.wanted) };

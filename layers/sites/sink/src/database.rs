@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use quorate_client::command::CursorName;
+use quorate_client::router::command::CursorName;
 use quorate_client::{Key, Revision};
 use quorate_protocol::ids::ClusterId;
 use quorate_protocol::time::Timestamp;

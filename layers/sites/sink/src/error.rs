@@ -3,8 +3,9 @@
 use std::error::Error as _;
 use std::io;
 
-use quorate_client::command::CommandError;
-use quorate_client::{Error as ClientError, Refused};
+use quorate_client::Error as ClientError;
+use quorate_client::router::Refused;
+use quorate_client::router::command::CommandError;
 use tokio_postgres::error::SqlState;
 use tokio_rustls::rustls;
 

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use quorate_client::command::{Item, KeyChange};
-use quorate_client::device_time::{self, MICROS_MAX};
-use quorate_client::{Key, Revision};
+use quorate_client::device_time::MICROS_MAX;
+use quorate_client::router::command::{Item, KeyChange};
+use quorate_client::{Key, Revision, device_time};
 use quorate_protocol::access::Name;
 use quorate_protocol::time::Timestamp;
 use tokio_postgres::types::ToSql;

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use quorate_client::command::{Get, Range};
-use quorate_client::{Client, Key, Revision};
+use quorate_client::router::command::{Get, Range};
+use quorate_client::router::{Listing, Router};
+use quorate_client::{Key, Revision};
 use quorate_protocol::ids::ClusterId;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -57,9 +58,9 @@ pub struct Config {
 
 /// Copies the changes of a prefix into one database.
 pub struct Sink {
-    cluster: Client,
+    cluster: Router,
     /// For the shard that has the prefix.
-    client: Client,
+    client: Router,
     config: Config,
     report: Report,
     cursor: Option<Cursor>,
@@ -73,7 +74,7 @@ pub struct Sink {
 
 impl Sink {
     #[must_use]
-    pub fn new(client: Client, config: Config) -> Self {
+    pub fn new(client: Router, config: Config) -> Self {
         Self {
             cluster: client.clone(),
             client,
@@ -253,7 +254,7 @@ impl Sink {
         patience.wait(advance.set_cluster(source.cluster)).await?;
         patience.wait(advance.clear_current()).await?;
         let all = Get { at: Some(revision), ..Get::of(self.range()) };
-        let mut listing = self.client.list(all, source::read_options());
+        let mut listing = Listing::new(&self.client, all, source::read_options());
         let time_field = self.config.time_field.as_deref();
         while let Some(items) = listing.next().await? {
             let rows: Vec<_> = items.iter().map(|item| Row::of_item(item, time_field)).collect();
@@ -395,7 +396,7 @@ fn merge(received: impl Iterator<Item = Result<Batch, Fault>>) -> (Option<Batch>
 /// Keeps the cluster's revision in the metrics, and returns when a new history has begun or the cluster is behind us. A
 /// watch notices neither while the cluster's revisions are below ours.
 async fn check_history(
-    client: &Client,
+    client: &Router,
     range: &Range,
     mut known: Source,
     metrics: &Metrics,

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{
+use quorate_admin::Operator;
+use quorate_client::router::command::{
     CommandError, Get, KeyChange, Operation, Range, Txn, WatchPosition, WatchScope,
 };
-use quorate_client::{Client, Error, Key, Level, QueryResult, ReadOptions, Revision};
+use quorate_client::router::{Level, Part, QueryResult, ReadOptions, Router, poll};
+use quorate_client::{Error, Key, Revision};
 use quorate_protocol::ids::{ClusterId, Epoch};
 use quorate_protocol::rpc::kv::Watch;
 use tokio::sync::mpsc;
@@ -55,8 +57,8 @@ pub(crate) fn read_options() -> ReadOptions {
 }
 
 /// A client for the shard that has a prefix. A database follows one order of revisions, so there must be only one.
-pub(crate) async fn owner(cluster: &Client, prefix: &Key) -> Result<Client, Fault> {
-    match &cluster.parts(Range::prefix(prefix), read_options()).await?[..] {
+pub(crate) async fn owner(cluster: &Router, prefix: &Key) -> Result<Router, Fault> {
+    match &Part::all(cluster, Range::prefix(prefix), read_options()).await?[..] {
         [only] => Ok(only.client.clone()),
         _ => Err(Fault::Fatal(SinkError::Config(format!(
             "the keys of --prefix '{prefix}' are in several shards, and a sink follows one; see `quorate \
@@ -66,7 +68,7 @@ pub(crate) async fn owner(cluster: &Client, prefix: &Key) -> Result<Client, Faul
 }
 
 /// The revision after which a shard has all changes of a range.
-async fn oldest(client: &Client, range: &Range) -> Result<Revision, Error> {
+async fn oldest(client: &Router, range: &Range) -> Result<Revision, Error> {
     let mut oldest = EMPTY;
     // One read finds when the range has come from another shard, and one where the history begins.
     for _ in 0..2 {
@@ -85,17 +87,17 @@ async fn oldest(client: &Client, range: &Range) -> Result<Revision, Error> {
 }
 
 /// The newest revision, and its epoch.
-pub(crate) async fn newest(client: &Client) -> Result<(Epoch, Revision), Error> {
+pub(crate) async fn newest(client: &Router) -> Result<(Epoch, Revision), Error> {
     let QueryResult { applied, result, .. } = client.query(Txn::default(), read_options()).await?;
     Ok((applied.epoch, result.revision))
 }
 
 impl Source {
-    pub(crate) async fn read(client: &Client, range: &Range) -> Result<Self, Fault> {
+    pub(crate) async fn read(client: &Router, range: &Range) -> Result<Self, Fault> {
         // If a new history begins after this read, `oldest` is too low, and the next read says so.
         let oldest = oldest(client, range).await?;
         let (epoch, newest) = newest(client).await?;
-        let status = client.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(client).status(STATUS_TIMEOUT).await;
         // Another node may still have the data of an older history.
         let nodes = status.nodes.iter().filter_map(|node| node.status.as_ref().ok());
         let mut current = nodes.filter(|node| node.applied.epoch == epoch);
@@ -137,7 +139,7 @@ impl Source {
     /// Whether the cluster's changes end as `tail` does, as far as it still has them. It must have reached `tail.through`.
     pub(crate) async fn agrees(
         &self,
-        client: &Client,
+        client: &Router,
         range: &Range,
         tail: Tail,
     ) -> Result<bool, Error> {
@@ -146,7 +148,7 @@ impl Source {
         let mut watch = self.watch(range, from.max(tail.whole_after).max(self.oldest));
         let mut unseen = tail.last.filter(|(revision, _)| *revision > watch.after.revision);
         while watch.after.revision < tail.through {
-            let polled = match client.poll(watch.clone(), POLL_TIMEOUT).await {
+            let polled = match poll(client, watch.clone(), POLL_TIMEOUT).await {
                 Ok(polled) => polled,
                 Err(Error::Compacted { oldest }) if oldest > watch.after.revision => {
                     watch = self.watch(range, oldest);
@@ -169,7 +171,7 @@ impl Source {
     /// Sends the changes after `tail`. Waits while the channel is full. Returns `Ok` once that is closed.
     pub(crate) async fn follow(
         &self,
-        client: &Client,
+        client: &Router,
         (range, mut tail): (&Range, Tail),
         batches: &mpsc::Sender<Result<Batch, Fault>>,
     ) -> Result<(), Fault> {
@@ -180,7 +182,7 @@ impl Source {
         loop {
             // While it catches up, the sink wants to hear of revisions without a change in its range too.
             watch.eager = tail.through < self.newest;
-            let polled = client.poll(watch.clone(), POLL_TIMEOUT).await?;
+            let polled = poll(client, watch.clone(), POLL_TIMEOUT).await?;
             watch.after = polled.up_to;
             pending.extend(polled.changes);
             let through = polled.up_to.revision;

@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, anyhow};
-use quorate_client::ChangeOptions;
-use quorate_client::command::Range;
+use quorate_admin::{Access, Operator};
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Range;
 use quorate_protocol::access::{AccessChange, Grant, Name, Password, ROOT};
 use quorate_transport::password::{PasswordKey, generate};
 use tokio::task::JoinSet;
@@ -139,7 +140,7 @@ async fn connect_all(
 async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
     let name = |text: &str| text.parse::<Name>().map_err(|why| anyhow!(why));
     let client = store.connect().await?;
-    let salt = client.status(TIMEOUT).await.server?.1.cluster;
+    let salt = Operator::new(&client).status(TIMEOUT).await.server?.1.cluster;
     let (role, keys) = (name("devices")?, Range::prefix(&"mqtt/{user}/".into()));
     let mut changes = vec![
         AccessChange::AddUser { user: name(ROOT)?, password: None },
@@ -153,5 +154,5 @@ async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
         changes.push(AccessChange::SetRole { user: name(id)?, role: role.clone(), has: true });
     }
     changes.push(AccessChange::Switch { on: true });
-    Ok(client.change_access(changes, ChangeOptions::default()).await?)
+    Ok(Access::new(&client).change(changes, ChangeOptions::default()).await?)
 }

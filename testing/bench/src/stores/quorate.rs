@@ -8,7 +8,9 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use etcd_client::KvClient;
-use quorate_client::{Client, ClusterStatus, Credentials, Tls};
+use quorate_admin::{ClusterStatus, Operator};
+use quorate_client::Client;
+use quorate_client::router::{Credentials, Router, Tls};
 
 use super::{first_line, strings, wait_until};
 use crate::processes::Processes;
@@ -101,8 +103,8 @@ impl Quorate {
     }
 
     /// A client for [`Quorate::node_status`], without a connection to the coordinator.
-    pub(crate) fn observer(&self) -> Result<Client> {
-        Ok(Client::connect_lazily(&self.servers, self.credentials.clone())?)
+    pub(crate) fn observer(&self) -> Result<Router> {
+        Ok(Router::open(&self.servers, self.credentials.clone())?)
     }
 
     pub(crate) fn into_processes(self) -> Processes {
@@ -115,7 +117,7 @@ impl Quorate {
 
     pub(crate) async fn node_status(
         &self,
-        observer: &Client,
+        observer: &Router,
         process: usize,
     ) -> Result<NodeStatus> {
         let status = observer.status(STATUS_TIMEOUT).await;
@@ -179,14 +181,14 @@ impl Store for Quorate {
     }
 
     async fn connect(&self) -> Result<Client> {
-        let client = Client::connect_as(&self.servers, self.credentials.clone()).await?;
+        let client = Router::open(&self.servers, self.credentials.clone())?;
         // The first request finds the coordinator.
-        client.committed(STATUS_TIMEOUT).await?;
-        Ok(client)
+        client.connection().committed(STATUS_TIMEOUT).await?;
+        Ok(client.into())
     }
 
     async fn leader(&self) -> Result<usize> {
-        let status = self.observer()?.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(&self.observer()?).status(STATUS_TIMEOUT).await;
         let (_, server) = status.server?;
         let view = server.active.context("no view is active")?;
         let known =
@@ -258,8 +260,8 @@ impl Store for QuorateByEtcd {
 }
 
 /// Whether all nodes are members of the active view and answer.
-async fn is_healthy(client: &Client, nodes: usize) -> bool {
-    let status = client.status(STATUS_TIMEOUT).await;
+async fn is_healthy(client: &Router, nodes: usize) -> bool {
+    let status = Operator::new(client).status(STATUS_TIMEOUT).await;
     let view = status.server.ok().and_then(|(_, server)| server.active);
     view.is_some_and(|view| view.members.len() == nodes)
         && status.nodes.iter().filter(|node| node.status.is_ok()).count() == nodes
@@ -272,7 +274,6 @@ impl Connection for Client {
     }
 
     async fn read(&mut self, key: &str) -> Result<usize> {
-        let reading = Client::read(self, key).await?;
-        Ok(reading.value.map_or(0, |value| value.len()))
+        Ok(Client::read(self, key).await?.map_or(0, |value| value.len()))
     }
 }

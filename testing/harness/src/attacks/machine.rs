@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::rc::Rc;
 
-use quorate_client::{Client, Credentials, Denial, Error, Login, Refused, Tls};
+use quorate_client::router::{Credentials, Denial, Login, Refused, Tls};
+use quorate_client::{Client, Error};
 use tempfile::TempDir;
 
 use super::web;
@@ -211,7 +212,7 @@ impl Machine {
     }
 
     pub async fn client(&self, who: &str) -> Client {
-        Client::connect_as([&self.server], self.credentials(who)).await.unwrap()
+        crate::connect_as([&self.server], self.credentials(who)).await.unwrap()
     }
 }
 

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use quorate_client::Error;
 use quorate_client::connection::core::{self as connection, Delivery, Outcome, Request};
+use quorate_client::router::{Level, QueryResult};
 use quorate_client::shards::core::{Applied, Shards};
-use quorate_client::{Error, Level, QueryResult};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand, ShardError, Txn};
 use quorate_protocol::entry_id::EntryId;

@@ -7,10 +7,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use futures::channel::oneshot;
+use quorate_client::Error;
 use quorate_client::connection::core::{
     CallId, Config, Core, Effect, Event, Failure, Found, Outcome, Request, RequestId,
 };
-use quorate_client::{Agreement, Error, Level, Refused};
+use quorate_client::router::{Agreement, Level, Refused};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Command, ShardCommand};
 use quorate_protocol::entry_id::EntryId;

@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use futures::channel::oneshot;
 use futures::future::select;
-use quorate_client::{Error, Refused};
+use quorate_client::Error;
+use quorate_client::router::Refused;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Answer, Command, ShardCommand};
 use quorate_protocol::ids::{Epoch, ShardId};

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use quorate_client::Level;
+use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::ids::{LeaseId, ShardId};

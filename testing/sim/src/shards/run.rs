@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::FutureExt as _;
 use futures::future::{RemoteHandle, join_all};
-use quorate_client::Level;
+use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{Get, Operation, Range, Txn};
 use quorate_protocol::ids::{LeaseId, ShardId};

@@ -7,7 +7,7 @@ use std::task::Poll as Progress;
 
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, poll_fn};
-use quorate_client::Level;
+use quorate_client::router::Level;
 use quorate_client::shards::core::{Cut, Interrupted, Poll, Watcher, cut};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{WatchPosition, WatchScope};

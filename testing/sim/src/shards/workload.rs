@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use quorate_client::Error;
+use quorate_client::router::Level;
 use quorate_client::shards::core::{Retries, Shards as _, change, cut, read};
-use quorate_client::{Error, Level};
 use quorate_protocol::access::Principal;
 use quorate_protocol::command::{
     Answer, Command, CommandError, Compare, Delete, Get, Operation, Put, Range, Relation, Target,

@@ -3,8 +3,10 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Output, Stdio};
 
-use quorate_client::command::Range;
-use quorate_client::{ChangeOptions, Denial, ReadOptions, Revision};
+use quorate_admin::Access;
+use quorate_client::Revision;
+use quorate_client::router::command::{Range, Txn};
+use quorate_client::router::{ChangeOptions, Changes, Denial, ReadOptions};
 use quorate_harness::attacks::machine::{Machine, PASSWORD, denial};
 use quorate_harness::attacks::web::{self, Connection};
 use quorate_harness::{SHORT_TIMEOUT, stderr, succeeds, until};
@@ -79,7 +81,7 @@ fn a_removed_user_gets_nothing_more_even_if_the_name_returns() {
         let machine = Machine::with_certificates().await;
         let alice = machine.client("alice").await;
         let written = alice.write("app/k", "before").await.unwrap();
-        let mut changes = alice.changes(Range::Key("app/k".into()), written.revision);
+        let mut changes = Changes::new(alice.router(), Range::Key("app/k".into()), written);
         let waiting = tokio::task::spawn_local(async move { changes.next().await });
         machine.has_watchers(1).await;
 
@@ -114,11 +116,16 @@ fn a_revoked_certificate_stays_out_and_the_users_next_one_gets_in() {
             // Root's certificates are in a list that reaches the nodes a moment later.
             let soon = ReadOptions::default().timeout(SHORT_TIMEOUT / 40);
             until("the open connection ends", async || {
-                open.read_with("app/k", soon).await.err().ok_or_else(|| "it reads".to_owned())
+                open.router()
+                    .query(Txn::get("app/k"), soon)
+                    .await
+                    .err()
+                    .ok_or_else(|| "it reads".to_owned())
             })
             .await;
             machine.refuses(&leaked, &write, "revoked");
-            let mut watch = open.changes(Range::Key("app/never".into()), Revision(1));
+            let mut watch =
+                Changes::new(open.router(), Range::Key("app/never".into()), Revision(1));
             denial(timeout(SHORT_TIMEOUT, watch.next()).await.expect("the watch hangs"));
             machine.run_ok(user, &write);
         }
@@ -169,7 +176,7 @@ fn a_change_of_rights_holds_on_every_machine_once_it_is_acknowledged() {
         for has in [false, true].repeat(10) {
             let (user, role) = ("alice".parse().unwrap(), "app".parse().unwrap());
             let change = vec![AccessChange::SetRole { user, role, has }];
-            root.change_access(change, ChangeOptions::default()).await.unwrap();
+            Access::new(root.router()).change(change, ChangeOptions::default()).await.unwrap();
             for (machine, path) in machines.iter().cycle().zip(["kv/range", "kv/put"].repeat(3)) {
                 let (code, text) = web::etcd(&machine.etcd, path, &token, &web::key("app/k"));
                 assert_eq!(code, if has { 200 } else { 403 }, "{path}: {text}");

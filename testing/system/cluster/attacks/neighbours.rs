@@ -2,8 +2,12 @@
 
 use std::rc::Rc;
 
-use quorate_client::command::{Command, Compare, Operation, Put, Range, Relation, Target, Txn};
-use quorate_client::{ChangeOptions, Denial, LeaseId, Revision, Value};
+use quorate_admin::Operator;
+use quorate_client::router::command::{
+    Command, Compare, Operation, Put, Range, Relation, Target, Txn,
+};
+use quorate_client::router::{ChangeOptions, Denial, Leases};
+use quorate_client::{LeaseId, Revision, Value};
 use quorate_harness::attacks::machine::{Machine, PASSWORD, denial};
 use quorate_harness::attacks::web::{self, Connection};
 use quorate_harness::{SHORT_TIMEOUT, rss_anon_bytes};
@@ -57,7 +61,8 @@ fn the_waiting_reads_of_one_user_lock_nobody_out_and_prevent_no_failover() {
         let root = machines[0].client("root").await;
         let mut killed = 0;
         for machine in &mut machines {
-            let status = root.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
+            let status =
+                Operator::new(root.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
             if killed == 0 && status.role == Role::Coordinator {
                 machine.kill();
                 killed += 1;
@@ -75,7 +80,7 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
         let machine = Machine::with_certificates().await;
         let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
         let puts = (0..1_000).flat_map(|n| Txn::put(format!("app/{n}"), "v").then);
-        bob.txn(Txn::of(puts.collect::<Vec<_>>())).await.unwrap();
+        bob.router().txn(Txn::of(puts.collect::<Vec<_>>())).await.unwrap();
         let range = Range::prefix(&"app/".into());
         let compare = Compare { range, relation: Relation::Greater, target: Target::Changes(0) };
         let txn = Txn { compares: vec![compare; 100], ..Txn::get("app/k") };
@@ -83,11 +88,11 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
         for _ in 0..COSTLY {
             let (alice, txn) = (alice.clone(), txn.clone());
             let options = ChangeOptions::default().timeout(6 * SHORT_TIMEOUT);
-            costly.spawn_local(async move { alice.txn_with(txn, options).await.unwrap() });
+            costly.spawn_local(async move { alice.router().txn_with(txn, options).await.unwrap() });
         }
         // All of them are under way by now.
         costly.join_next().await.unwrap().unwrap();
-        let written = bob.write("app/k", "v").await.unwrap();
+        let written = bob.router().txn(Txn::put("app/k", "v")).await.unwrap();
         let later = costly.join_all().await;
         let overtaken =
             later.iter().filter(|it| it.entry_id.index > written.entry_id.index).count();
@@ -101,29 +106,30 @@ fn a_lease_and_a_stored_answer_belong_to_one_user() {
         let machine = Machine::with_certificates().await;
         let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
         let (lease, options) = (LeaseId(7), ChangeOptions::default());
-        bob.command(Command::Grant { lease, ttl: Millis(60_000), key: None }, options)
+        bob.router()
+            .command(Command::Grant { lease, ttl: Millis(60_000), key: None }, options.clone())
             .await
             .unwrap();
         let attach = Put { lease: Some(lease), ..Put::of("app/k".into(), "v".into()) };
         let attach = Txn::of([Operation::Put(attach)]);
-        bob.txn(attach.clone()).await.unwrap();
+        bob.router().txn(attach.clone()).await.unwrap();
 
         let denials = [
-            denial(alice.txn(attach).await),
-            denial(alice.revoke(lease).await),
-            denial(alice.keep_alive(lease, SHORT_TIMEOUT).await),
+            denial(alice.router().txn(attach).await),
+            denial(Leases::new(alice.router()).revoke(lease, ChangeOptions::default()).await),
+            denial(Leases::new(alice.router()).keep_alive(lease, SHORT_TIMEOUT).await),
         ];
         assert!(denials.iter().all(|it| matches!(it, Denial::NoRight { .. })), "{denials:?}");
-        assert_eq!(alice.leases(None, SHORT_TIMEOUT).await.unwrap().len(), 0);
-        assert_eq!(bob.leases(None, SHORT_TIMEOUT).await.unwrap().len(), 1);
-        bob.revoke(lease).await.unwrap();
+        assert_eq!(Leases::new(alice.router()).list(None, SHORT_TIMEOUT).await.unwrap().len(), 0);
+        assert_eq!(Leases::new(bob.router()).list(None, SHORT_TIMEOUT).await.unwrap().len(), 1);
+        Leases::new(bob.router()).revoke(lease, ChangeOptions::default()).await.unwrap();
 
         let root = machine.client("root").await;
         root.write("secret", "of root").await.unwrap();
-        let again = options.token(root.token(SHORT_TIMEOUT).await.unwrap());
-        let answer = root.txn_with(Txn::get("secret"), again).await;
+        let again = options.token(root.router().token(SHORT_TIMEOUT).await.unwrap());
+        let answer = root.router().txn_with(Txn::get("secret"), again.clone()).await;
         assert!(format!("{answer:?}").contains("of root"), "{answer:?}");
-        let stolen = alice.txn_with(Txn::get("app/k"), again).await;
+        let stolen = alice.router().txn_with(Txn::get("app/k"), again).await;
         assert!(!format!("{stolen:?}").contains("of root"), "{stolen:?}");
     });
 }
@@ -137,10 +143,11 @@ fn the_stored_answers_of_one_user_fill_neither_the_store_nor_the_memory() {
         bob.write("app/large", large_value()).await.unwrap();
         for _ in 0..200 {
             // Each client has a session of its own, and none confirms that it got its answer.
-            machine.client("alice").await.txn(Txn::get("app/large")).await.unwrap();
+            machine.client("alice").await.router().txn(Txn::get("app/large")).await.unwrap();
         }
         bob.write("app/k", "v").await.unwrap();
-        let status = bob.status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
+        let status =
+            Operator::new(bob.router()).status_of(&machine.node, SHORT_TIMEOUT).await.unwrap();
         assert!((32 << 20..80 << 20).contains(&status.memory.sessions), "{:?}", status.memory);
     });
 }
@@ -203,13 +210,13 @@ fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
         let client = machine.client("alice").await;
         let lease = async |id| {
             let grant = Command::Grant { lease: LeaseId(id), ttl: Millis(600_000), key: None };
-            client.command(grant, ChangeOptions::default()).await.unwrap();
+            client.router().command(grant, ChangeOptions::default()).await.unwrap();
             LeaseId(id)
         };
         for id in 1..=8 {
             let put = Put::of(format!("app/lock/{id}").into(), large_value());
             let put = Put { lease: Some(lease(id).await), ..put };
-            client.txn(Txn::of([Operation::Put(put)])).await.unwrap();
+            client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
         }
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
         let (before, mut waiters) = (rss_anon_bytes(machine.pid()), Vec::new());

@@ -3,8 +3,9 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 
-use quorate_client::command::{Answer, Command, Range, Txn, WatchPosition, WatchScope};
-use quorate_client::{ChangeOptions, Client, Error, Key, Revision};
+use quorate_client::router::command::{Answer, Command, Range, Txn, WatchPosition, WatchScope};
+use quorate_client::router::{ChangeOptions, poll};
+use quorate_client::{Client, Error, Key, Revision};
 use quorate_etcd::pb;
 use quorate_harness::{Fleet, TIMEOUT, free_pairs};
 use quorate_protocol::rpc::kv::Watch;
@@ -26,7 +27,7 @@ async fn no_gateway_reaches_the_keys_of_layers() {
     let key = [Key::LAYER_PREFIX, b"key"].concat();
     let in_layer = async |txn| {
         let command = Command::Layer { txn, needs_room: false };
-        client.command(command, ChangeOptions::default()).await.unwrap().1
+        client.router().command(command, ChangeOptions::default()).await.unwrap().1
     };
     in_layer(Txn::put(key.clone(), "secret")).await;
     client.publish("event", "secret").await.unwrap();
@@ -81,7 +82,7 @@ async fn no_gateway_reaches_the_keys_of_layers() {
         scope,
         tenures_seen: None,
     };
-    assert!(matches!(client.poll(watch, TIMEOUT).await, Err(Error::Refused(_))));
+    assert!(matches!(poll(client.router(), watch, TIMEOUT).await, Err(Error::Refused(_))));
     let Answer::Txn(found) = in_layer(Txn::get(key)).await else { panic!("it cannot be read") };
     assert_eq!(found.item().unwrap().value, "secret".into());
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::{Client, Credentials};
+use quorate_client::Client;
+use quorate_client::router::Credentials;
 use quorate_harness::{TIMEOUT, free_address, free_pair};
 use quorate_protocol::access::{AccessChange, Author, Name, Principal, Proof, Via};
 use quorate_protocol::command::{Command, Txn};
@@ -44,7 +45,8 @@ fn stolen(secured: &Secured) -> KnownCluster {
 
 impl<'a> Thief<'a> {
     async fn of(secured: &'a Secured) -> Self {
-        let client = Client::connect_as([secured.server()], secured.credentials("observer")).await;
+        let client =
+            quorate_harness::connect_as([secured.server()], secured.credentials("observer")).await;
         Self {
             secured,
             source: Link::new(secured.node(), Service::Source, stolen(secured)),
@@ -72,7 +74,7 @@ impl<'a> Thief<'a> {
     }
 
     async fn change(&self, command: Command) -> Change {
-        Change { token: self.client.token(TIMEOUT).await.unwrap(), command }
+        Change { token: (&self.client.router().token(TIMEOUT).await.unwrap()).into(), command }
     }
 
     /// Tries a command in the name of `who`, in every way that the protocol has.
@@ -249,11 +251,13 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
         thief.forward(alice.clone(), Via::Direct, thief.change(put("alice/a")).await).await;
     assert!(matches!(answer, KvResponse::Change(ChangeReply::Applied { .. })), "{answer:?}");
     for (owner, key) in [("root", "secret"), ("machine", "secret"), ("bob", "bob/a")] {
-        let client =
-            Client::connect_as([secured.server()], secured.credentials(owner)).await.unwrap();
-        let token = client.token(TIMEOUT).await.unwrap();
-        let options = quorate_client::ChangeOptions::default().token(token);
-        client.txn_with(Txn::put(key, "v"), options).await.unwrap();
+        let client = quorate_harness::connect_as([secured.server()], secured.credentials(owner))
+            .await
+            .unwrap();
+        let token = client.router().token(TIMEOUT).await.unwrap();
+        let options = quorate_client::router::ChangeOptions::default().token(token.clone());
+        let token = (&token).into();
+        client.router().txn_with(Txn::put(key, "v"), options).await.unwrap();
         for via in [Via::Direct, Via::Gateway] {
             let answer =
                 thief.forward(alice.clone(), via, Change { token, command: put("alice/a") }).await;

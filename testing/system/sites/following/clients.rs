@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_client::command::{Range, Txn};
-use quorate_client::{ChangeOptions, Client, Delivery, Level, ReadOptions, Value};
+use quorate_client::router::command::{Range, Txn};
+use quorate_client::router::{
+    ChangeOptions, Changes, Cursors, Leases, Level, ReadOptions, held_condition,
+};
+use quorate_client::{Client, Delivery, Value};
 use quorate_harness::{Fleet, TIMEOUT};
 use quorate_protocol::ids::NodeId;
 
@@ -30,20 +33,22 @@ async fn a_client_needs_only_the_address_of_an_observer() {
     let client = Client::connect([&observer.address]).await.unwrap();
     let direct = Client::connect(&fleet.addresses).await.unwrap();
 
-    let written = client.write("a", "1").await.unwrap();
+    let written = client.router().txn(Txn::put("a", "1")).await.unwrap();
     assert!(written.by.is_observer());
-    assert_eq!(direct.read("a").await.unwrap().value, Some("1".into()));
-    let weak = client.read_with("a", at(Level::Weak).at_least(written.revision)).await.unwrap();
+    let written = written.result.revision;
+    assert_eq!(direct.read("a").await.unwrap(), Some("1".into()));
+    let weak =
+        client.router().query(Txn::get("a"), at(Level::Weak).at_least(written)).await.unwrap();
     assert!(weak.by.is_observer() && weak.heard_ms_ago.is_some(), "{weak:?}");
 
     // The observer is a moment behind, and a majority read must not be.
-    let mut changes = client.changes(Range::Key("b".into()), written.revision);
+    let mut changes = Changes::new(client.router(), Range::Key("b".into()), written);
     let values: Vec<Value> = (0..30).map(|n| n.to_string().into()).collect();
     for (value, level) in values.iter().zip([Level::Majority, Level::Nearby].into_iter().cycle()) {
         direct.write("b", value.clone()).await.unwrap();
-        let read = client.read_with("b", at(level)).await.unwrap();
+        let read = client.router().query(Txn::get("b"), at(level)).await.unwrap();
         assert!(read.by.is_observer());
-        assert_eq!(read.value.as_ref(), Some(value));
+        assert_eq!(read.value(), Some(value));
     }
     let mut watched = Vec::new();
     while watched.len() < values.len() {
@@ -52,26 +57,33 @@ async fn a_client_needs_only_the_address_of_an_observer() {
     assert_eq!(watched, values);
 
     // A retry gets the first answer.
-    let token = client.token(TIMEOUT).await.unwrap();
-    let first = client.txn_with(Txn::put("c", "1"), ChangeOptions::default().token(token)).await;
-    let again = client.txn_with(Txn::put("c", "1"), ChangeOptions::default().again(token)).await;
+    let token = client.router().token(TIMEOUT).await.unwrap();
+    let first = client
+        .router()
+        .txn_with(Txn::put("c", "1"), ChangeOptions::default().token(token.clone()))
+        .await;
+    let again =
+        client.router().txn_with(Txn::put("c", "1"), ChangeOptions::default().again(token)).await;
     assert_eq!(first.unwrap().entry_id, again.unwrap().entry_id);
 
     let lock = client.lock("door", TTL).await.unwrap();
     assert!(direct.try_lock("door", TTL, Duration::ZERO).await.unwrap().is_none());
-    let guarded = Txn { compares: vec![lock.held_condition()], ..Txn::put("d", "1") };
-    assert!(client.txn(guarded.clone()).await.unwrap().result.succeeded);
+    let guarded = Txn {
+        compares: vec![held_condition(lock.key().clone(), lock.token())],
+        ..Txn::put("d", "1")
+    };
+    assert!(client.router().txn(guarded.clone()).await.unwrap().result.succeeded);
     lock.unlock().await.unwrap();
-    assert!(!client.txn(guarded).await.unwrap().result.succeeded);
+    assert!(!client.router().txn(guarded).await.unwrap().result.succeeded);
 
-    let (name, range) = ("counter".parse().unwrap(), Range::Key("visit".into()));
-    let mut reader = client.cursor(&name, &range, TTL).await.unwrap().with_events();
-    let visit = direct.txn(Txn::publish("visit", "1")).await.unwrap().result.revision;
+    let (name, range) = ("counter", Range::Key("visit".into()));
+    let mut reader = client.cursor(name, range.into(), TTL).await.unwrap().with_events();
+    let visit = direct.router().txn(Txn::publish("visit", "1")).await.unwrap().result.revision;
     let delivery = reader.next().await.unwrap();
     assert!(matches!(delivery, Delivery::Changes { revision, .. } if revision == visit));
     reader.done();
     reader.commit().await.unwrap();
-    assert!(direct.cursors(TIMEOUT).await.unwrap()[0].cursor.revision >= visit);
+    assert!(Cursors::new(direct.router()).list(TIMEOUT).await.unwrap()[0].cursor.revision >= visit);
 
     assert_eq!(observer.run_ok(&["read", "a"]), "1\n");
 }
@@ -82,23 +94,25 @@ async fn a_client_of_an_observer_goes_on_when_the_coordinator_dies_or_hangs() {
     let observer = Observer::of(&fleet, &[]);
     let client = Client::connect([&observer.address]).await.unwrap();
     let lease = client.lease(TTL).await.unwrap();
-    let start = client.write("count", "0").await.unwrap().revision;
-    let mut changes = client.changes(Range::Key("count".into()), start);
+    let start = client.write("count", "0").await.unwrap();
+    let mut changes = Changes::new(client.router(), Range::Key("count".into()), start);
     let mut count = 0;
     let mut goes_on = async || {
         for _ in 0..5 {
             count += 1;
             let value = Value::from(count.to_string());
             let options = ChangeOptions::default().timeout(TIMEOUT);
-            client.txn_with(Txn::put("count", value.clone()), options).await.unwrap();
-            let read = client.read_with("count", at(Level::Majority)).await.unwrap();
-            assert_eq!(read.value.as_ref(), Some(&value));
+            client.router().txn_with(Txn::put("count", value.clone()), options).await.unwrap();
+            let read = client.router().query(Txn::get("count"), at(Level::Majority)).await.unwrap();
+            assert_eq!(read.value(), Some(&value));
             // One change for each write: no retry has run twice.
             let watched = changes.next().await.unwrap();
             let watched: Vec<_> = watched.into_iter().map(|it| it.item.unwrap().value).collect();
             assert_eq!(watched, [value]);
         }
-        assert!(client.keep_alive(lease.id(), TIMEOUT).await.unwrap().is_some());
+        assert!(
+            Leases::new(client.router()).keep_alive(lease.id(), TIMEOUT).await.unwrap().is_some()
+        );
     };
 
     let killed = fleet.coordinator();

@@ -1,6 +1,8 @@
 //! Restarts, snapshots, and new histories.
 
-use quorate_client::{Client, Level, ReadOptions};
+use quorate_client::Client;
+use quorate_client::router::command::Txn;
+use quorate_client::router::{Level, ReadOptions};
 use quorate_harness::{Fleet, stdout, wait_until};
 use quorate_node::checkpoint;
 use quorate_protocol::ids::Revision;
@@ -34,8 +36,15 @@ async fn a_planned_stop_saves_and_the_restart_needs_no_cluster() {
 
     observer.start();
     let client = Client::connect([&observer.address]).await.unwrap();
-    let read = client.read_with("k", ReadOptions::default().level(Level::Weak)).await.unwrap();
-    assert_eq!((read.value, read.heard_ms_ago), (Some("saved".into()), Some(AGE_UNKNOWN.0)));
+    let read = client
+        .router()
+        .query(Txn::get("k"), ReadOptions::default().level(Level::Weak))
+        .await
+        .unwrap();
+    assert_eq!(
+        (read.value().cloned(), read.heard_ms_ago),
+        (Some("saved".into()), Some(AGE_UNKNOWN.0))
+    );
     for command in [&["read", "k"][..], &["write", "k", "lost"]] {
         let output = observer.run(&[command, &["--timeout", "200ms"]].concat());
         assert_fails(&output, "unavailable");

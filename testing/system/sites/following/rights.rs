@@ -1,7 +1,8 @@
 //! Users and revoked certificates at an observer.
 
-use quorate_client::command::Range;
-use quorate_client::{Client, Error, Refused};
+use quorate_client::Error;
+use quorate_client::router::command::{Range, Txn};
+use quorate_client::router::{Changes, ReadOptions, Refused};
 use quorate_harness::{quorate, stderr, stdout, wait_until};
 
 use super::secured::{Secured, assert_fails, run_at};
@@ -38,10 +39,17 @@ async fn users_have_their_rights_at_an_observer_until_they_are_removed() {
     assert_fails(&as_bob("wrong"), "wrong user or password");
     assert!(as_bob("secret").status.success());
 
-    let alice = Client::connect_as([&observer.address], secured.credentials("alice")).await;
+    let alice =
+        quorate_harness::connect_as([&observer.address], secured.credentials("alice")).await;
     let alice = alice.unwrap();
-    let now = alice.read("alice/a").await.unwrap().as_of;
-    let mut changes = alice.changes(Range::prefix(&"alice/".into()), now);
+    let now = alice
+        .router()
+        .query(Txn::get("alice/a"), ReadOptions::default())
+        .await
+        .unwrap()
+        .result
+        .revision;
+    let mut changes = Changes::new(alice.router(), Range::prefix(&"alice/".into()), now);
     secured.administer("user remove alice");
     secured.administer("write alice/a 2");
     let ended = changes.next().await;
@@ -58,7 +66,9 @@ async fn an_observer_refuses_revoked_certificates_also_after_a_restart_without_i
     secured.add_users();
     secured.administer("write alice/a 1");
     let mut observer = secured.observer(&[]);
-    let root = Client::connect_as([&observer.address], secured.credentials("root")).await.unwrap();
+    let root = quorate_harness::connect_as([&observer.address], secured.credentials("root"))
+        .await
+        .unwrap();
     root.read("alice/a").await.unwrap();
 
     for who in ["root", "spare", "alice"] {

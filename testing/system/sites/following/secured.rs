@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Output;
 
-use quorate_client::{Credentials, Tls};
+use quorate_client::router::{Credentials, Tls};
 use quorate_harness::{Fleet, run_ok, stderr, wait_until};
 
 use crate::observers::Observer;

@@ -1,6 +1,6 @@
 //! Cursors, gaps, siblings, and `--keep`.
 
-use quorate_client::command::{Delete, Operation, Range};
+use quorate_client::router::command::{Delete, Operation, Range};
 use quorate_harness::{free_address, stdout, wait_until};
 
 use super::site::{Site, key, put, reading};

@@ -1,6 +1,6 @@
 //! What a sink writes.
 
-use quorate_client::command::{Delete, Operation, Put, Range};
+use quorate_client::router::command::{Delete, Operation, Put, Range};
 use quorate_harness::{Fleet, free_address, quorate, stderr, wait_until};
 
 use super::site::{Running, Site, key, put, reading};

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::process::Command;
 
-use quorate_client::command::{Operation, Publish, Put, Txn};
+use quorate_client::router::command::{Operation, Publish, Put, Txn};
 use quorate_client::{Client, Key, Value, device_time};
 use quorate_harness::postgres::Postgres;
 use quorate_harness::{Daemon, Fleet, free_pair, stderr, wait_until};
@@ -71,7 +71,7 @@ impl Site {
     /// Returns the revision of the transaction.
     pub(super) fn apply(&self, operations: impl IntoIterator<Item = Operation>) -> u64 {
         let txn = Txn::of(Vec::from_iter(operations));
-        self.runtime.block_on(self.client.txn(txn)).unwrap().result.revision.0
+        self.runtime.block_on(self.client.router().txn(txn)).unwrap().result.revision.0
     }
 
     #[track_caller]

@@ -2,11 +2,11 @@
 
 use std::path::Path;
 
+use quorate_admin::json::{BytesField, to_json};
 use quorate_client::Revision;
-use quorate_client::command::{
+use quorate_client::router::command::{
     Compare, Get, GetResult, Operation, OperationResult, Range, Relation, Target, Txn,
 };
-use quorate_client::json::{BytesField, to_json};
 use quorate_ledger::format::{Action, Outcome, Seat};
 use quorate_ledger::{LedgerFile, PublicKey, Receipt};
 use serde::Serialize;

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use quorate_admin::json::item_json;
 use quorate_cli_common::data::statements::{
     CONTENDED, Leases, Numbers, Statements, add_output, not_added_output, not_applied_output,
     txn_output,
@@ -9,10 +10,10 @@ use quorate_cli_common::data::statements::{
 use quorate_cli_common::data::value::take_value;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::CommandOutput;
-use quorate_client::command::{
+use quorate_client::Revision;
+use quorate_client::router::command::{
     Compare, Delete, Get, Operation, OperationResult, Put, Range, Relation, Target, Txn, TxnResult,
 };
-use quorate_client::{Revision, item_json};
 use serde::Serialize;
 
 use super::session::Session;

@@ -10,7 +10,7 @@ use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{Terminal, print_data, print_message, progress};
 use quorate_client::Revision;
-use quorate_client::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
+use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
 use quorate_ledger::Error;
 use quorate_ledger::client::Changes;
 

@@ -3,7 +3,7 @@
 use quorate_cli_common::args::Format;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
-use quorate_client::command::{Txn, TxnResult};
+use quorate_client::router::command::{Txn, TxnResult};
 use quorate_ledger::{Committed, Error, Ledger, Options, Receipt};
 
 use crate::connect::failure;

@@ -23,6 +23,8 @@ const BYTES_MIN: u64 = 4 << 10;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Spool {
+    #[command(flatten)]
+    pub connect: ConnectArgs,
     /// The key under which each line is published as an event
     #[arg(required_unless_present = "status")]
     pub(crate) key: Option<String>,
@@ -62,8 +64,6 @@ pub struct Spool {
     pub(crate) timeout: Duration,
     #[command(flatten)]
     pub(crate) output: OutputArgs,
-    #[command(flatten)]
-    pub connect: ConnectArgs,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

@@ -8,11 +8,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_client::command::{Compare, Operation, Publish, Put, Range, Relation, Target, Txn};
-use quorate_client::json::{BytesField, to_json};
-use quorate_client::{
-    ChangeOptions, Client, Error, ReadOptions, Refused, Revision, Value, device_time,
+use quorate_admin::json::{BytesField, to_json};
+use quorate_client::router::command::{
+    Compare, Operation, Publish, Put, Range, Relation, Target, Txn,
 };
+use quorate_client::router::{ChangeOptions, Refused, Router};
+use quorate_client::{Client, Error, Revision, Value, device_time};
 use serde::Serialize;
 
 use super::shared::Shared;
@@ -85,7 +86,7 @@ pub(super) struct Publisher {
     identity: Identity,
     position_key: String,
     cluster: connect::Target,
-    client: Client,
+    client: Router,
     timeout: Duration,
     /// Holds while the position key is as we last saw it. `None`: the key must be read.
     expected: Option<Target>,
@@ -242,17 +243,19 @@ impl Publisher {
 
     async fn read_key(&mut self) -> Result<Option<Value>, Setback> {
         let key = self.position_key.as_str();
-        let options = ReadOptions::default().timeout(self.timeout);
-        match self.client.read_with(key, options).await {
+        let read = async |router: &Router| {
+            Client::from(router.clone()).with_timeout(self.timeout).read(key).await
+        };
+        match read(&self.client).await {
             // A client keeps to the first cluster that it met. A cluster that was restored from a backup is a new one.
             // The old client stays until a new one gets an answer, because it knows more addresses.
             Err(error @ Error::Unavailable { .. }) => {
                 let client = self.cluster.client_of(&self.cluster.addresses)?;
-                let reading = client.read_with(key, options).await.map_err(|_| error)?;
+                let value = read(&client).await.map_err(|_| error)?;
                 self.client = client;
-                Ok(reading.value)
+                Ok(value)
             }
-            reading => Ok(reading?.value),
+            value => Ok(value?),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::shards::Cut;
+use quorate_client::router::Cut;
 use quorate_protocol::command::{KeyChange, Range};
 use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::record::{Key, Value};

@@ -15,11 +15,13 @@ use quorate_transport::boxed;
 use quorate_transport::sync::Mutex;
 use tokio::time::sleep;
 
-use super::core::{Cut, Interrupted, Poll, Watcher, one_revision};
-use crate::backoff::Backoff;
-use crate::client::Client;
+use super::clusters::backoff;
+use super::handle::Router;
+use super::poll::{poll_reply, poll_until_answered};
+use crate::connection::OwnNode;
 use crate::error::Error;
-use crate::options::DEFAULT_TIMEOUT;
+use crate::shards::core::{Cut, Interrupted, Poll, Watcher, one_revision};
+use crate::time::DEFAULT_TIMEOUT;
 
 /// Stands for the only shard of a client that knows no others.
 const ONLY: ShardId = ShardId(0);
@@ -54,24 +56,24 @@ impl Polls {
     /// Goes on with a watch that has only a position. `is_local`: it has been polling our own cluster.
     #[boxed]
     pub(crate) async fn after(
-        client: &Client,
+        router: &Router,
         watch: &Watch,
         is_local: bool,
     ) -> Result<Box<Self>, Error> {
-        let Some(router) = client.router() else {
+        let Some(clusters) = router.clusters() else {
             return Ok(Self::of(Watcher::after(&watch.range, ONLY, watch.after)));
         };
-        while !client.is_sharded() {
-            match client.shard_status(DEFAULT_TIMEOUT).await {
+        while !router.is_sharded() {
+            match router.shard_status(DEFAULT_TIMEOUT).await {
                 Ok(Some(_)) => {}
-                Ok(None) | Err(Error::Unavailable { .. }) => sleep(Backoff::nth(u32::MAX)).await,
+                Ok(None) | Err(Error::Unavailable { .. }) => sleep(backoff(u32::MAX)).await,
                 Err(error) => return Err(error),
             }
         }
-        let shard = router
+        let shard = clusters
             .local()
             .filter(|_| is_local)
-            .unwrap_or_else(|| router.map().shard_of(watch.range.first()));
+            .unwrap_or_else(|| clusters.map().shard_of(watch.range.first()));
         Ok(Self::of(Watcher::after(&watch.range, shard, watch.after)))
     }
 
@@ -88,7 +90,7 @@ impl Polls {
     #[boxed]
     pub(crate) async fn poll(
         &mut self,
-        client: &Client,
+        router: &Router,
         watch: &Watch,
         only: Option<ShardId>,
         timeout: Duration,
@@ -101,7 +103,7 @@ impl Polls {
                 let Poll { range, after, tenures_seen } = poll.clone();
                 let watch =
                     Watch { range, after, tenures_seen: Some(tenures_seen), ..watch.clone() };
-                (poll, ask(client.clone(), shard, watch, timeout).boxed())
+                (poll, ask(router.clone(), shard, watch, timeout).boxed())
             });
         }
         // The shard that has answered last comes last, so that a busy one starves no other.
@@ -143,20 +145,18 @@ impl Polls {
         match interrupted {
             Interrupted::Compacted { oldest } => Err(Error::Compacted { oldest }),
             _ if shard == ONLY => {
-                let moved = Moved {
-                    key: watch.range.first().clone(),
-                    from: client.own_shard().unwrap_or_default(),
-                    hint: None,
-                };
+                let own = router.connection().links().own_node().and_then(OwnNode::shard);
+                let key = watch.range.first().clone();
+                let moved = Moved { key, from: own.unwrap_or_default(), hint: None };
                 Err(Error::Failed(CommandError::Moved(Box::new(moved))))
             }
             Interrupted::SeveralShards => Err(one_revision(&watch.range)),
             Interrupted::Elsewhere => {
-                let [(_, owner)] = client.owners(&watch.range, shard).await[..] else {
+                let [(_, owner)] = router.owners(&watch.range, shard).await[..] else {
                     return Err(one_revision(&watch.range));
                 };
                 // The range may be on its way.
-                sleep(Backoff::nth(self.guesses)).await;
+                sleep(backoff(self.guesses)).await;
                 self.guesses += 1;
                 self.watcher = Watcher::after(&watch.range, owner, self.watcher.position());
                 Ok(Vec::new())
@@ -167,21 +167,21 @@ impl Polls {
 
 /// Polls a shard until it answers.
 async fn ask(
-    client: Client,
+    router: Router,
     shard: ShardId,
     watch: Watch,
     timeout: Duration,
 ) -> Result<WatchReply, Error> {
     if shard == ONLY {
-        return client.poll_until_answered(&watch, timeout).await;
+        return poll_until_answered(&router, &watch, timeout).await;
     }
-    let Some(router) = client.router() else {
+    let Some(clusters) = router.clusters() else {
         return Ok(WatchReply::Compacted { oldest: watch.after.revision });
     };
     loop {
-        let map = router.map();
-        match client.shard(shard) {
-            Ok(owner) => match owner.poll_reply(watch.clone(), timeout).await {
+        let map = clusters.map();
+        match router.shard(shard) {
+            Ok(owner) => match poll_reply(&owner, watch.clone(), timeout).await {
                 Err(Error::Unavailable { .. }) => {}
                 answer => return answer,
             },
@@ -189,8 +189,8 @@ async fn ask(
             Err(_) if shard <= map.last => {
                 return Ok(WatchReply::Compacted { oldest: watch.after.revision });
             }
-            Err(_) => sleep(Backoff::nth(u32::MAX)).await,
+            Err(_) => sleep(backoff(u32::MAX)).await,
         }
-        client.owners(&watch.range, router.local().unwrap_or(ShardId::FIRST)).await;
+        router.owners(&watch.range, clusters.local().unwrap_or(ShardId::FIRST)).await;
     }
 }

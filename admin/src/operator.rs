@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all, select_ok};
+use quorate_client::connection::core::explain_silence;
+use quorate_client::connection::{Links, NodeLink, failure_of};
+use quorate_client::router::Router;
 use quorate_protocol::command::Txn;
 use quorate_protocol::ids::{ClusterId, NodeId};
 use quorate_protocol::metrics::Metrics;
@@ -14,18 +17,20 @@ use quorate_protocol::rpc::registry::{
 };
 use quorate_protocol::settings::Settings;
 use quorate_protocol::view::{Registration, node_beside};
-use quorate_transport::CallError;
-use quorate_transport::boxed;
 use quorate_transport::leader::ask_leader;
 use quorate_transport::stub::{
-    Context, RpcError, Stub, time_left, until, unwrap_error, within, wrap_error,
+    Context, RpcError, Stub, deadline_after, time_left, until, unwrap_error, within, wrap_error,
 };
+use quorate_transport::{CallError, ConnectError};
 use tokio::time::Instant;
 
-use crate::calls::{KvLink, explain, is_other_role};
-use crate::client::Client;
-use crate::error::{ConnectError, OperatorError};
-use crate::finder::{Finder, explain_all};
+use crate::error::{NoServer, OperatorError};
+
+/// A node names its servers, and they name the newest nodes.
+const STATUS_ROUNDS: usize = 3;
+
+/// The first contact gets this many timeouts, because the speed of the network is unknown until then.
+const FIRST_CONTACT_TIMEOUTS: u32 = 3;
 
 /// The status of a cluster, as far as its processes answered.
 #[derive(Clone, Debug)]
@@ -34,7 +39,7 @@ pub struct ClusterStatus {
     pub cluster: Option<ClusterId>,
     /// The address and status of a server, preferably the leader; or why there is none. Its `listed` and `zones` have
     /// those of all servers that answered.
-    pub server: Result<(String, ServerStatus), ConnectError>,
+    pub server: Result<(String, ServerStatus), NoServer>,
     /// The servers that answered and whose list names no other.
     pub alone_in_list: Vec<String>,
     /// Every known node: given by the user, or named by another process.
@@ -64,52 +69,100 @@ enum Probed {
     Silent(CallError),
 }
 
-impl Client {
+impl Probed {
+    /// A given address may have answered before the connection knew its cluster.
+    fn of_cluster(self, address: &str, ours: ClusterId) -> Self {
+        let theirs = match &self {
+            // A server without a registry reports a provisional id.
+            Self::Server(status) if status.nodes.is_empty() => ours,
+            Self::Server(status) => status.cluster,
+            Self::Node(Ok(status), _) => status.cluster.unwrap_or_default(),
+            Self::Node(Err(_), _) | Self::Silent(_) => ours,
+        };
+        if theirs == ours || [theirs, ours].contains(&ClusterId::default()) {
+            return self;
+        }
+        Self::Silent(CallError::Rejected(ConnectError::Rejected(format!(
+            "{address} belongs to cluster {theirs}, not to {ours}; give the address of a process of your own cluster"
+        ))))
+    }
+}
+
+/// An operator's calls to the processes of one cluster: the shard of a router's addresses.
+#[derive(Clone, Copy, Debug)]
+pub struct Operator<'a>(&'a Router);
+
+impl<'a> Operator<'a> {
+    #[must_use]
+    pub fn new(router: &'a Router) -> Self {
+        Self(router)
+    }
+
     /// Asks all servers and nodes for their status, at the same time. A process that does not answer
-    /// within `timeout` is reported as silent.
-    #[boxed]
-    pub async fn status(&self, timeout: Duration) -> ClusterStatus {
+    /// within `timeout`, plus the time that a connection takes on this network, is reported as silent.
+    pub fn status(self, timeout: Duration) -> BoxFuture<'a, ClusterStatus> {
+        Box::pin(self.ask_all(timeout))
+    }
+
+    async fn ask_all(self, timeout: Duration) -> ClusterStatus {
+        let _ = self.identify(timeout.saturating_mul(FIRST_CONTACT_TIMEOUTS)).await;
+        let timeout = self.with_setup(timeout);
+        let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
         let mut named = BTreeMap::new();
-        add_named(&mut named, self.finder().nodes());
-        let mut asked: BTreeSet<_> =
-            self.finder().given.iter().chain(named.keys()).cloned().collect();
+        add_named(&mut named, self.known_nodes());
+        let mut asked: BTreeSet<_> = given.iter().chain(named.keys()).cloned().collect();
         let (mut servers, mut statuses) = (Vec::new(), BTreeMap::new());
-        let mut silent = BTreeMap::new();
-        // The second round asks the nodes that became known in the first.
-        for _ in 0..2 {
+        let (mut silent, mut servers_of_nodes) = (BTreeMap::new(), BTreeSet::new());
+        let mut other_seats = BTreeSet::new();
+        // Each further round asks the processes that became known in the one before.
+        for _ in 0..STATUS_ROUNDS {
             let asks = asked.iter().map(|at| self.probe(at, named.contains_key(at), timeout));
             let answers = join_all(asks).await;
             for (address, answer) in asked.into_iter().zip(answers) {
-                match answer {
+                match answer.of_cluster(&address, self.links().cluster()) {
                     Probed::Server(status) => {
                         add_named(&mut named, self.addresses(&status));
                         servers.push((address, status));
                     }
                     Probed::Node(status, nodes) => {
+                        servers_of_nodes.extend(status.iter().flat_map(|it| it.servers.0.clone()));
                         statuses.insert(address, status);
                         add_named(&mut named, nodes);
                     }
+                    Probed::Silent(_) if other_seats.contains(&address) => {}
                     Probed::Silent(why) => drop(silent.insert(address, why)),
                 }
             }
+            self.links().learn(named.iter().map(|(address, node)| (*node, address.as_str())));
+            let more_servers = servers_of_nodes.iter().filter(|_| servers.is_empty());
             let is_new = |at: &&String| !statuses.contains_key(*at) && !silent.contains_key(*at);
-            asked = named.keys().filter(is_new).cloned().collect();
+            asked = named.keys().chain(more_servers).filter(is_new).cloned().collect();
+            // A load balancer may have chosen a machine that is cut off from the others.
+            if let [(_, only)] = &servers[..]
+                && only.is_leaderless()
+                && other_seats.is_empty()
+            {
+                other_seats.extend(unnamed_seats(only, &given));
+                asked.extend(other_seats.iter().cloned());
+            }
+            if asked.is_empty() {
+                break;
+            }
         }
         // A silent address is a node's if another process says so.
         let (nodes, silent): (BTreeMap<_, _>, BTreeMap<_, _>) =
             silent.into_iter().partition(|(address, _)| named.contains_key(address));
         statuses.extend(nodes.into_iter().map(|(address, why)| (address, Err(explain(&why)))));
 
-        let is_outside =
-            !self.finder().links.is_machine() && is_outside(&self.finder().given, &servers, &named);
+        let is_outside = !self.links().is_machine() && is_outside(&given, &servers, &named);
         let is_alone = |it: &&ServerStatus| it.listed.iter().all(|listed| *listed == it.address);
         let alone = servers.iter().map(|(_, status)| status).filter(is_alone);
         let alone_in_list = alone.map(|status| status.address.clone()).collect();
         let is_observer = |it: &NodeStatus| it.role == Role::Observer;
         let only_observers = statuses.values().all(|it| it.as_ref().is_ok_and(is_observer));
         let server = merge(servers, &silent).ok_or_else(|| match silent.is_empty() {
-            true if only_observers => ConnectError::OnlyObservers,
-            true => ConnectError::OnlyNodes,
+            true if only_observers => NoServer::OnlyObservers,
+            true => NoServer::OnlyNodes,
             false => explain_all(&silent),
         });
         let silent = silent.into_iter().map(|(address, why)| (address, explain(&why))).collect();
@@ -128,8 +181,8 @@ impl Client {
     }
 
     /// The addresses at which this client reaches the nodes.
-    fn addresses(&self, status: &ServerStatus) -> BTreeMap<NodeId, String> {
-        let is_machine = self.finder().links.is_machine();
+    fn addresses(self, status: &ServerStatus) -> BTreeMap<NodeId, String> {
+        let is_machine = self.links().is_machine();
         let address = |known: &Registration| match is_machine {
             true => known.address.clone(),
             false => known.for_clients().to_owned(),
@@ -138,13 +191,13 @@ impl Client {
     }
 
     /// Asks a process for its status. Unless it is known to be a node, it may be a server.
-    async fn probe(&self, address: &str, is_node: bool, timeout: Duration) -> Probed {
-        let (links, deadline) = (&self.finder().links, Instant::now() + timeout);
+    async fn probe(self, address: &str, is_node: bool, timeout: Duration) -> Probed {
+        let (links, deadline) = (self.links(), deadline_after(timeout));
         if !is_node {
             let server = RegistryClient::from(links.registry(address));
             match server.status(until(deadline)).await.map_err(unwrap_error) {
                 Ok(status) => return Probed::Server(status),
-                Err(error) if is_other_role(&error) => {}
+                Err(CallError::Rejected(ConnectError::NotServed { .. })) => {}
                 Err(error) => return Probed::Silent(error),
             }
         }
@@ -156,28 +209,25 @@ impl Client {
     }
 
     /// The status of the node at this address.
-    #[boxed]
     pub async fn status_of(
-        &self,
+        self,
         address: &str,
         timeout: Duration,
     ) -> Result<NodeStatus, OperatorError> {
-        let status = self.node_status(address, Instant::now() + timeout).await;
+        self.prepare_call(address, timeout).await;
+        let status = self.node_status(address, deadline_after(self.with_setup(timeout))).await;
         status.map_err(|why| OperatorError::Unavailable { why })
     }
 
     /// The measurements of the node at this address.
     pub async fn metrics_of(
-        &self,
+        self,
         address: &str,
         timeout: Duration,
     ) -> Result<Metrics, OperatorError> {
-        match self
-            .node_at(address)
-            .metrics(within(timeout), self.acts_for())
-            .await
-            .map_err(unwrap_error)
-        {
+        let node = self.node_at(address, timeout).await;
+        let context = within(self.with_setup(timeout));
+        match node.metrics(context, self.0.acts_for()).await.map_err(unwrap_error) {
             Ok(metrics) => Ok(*metrics),
             Err(error) => Err(OperatorError::Unavailable { why: explain(&error) }),
         }
@@ -185,49 +235,74 @@ impl Client {
 
     /// Checks that the node at this address serves: a majority confirms what is committed, and the node has applied it.
     pub async fn check_serving(
-        &self,
+        self,
         address: &str,
         timeout: Duration,
     ) -> Result<(), OperatorError> {
         let read = Read { level: Level::Nearby, ..Read::majority(Txn::default()) };
-        let why = match self.node_at(address).read(within(timeout), read, self.acts_for()).await {
-            Ok(ReadReply::Served { .. }) => return Ok(()),
-            Ok(ReadReply::Refused(why)) => why.to_string(),
-            Err(error) => explain(&unwrap_error(error)),
-        };
+        let context = within(timeout);
+        let why =
+            match self.node_at(address, timeout).await.read(context, read, self.0.acts_for()).await
+            {
+                Ok(ReadReply::Served { .. }) => return Ok(()),
+                Ok(ReadReply::Refused(why)) => why.to_string(),
+                Err(error) => explain(&unwrap_error(error)),
+            };
         Err(OperatorError::Unavailable { why })
     }
 
-    async fn node_status(&self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
-        let status =
-            KvClient::from(self.finder().links.status(address)).status(until(deadline)).await;
+    async fn node_status(self, address: &str, deadline: Instant) -> Result<NodeStatus, String> {
+        let status = KvClient::from(self.links().status(address)).status(until(deadline)).await;
         status.map(|status| *status).map_err(|error| explain(&unwrap_error(error)))
     }
 
-    fn node_at(&self, address: &str) -> KvClient<KvLink> {
-        self.finder().links.node(address).into()
+    async fn node_at(self, address: &str, timeout: Duration) -> KvClient<NodeLink> {
+        let _ = self.identify(timeout).await;
+        self.links().node(address).into()
+    }
+
+    /// A process at an address that the user has not given must prove to be of the cluster, so that must be known.
+    async fn prepare_call(self, address: &str, timeout: Duration) {
+        if !self.links().is_machine() && !self.links().given().iter().any(|it| **it == *address) {
+            let _ = self.identify(timeout).await;
+        }
+    }
+
+    /// Waits until a given address has said which cluster this is, or all have failed.
+    async fn identify(self, timeout: Duration) -> Result<(), quorate_client::ConnectError> {
+        match self.links().cluster() == ClusterId::default() {
+            true => self.0.connection().discover(timeout, Duration::ZERO).await,
+            false => Ok(()),
+        }
+    }
+
+    fn with_setup(self, timeout: Duration) -> Duration {
+        timeout.saturating_add(self.links().setup_time())
+    }
+
+    fn links(self) -> &'a Links {
+        self.0.connection().links()
+    }
+
+    fn known_nodes(self) -> BTreeMap<NodeId, String> {
+        self.0.connection().nodes().into_iter().map(|(node, at)| (node, at.to_string())).collect()
     }
 
     /// The settings in force. Through an observer, they may be a moment old.
-    pub async fn settings(&self, timeout: Duration) -> Result<Settings, OperatorError> {
-        if self.finder().nodes().is_empty() {
-            let _ = tokio::time::timeout(timeout, self.finder().next_round()).await;
-        }
-        let nodes = self.finder().nodes();
+    pub async fn settings(self, timeout: Duration) -> Result<Settings, OperatorError> {
+        let context = within(timeout);
+        self.identify(timeout).await.map_err(unavailable)?;
+        let nodes = self.known_nodes();
         if nodes.keys().all(|node| node.is_observer())
             && let Some(address) = nodes.values().next()
         {
-            let observer = KvClient::from(self.finder().links.status(address));
-            let found = observer.settings(within(timeout)).await.map_err(unwrap_error);
+            let observer = KvClient::from(self.links().status(address));
+            let found = observer.settings(context).await.map_err(unwrap_error);
             return found
                 .map(|it| *it)
                 .map_err(|error| OperatorError::Unavailable { why: explain(&error) });
         }
-        Ok(self
-            .leader()
-            .settings(within(timeout))
-            .await
-            .map_err(unwrap_error::<OperatorError>)??)
+        Ok(self.leader().settings(context).await.map_err(unwrap_error::<OperatorError>)??)
     }
 
     /// Changes one setting. Returns the settings then in force.
@@ -235,7 +310,7 @@ impl Client {
     /// # Errors
     /// `Refused` if there is no such setting, or the value is invalid.
     pub async fn set_setting(
-        &self,
+        self,
         name: &str,
         value: &str,
         timeout: Duration,
@@ -253,7 +328,7 @@ impl Client {
     /// # Errors
     /// `Refused` if it is impossible, or would lose data.
     pub async fn admin(
-        &self,
+        self,
         command: AdminCommand,
         timeout: Duration,
     ) -> Result<(), OperatorError> {
@@ -264,34 +339,75 @@ impl Client {
             .map_err(unwrap_error::<OperatorError>)??)
     }
 
-    fn leader(&self) -> RegistryClient<Leader<'_>> {
-        Leader(self.finder()).into()
+    fn leader(self) -> RegistryClient<Leader<'a>> {
+        Leader(self).into()
+    }
+
+    /// The given addresses, and the seats behind them. If they are all of nodes, the servers that those name.
+    async fn servers(self, deadline: Instant) -> Result<Vec<String>, OperatorError> {
+        let given: Vec<_> = self.links().given().iter().map(ToString::to_string).collect();
+        let nodes = self.known_nodes();
+        let is_observer = |given| nodes.iter().any(|(node, at)| node.is_observer() && at == given);
+        if given.iter().all(is_observer) {
+            return Err(OperatorError::Unavailable { why: NoServer::OnlyObservers.to_string() });
+        }
+        if !self.0.connection().has_only_nodes() {
+            // The one address may be a load balancer, which has chosen a machine that is cut off from the leader.
+            let [only] = &given[..] else { return Ok(given) };
+            let status = RegistryClient::from(self.links().registry(only));
+            let seats = match status.status(until(deadline)).await {
+                Ok(status) if status.is_leaderless() => unnamed_seats(&status, &given),
+                _ => Vec::new(),
+            };
+            return Ok([given, seats].concat());
+        }
+        let asks = given.iter().map(|address| Box::pin(self.node_status(address, deadline)));
+        match select_ok(asks).await {
+            Ok((status, _)) if !status.servers.0.is_empty() => Ok(status.servers.0),
+            _ => Ok(given.clone()),
+        }
+    }
+}
+
+fn explain(error: &CallError) -> String {
+    failure_of(error).explain()
+}
+
+fn explain_all(silent: &BTreeMap<String, CallError>) -> NoServer {
+    let failures = silent.iter().map(|(address, why)| (address.as_str().into(), failure_of(why)));
+    NoServer::Unreachable(explain_silence(&failures.collect()))
+}
+
+fn unavailable(error: quorate_client::ConnectError) -> OperatorError {
+    match error {
+        quorate_client::ConnectError::Unavailable { why } => OperatorError::Unavailable { why },
+        error => OperatorError::Unavailable { why: error.to_string() },
     }
 }
 
 /// Sends calls to whichever server leads. Its errors are [`OperatorError`]s.
-struct Leader<'a>(&'a Finder);
+struct Leader<'a>(Operator<'a>);
 
 impl Stub for Leader<'_> {
     type Req = RegistryRequest;
     type Resp = RegistryResponse;
 
     async fn call(&self, context: Context, request: Self::Req) -> Result<Self::Resp, RpcError> {
-        let Finder { given, links, .. } = self.0;
-        let nodes = self.0.nodes();
-        let is_observer = |given| nodes.iter().any(|(node, at)| node.is_observer() && at == given);
-        if given.iter().all(is_observer) {
-            let why = ConnectError::OnlyObservers.to_string();
-            return Err(wrap_error(OperatorError::Unavailable { why }));
-        }
-        let link = |address: &str| links.registry(address);
-        let given = given.iter().map(|address| link(address));
+        let Self(operator) = self;
+        operator.identify(time_left(&context)).await.map_err(unavailable).map_err(wrap_error)?;
+        let servers = operator.servers(context.deadline.into()).await.map_err(wrap_error)?;
+        let link = |address: &str| operator.links().registry(address);
+        let given = servers.iter().map(|address| link(address));
         let error = match ask_leader(given, link, request, time_left(&context)).await {
             Ok((_, response)) => return Ok(response),
             Err(Some(error)) if !error.is_undelivered() => {
                 OperatorError::Unknown { why: explain(&error) }
             }
             Err(Some(error)) => OperatorError::Unavailable { why: error.to_string() },
+            Err(None) if operator.links().cluster() == ClusterId::default() => {
+                let why = "no given server has a registry; name a machine with a seat in --server";
+                OperatorError::Unavailable { why: why.to_owned() }
+            }
             Err(None) => {
                 let why = "none of the servers leads; see `quorate status`".to_owned();
                 OperatorError::Unavailable { why }
@@ -326,6 +442,15 @@ fn merge(
     best.listed.sort();
     best.listed.dedup();
     Some((address, best))
+}
+
+/// The other seats of a server's registry, if the client has reached that server under none of their addresses.
+fn unnamed_seats(status: &ServerStatus, given: &[String]) -> Vec<String> {
+    let seats = status.servers.iter().map(|seat| &seat.address);
+    if status.nodes.is_empty() || seats.clone().any(|seat| given.contains(seat)) {
+        return Vec::new();
+    }
+    seats.filter(|seat| **seat != status.address).cloned().collect()
 }
 
 /// Whether the cluster advertises addresses, and none of the given ones.

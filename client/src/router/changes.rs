@@ -2,33 +2,29 @@
 
 use std::time::Duration;
 
-use quorate_protocol::command::{Get, Item, KeyChange, Range, WatchPosition, WatchScope};
-use quorate_protocol::command::{ShardError, TxnResult};
+use quorate_protocol::command::{
+    Get, Item, KeyChange, Range, TxnResult, WatchPosition, WatchScope,
+};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
-use quorate_transport::boxed;
-use quorate_transport::stub::until;
-use tokio::time::Instant;
 
-use crate::client::Client;
+use super::handle::Router;
+use super::options::ReadOptions;
+use super::poll::{POLL_TIMEOUT, poll_until_answered};
+use super::shard_polls::Polls;
 use crate::error::Error;
-use crate::options::ReadOptions;
-use crate::route::Route;
-use crate::shards::{Cut, Polls};
+use crate::shards::core::Cut;
 
-/// The timeout of a long poll. The node answers by then, even if nothing has changed.
-pub const POLL_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The same for changes in the past, which need no waiting.
+/// The timeout of a poll for changes in the past, which need no waiting.
 const HISTORY_POLL_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// A watch: see [`Client::changes`].
+/// A watch that returns its changes in batches.
 #[derive(Debug)]
 pub struct Changes {
-    client: Client,
+    router: Router,
     watch: Watch,
-    /// Its position is a revision of the cluster of the client's addresses.
+    /// Its position is a revision of the cluster of the router's addresses.
     is_local: bool,
     /// Once the range has had to do with another shard, these have the position.
     polls: Option<Box<Polls>>,
@@ -36,74 +32,35 @@ pub struct Changes {
     held: Vec<KeyChange>,
 }
 
-/// The answer to one poll: see [`WatchReply::Changes`].
-#[derive(Clone, Debug)]
-pub struct Polled {
-    pub changes: Vec<KeyChange>,
-    pub up_to: WatchPosition,
-    pub access_changed: Revision,
-}
-
-impl Client {
-    /// One long poll, for gateways. It gives each node `timeout` to answer. Others use [`Client::changes`].
-    pub async fn poll(&self, watch: Watch, timeout: Duration) -> Result<Polled, Error> {
-        match self.poll_reply(watch, timeout).await? {
-            WatchReply::Changes { changes, up_to, access_changed } => {
-                Ok(Polled { changes, up_to, access_changed })
-            }
-            WatchReply::Compacted { oldest } => Err(Error::Compacted { oldest }),
-            WatchReply::Refused(why) => Err(Error::Refused(why)),
-            WatchReply::Tenures { .. } => {
-                let why = "a part of the watched keys has moved to another shard".to_owned();
-                Err(Error::Failed(ShardError::Invalid(why).into()))
-            }
-        }
-    }
-
-    /// The same with the node's reply as it is, for a watch that asks for tenures.
-    pub async fn poll_reply(&self, watch: Watch, timeout: Duration) -> Result<WatchReply, Error> {
-        let node = Route::AnyNode { finder: self.finder(), timeout, max_age: None }.client();
-        Ok(node.watch(until(Instant::now() + timeout * 2), watch, self.acts_for()).await?)
-    }
-
-    /// Polls the nodes until one answers, perhaps without changes.
-    #[boxed]
-    pub(crate) async fn poll_until_answered(
-        &self,
-        watch: &Watch,
-        mut timeout: Duration,
-    ) -> Result<WatchReply, Error> {
-        loop {
-            match self.poll_reply(watch.clone(), timeout).await {
-                // The nodes are down, or they need more time for the answer.
-                Err(Error::Unavailable { .. }) => timeout = (timeout * 2).min(POLL_TIMEOUT),
-                answer => return answer,
-            }
-        }
-    }
-
-    /// Watches a range from now on, also one that spans shards.
-    pub async fn changes_from_now(
-        &self,
-        range: Range,
-        options: ReadOptions,
-    ) -> Result<Changes, Error> {
-        let mut listing = self.list(Get { limit: Some(0), ..Get::of(range) }, options);
-        listing.next().await?;
-        Ok(listing.changes().expect("a page was read"))
+impl Changes {
+    /// Watches a range: returns each change after a revision exactly once, in order. A failed node only delays changes.
+    ///
+    /// A revision is of one shard, so a range that spans shards needs [`Listing::changes`](super::Listing::changes). Its
+    /// changes are in order for each key.
+    #[must_use]
+    pub fn new(router: &Router, range: Range, after: Revision) -> Self {
+        let watch = Watch {
+            range,
+            after: WatchPosition { revision: after, changes: 0 },
+            previous: false,
+            eager: false,
+            scope: WatchScope::Changes,
+            tenures_seen: Some(Revision(0)),
+        };
+        Self { router: router.clone(), watch, is_local: false, polls: None, held: Vec::new() }
     }
 
     /// Calls `each` with the changes of a key, and returns the oldest revision that is kept if older ones were dropped.
     /// `now` is a read of the key: it has the last change even if the history no longer does.
     pub async fn history<E: From<Error>>(
-        &self,
+        router: &Router,
         key: &str,
         now: &TxnResult,
         mut each: impl FnMut(Vec<KeyChange>) -> Result<(), E>,
     ) -> Result<Option<Revision>, E> {
         let range = || Range::Key(key.into());
         // Revision 1 is the empty state, so there are no changes before it.
-        let mut changes = self.changes(range(), Revision(1));
+        let mut changes = Self::new(router, range(), Revision(1));
         let (mut dropped, mut last) = (None, Revision(0));
         loop {
             match changes.next_until(now.revision).await {
@@ -114,7 +71,7 @@ impl Client {
                 }
                 Err(Error::Compacted { oldest }) => {
                     dropped = Some(oldest);
-                    changes = self.changes(range(), oldest);
+                    changes = Self::new(router, range(), oldest);
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -135,62 +92,6 @@ impl Client {
         Ok(dropped)
     }
 
-    /// Watches a range: returns each change after a revision exactly once, in order. A failed node only
-    /// delays changes.
-    ///
-    /// To keep a copy of a range, read it, and watch it from the revision of that answer. A revision is of one shard, so
-    /// a range that spans shards needs [`Listing::changes`](crate::Listing::changes). Its changes are in order for each key.
-    #[must_use]
-    pub fn changes(&self, range: Range, after: Revision) -> Changes {
-        let after = WatchPosition { revision: after, changes: 0 };
-        Changes {
-            client: self.clone(),
-            watch: Watch {
-                range,
-                after,
-                previous: false,
-                eager: false,
-                scope: WatchScope::Changes,
-                tenures_seen: Some(Revision(0)),
-            },
-            is_local: false,
-            polls: None,
-            held: Vec::new(),
-        }
-    }
-
-    /// Waits until `test` returns something for a key, which may be missing. Goes on through outages.
-    ///
-    /// # Errors
-    /// `Refused` if the key cannot be read.
-    pub async fn wait_for_key<T>(
-        &self,
-        key: &Key,
-        test: impl Fn(Option<&Item>) -> Option<T>,
-    ) -> Result<T, Error> {
-        loop {
-            let get = Get::of(Range::Key(key.clone()));
-            let (got, found) = match self.get(get, ReadOptions::default()).await {
-                Err(Error::Unavailable { .. }) => continue,
-                read => read?,
-            };
-            if let Some(result) = test(got.items.first()) {
-                return Ok(result);
-            }
-            self.wait_for_change(key, found.result.revision).await?;
-        }
-    }
-
-    /// Waits until a key may have changed after a revision.
-    pub(crate) async fn wait_for_change(&self, key: &Key, after: Revision) -> Result<(), Error> {
-        match self.changes(Range::Key(key.clone()), after).next().await {
-            Ok(_) | Err(Error::Compacted { .. }) => Ok(()),
-            Err(error) => Err(error),
-        }
-    }
-}
-
-impl Changes {
     pub(crate) fn after_cut(self, cut: &Cut) -> Self {
         Self { polls: Some(Polls::after_cut(cut)), ..self }
     }
@@ -257,7 +158,7 @@ impl Changes {
     pub async fn rest_of(&mut self, revision: Revision) -> Result<Option<Vec<KeyChange>>, Error> {
         let Some(polls) = &mut self.polls else { return self.next_until(revision).await };
         while let Some(shard) = polls.shard_within(revision) {
-            let polled = polls.poll(&self.client, &self.watch, Some(shard), HISTORY_POLL_TIMEOUT);
+            let polled = polls.poll(&self.router, &self.watch, Some(shard), HISTORY_POLL_TIMEOUT);
             let mut changes = Box::pin(polled).await?;
             self.held.extend(changes.extract_if(.., |change| change.revision > revision));
             if !changes.is_empty() {
@@ -278,8 +179,8 @@ impl Changes {
         if !self.held.is_empty() {
             return Ok(std::mem::take(&mut self.held));
         }
-        if self.polls.is_none() && (self.is_local || !self.client.is_sharded()) {
-            match self.client.poll_until_answered(&self.watch, timeout).await? {
+        if self.polls.is_none() && (self.is_local || !self.router.is_sharded()) {
+            match poll_until_answered(&self.router, &self.watch, timeout).await? {
                 WatchReply::Changes { changes, up_to, .. } => {
                     (self.watch.after, self.is_local) = (up_to, true);
                     return Ok(changes);
@@ -293,8 +194,43 @@ impl Changes {
         }
         let polls = match &mut self.polls {
             Some(polls) => polls,
-            none => none.insert(Polls::after(&self.client, &self.watch, self.is_local).await?),
+            none => none.insert(Polls::after(&self.router, &self.watch, self.is_local).await?),
         };
-        polls.poll(&self.client, &self.watch, None, timeout).await
+        polls.poll(&self.router, &self.watch, None, timeout).await
+    }
+}
+
+/// Waits until `test` returns something for a key, which may be missing. Continues through outages.
+///
+/// # Errors
+/// `Refused` if the key cannot be read.
+pub async fn wait_for_key<T>(
+    router: &Router,
+    key: &Key,
+    test: impl Fn(Option<&Item>) -> Option<T>,
+) -> Result<T, Error> {
+    loop {
+        let get = Get::of(Range::Key(key.clone()));
+        let (got, found) = match router.get(get, ReadOptions::default()).await {
+            Err(Error::Unavailable { .. }) => continue,
+            read => read?,
+        };
+        if let Some(result) = test(got.items.first()) {
+            return Ok(result);
+        }
+        wait_for_change(router, key, found.result.revision).await?;
+    }
+}
+
+/// Waits until a key may have changed after a revision. Returns a revision that has that change.
+pub(super) async fn wait_for_change(
+    router: &Router,
+    key: &Key,
+    after: Revision,
+) -> Result<Revision, Error> {
+    match Changes::new(router, Range::Key(key.clone()), after).next().await {
+        Ok(changes) => Ok(changes.last().expect("a batch has changes").revision),
+        Err(Error::Compacted { oldest }) => Ok(oldest.max(after.next())),
+        Err(error) => Err(error),
     }
 }

@@ -1,0 +1,135 @@
+//! Reads and changes users and roles.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_client::Error;
+use quorate_client::router::{ChangeOptions, Level, Listing, ReadOptions, Refused, Router};
+use quorate_protocol::access::{AccessChange, Name, Role, SystemKey, User};
+use quorate_protocol::command::{Answer, Command, Get, Range, Txn};
+use quorate_protocol::exact;
+use quorate_protocol::ids::{Revision, ShardId};
+use quorate_transport::stub::within;
+use serde::de::DeserializeOwned;
+use tokio::time::{sleep, timeout};
+
+/// How often a shard is asked whether it has the users.
+const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The users and roles of a cluster. All calls but [`check_login`](Self::check_login) are for administrators.
+#[derive(Clone, Copy, Debug)]
+pub struct Access<'a>(&'a Router);
+
+impl<'a> Access<'a> {
+    #[must_use]
+    pub fn new(router: &'a Router) -> Self {
+        Self(router)
+    }
+
+    /// Changes users and roles, all or nothing. Every request that begins afterwards meets the new rights, except for
+    /// weak reads and watches at a node that lags: those see nothing that was written after the change.
+    pub async fn change(
+        self,
+        changes: Vec<AccessChange>,
+        options: ChangeOptions,
+    ) -> Result<(), Error> {
+        self.0.command(Command::Access(changes), options).await.map(drop)
+    }
+
+    /// As [`change`](Self::change), and waits until every shard has the change, at most for `wait`. Returns
+    /// the shards that may still go by the old rights.
+    pub async fn change_everywhere(
+        self,
+        changes: Vec<AccessChange>,
+        options: ChangeOptions,
+        wait: Duration,
+    ) -> Result<Vec<ShardId>, Error> {
+        // First, because the change may end our login.
+        let shards = self.0.shards(wait).await?;
+        let (_, answer, _) = self.0.command(Command::Access(changes), options).await?;
+        let (Answer::Txn(result), [(_, first), others @ ..]) = (answer, &shards[..]) else {
+            return Ok(Vec::new());
+        };
+        let at_first = users_at(first, wait).await;
+        // A command that has changed nothing is not copied.
+        let wanted = at_first.as_ref().map_or(result.revision, |at| result.revision.min(*at));
+        let is_denied = |error: &Error| matches!(error, Error::Refused(Refused::Denied(_)));
+        let has_ended_login = at_first.as_ref().is_err_and(is_denied);
+        let has_it = |found: Result<Revision, Error>| match found {
+            Ok(at) => at >= wanted,
+            Err(error) => has_ended_login && is_denied(&error),
+        };
+        let waits = others.iter().map(|(shard, client)| async {
+            let copied = async {
+                while !has_it(users_at(client, wait).await) {
+                    sleep(USERS_POLL_INTERVAL).await;
+                }
+            };
+            timeout(wait, copied).await.err().map(|_| *shard)
+        });
+        Ok(join_all(waits).await.into_iter().flatten().collect())
+    }
+
+    /// Whether access control is on.
+    pub async fn is_on(self, options: ReadOptions) -> Result<bool, Error> {
+        Ok(self.system_key::<()>(&SystemKey::Switch, options).await?.is_some())
+    }
+
+    /// One user.
+    pub async fn user(self, name: &Name, options: ReadOptions) -> Result<Option<User>, Error> {
+        let user: Option<User> = self.system_key(&SystemKey::User(name.clone()), options).await?;
+        Ok(user.filter(|user| !user.is_removed))
+    }
+
+    /// One role.
+    pub async fn role(self, name: &Name, options: ReadOptions) -> Result<Option<Role>, Error> {
+        self.system_key(&SystemKey::Role(name.clone()), options).await
+    }
+
+    /// All users, by name.
+    pub async fn users(self, options: ReadOptions) -> Result<Vec<(Name, User)>, Error> {
+        let mut users: Vec<(Name, User)> = self.system_keys(SystemKey::users(), options).await?;
+        users.retain(|(_, user)| !user.is_removed);
+        Ok(users)
+    }
+
+    /// All roles, by name.
+    pub async fn roles(self, options: ReadOptions) -> Result<Vec<(Name, Role)>, Error> {
+        self.system_keys(SystemKey::roles(), options).await
+    }
+
+    /// Fails unless the store lets this client in at all.
+    pub async fn check_login(self, options: ReadOptions) -> Result<(), Error> {
+        self.0.query(Txn::default(), options).await.map(drop)
+    }
+
+    async fn system_key<T: DeserializeOwned>(
+        self,
+        key: &SystemKey,
+        options: ReadOptions,
+    ) -> Result<Option<T>, Error> {
+        let (got, _) = self.0.get(Get::system(Range::Key(key.key())), options).await?;
+        Ok(got.items.first().and_then(|item| exact::decode(item.value.as_bytes())))
+    }
+
+    async fn system_keys<T: DeserializeOwned>(
+        self,
+        range: Range,
+        options: ReadOptions,
+    ) -> Result<Vec<(Name, T)>, Error> {
+        let items = Listing::new(self.0, Get::system(range), options).all().await?;
+        let named = items.iter().filter_map(|item| match SystemKey::of(&item.key)? {
+            SystemKey::User(name) | SystemKey::Role(name) => {
+                Some((name, exact::decode(item.value.as_bytes())?))
+            }
+            SystemKey::Switch | SystemKey::Rules => None,
+        });
+        Ok(named.collect())
+    }
+}
+
+/// The revision of the first shard as of which the coordinator of this shard has the users.
+async fn users_at(shard: &Router, timeout: Duration) -> Result<Revision, Error> {
+    let found = shard.calls(Level::Majority).shard(within(timeout), shard.acts_for()).await?;
+    Ok(found.map_err(Error::Refused)?.map(|status| status.users_at).unwrap_or_default())
+}

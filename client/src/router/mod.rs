@@ -1,0 +1,48 @@
+//! The shard router: the middle one of the library's three levels. Its requests are those of the wire protocol.
+//!
+//! Applications use [`Client`](crate::Client) instead. This module is public for Quorate's own tools, and for programs that
+//! need a feature of the protocol that `Client` lacks, such as a declarative [`Txn`](command::Txn). It may change with any
+//! release.
+//!
+//! A router sends everything to the cluster that it was given, until that answers `Moved`. Only then does it fetch the map,
+//! and from then on it sends each request to the owner of its keys. So a cluster that was never sharded pays nothing.
+//!
+//! * `handle`: [`Router`], which sends one request; `options`: its parameters.
+//! * `listing`, `changes`, `leases`, `lock_queue`, `cursors`: the operations that are built from such requests.
+//! * `poll`, `shard_polls`: the polls of a watch, at one shard and at several.
+//! * `across_shards`: runs [`shards::core`](crate::shards::core) over real connections.
+//! * `shard`: the requests to one shard; `clusters`: the map, and the connection to each shard.
+
+mod handle;
+mod options;
+mod listing;
+mod changes;
+mod leases;
+mod lock_queue;
+mod lock_mirror;
+mod cursors;
+mod poll;
+mod shard_polls;
+mod across_shards;
+mod shard;
+mod clusters;
+
+pub use changes::{Changes, wait_for_key};
+pub(crate) use clusters::backoff;
+pub use cursors::Cursors;
+pub use handle::Router;
+pub use leases::Leases;
+pub use listing::{Listing, Part};
+pub use lock_mirror::is_in_queue;
+pub use lock_queue::{Broken, LockQueue, Turn, held_condition};
+pub use options::{ChangeOptions, ReadOptions};
+pub use poll::{POLL_TIMEOUT, Polled, poll, poll_reply};
+pub use quorate_protocol::access::{Denial, Forbidden};
+pub use quorate_protocol::command;
+pub use quorate_protocol::entry_id::EntryId;
+pub use quorate_protocol::ids::ShardId;
+pub use quorate_protocol::rpc::kv::{AGE_UNKNOWN, Agreement, Level, Refused};
+pub use quorate_transport::{Credentials, Login, Tls, TlsError};
+
+pub use crate::results::{Applied, Committed, QueryResult};
+pub use crate::shards::core::Cut;

@@ -1,0 +1,93 @@
+//! Tokens, which make it safe to repeat a change.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
+use quorate_protocol::command::{ShardCommand, TxnResult};
+use quorate_protocol::entry::{self, TokenId};
+use quorate_protocol::exact;
+use quorate_protocol::ids::ShardId;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Identifies one change through all its attempts, so that it is applied at most once.
+///
+/// A token comes from [`Client::token`](crate::Client::token), or from an [`Error::Unknown`](crate::Error::Unknown). It can
+/// be saved with serde, as one string, and used by another process of the same user. The token of a transaction across
+/// shards contains its keys and values.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Token {
+    wire: entry::Token,
+    commit: Option<Arc<SentCommit>>,
+}
+
+/// The last step of a transaction across shards, with the results of the earlier ones. The deciding shard remembers only
+/// its own results.
+#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SentCommit {
+    pub(crate) command: ShardCommand,
+    pub(crate) decider: ShardId,
+    /// For each operation, the shards of its pieces.
+    pub(crate) places: Vec<Vec<ShardId>>,
+    pub(crate) results: BTreeMap<ShardId, TxnResult>,
+}
+
+impl Token {
+    /// The name of the change in traces.
+    #[must_use]
+    pub fn id(&self) -> TokenId {
+        self.wire.id()
+    }
+
+    /// The shard that has issued the token. Zero stands for the addresses that the user gave.
+    pub(crate) fn shard(&self) -> ShardId {
+        ShardId(self.wire.client.0 as u32 & ShardId::LAST.0)
+    }
+
+    pub(crate) fn commit(&self) -> Option<&SentCommit> {
+        self.commit.as_deref()
+    }
+
+    pub(crate) fn with_commit(self, commit: SentCommit) -> Self {
+        Self { commit: Some(Arc::new(commit)), ..self }
+    }
+}
+
+impl From<entry::Token> for Token {
+    fn from(wire: entry::Token) -> Self {
+        Self { wire, commit: None }
+    }
+}
+
+impl From<&Token> for entry::Token {
+    fn from(token: &Token) -> Self {
+        token.wire
+    }
+}
+
+// The wire types can be read back only from their own encoding, so that is wrapped in a string.
+impl Serialize for Token {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let bytes = postcard::to_stdvec(&(self.wire, self.commit()));
+        let bytes = bytes.expect("encoding into memory cannot fail");
+        to.serialize_str(&BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    }
+}
+
+impl<'de> Deserialize<'de> for Token {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(String::deserialize(from)?).ok();
+        let parts = bytes.and_then(|it| exact::decode::<(entry::Token, Option<SentCommit>)>(&it));
+        let (wire, commit) = parts.ok_or_else(|| D::Error::custom("this is not a saved token"))?;
+        Ok(Self { wire, commit: commit.map(Arc::new) })
+    }
+}
+
+impl fmt::Debug for Token {
+    /// Leaves out the keys and values of a transaction.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Token({})", self.id())
+    }
+}

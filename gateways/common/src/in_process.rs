@@ -1,0 +1,69 @@
+//! Connects a gateway to the node of its own process, without a socket.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_client::ConnectError;
+use quorate_client::connection::{self, Connection};
+use quorate_client::router::Router;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{ClusterId, NodeId, Revision, ShardId};
+use quorate_protocol::rpc::kv::{KvRequest, KvResponse};
+use quorate_transport::own_node::OwnLink;
+use quorate_transport::{CallError, KnownCluster, OwnNode, trace_context};
+
+/// A router with the machine's permissions. `node` answers all its reads and watches, so it serves only that node's shard.
+///
+/// # Errors
+/// When the address of a server is malformed.
+pub fn connect(
+    servers: &[String],
+    cluster: &KnownCluster,
+    node: &OwnNode,
+) -> Result<Router, ConnectError> {
+    let own = Arc::new(InProcess { link: node.link(), cluster: cluster.clone() });
+    let connection = Connection::open(servers, cluster.credentials().clone(), Some(own))?;
+    Ok(Router::new(connection).pinned())
+}
+
+#[derive(Debug)]
+struct InProcess {
+    link: OwnLink,
+    cluster: KnownCluster,
+}
+
+impl connection::OwnNode for InProcess {
+    fn address(&self) -> &str {
+        self.link.node().address()
+    }
+
+    fn cluster(&self) -> ClusterId {
+        self.cluster.id()
+    }
+
+    fn shard(&self) -> Option<ShardId> {
+        self.link.node().with_standing(|it| it.shard)
+    }
+
+    fn revision(&self) -> Revision {
+        self.link.node().revision()
+    }
+
+    /// A trace has only the calls that pass a socket.
+    fn takes_calls(&self) -> bool {
+        trace_context::recorder().is_none()
+    }
+
+    fn call(
+        &self,
+        request: KvRequest,
+        timeout: Duration,
+    ) -> Pin<Box<dyn Future<Output = Result<KvResponse, CallError>> + Send + '_>> {
+        Box::pin(self.link.call(request, timeout))
+    }
+
+    fn note_committed(&self, entry_id: EntryId, by: NodeId) {
+        self.link.note_committed(entry_id, by);
+    }
+}
