@@ -28,6 +28,7 @@ mod failover;
 mod full_disk;
 mod hostile;
 mod library;
+mod api;
 mod membership;
 mod outage;
 mod refusals;

@@ -22,6 +22,7 @@
 //! * [`sync_error`]: failing disks.
 //! * [`scenarios`], [`links`]: the scenarios; those in `links` need the proxy.
 //! * [`promises`]: scenarios that follow the words of the README; [`users`]: their watches, locks and leases.
+//! * [`tunnels`]: the same promises for clients without a direct route.
 //! * [`mqtt`]: the scenarios of the MQTT broker; [`devices`]: their devices.
 //! * [`observers`]: observers behind a slow link.
 
@@ -41,6 +42,7 @@ mod proxy;
 mod scenarios;
 mod scene;
 mod sync_error;
+mod tunnels;
 mod users;
 
 use std::pin::Pin;
@@ -104,9 +106,12 @@ macro_rules! small_segments {
     };
 }
 
-const SHORT: [Scenario; 25] = [
+const SHORT: [Scenario; 28] = [
     scenario!(promises::the_promise_of_two_copies_holds_while_nodes_fail_in_turn),
     scenario!(promises::the_promise_of_short_pauses_holds_for_every_kind_of_request),
+    scenario!(tunnels::the_promise_of_short_pauses_holds_behind_a_load_balancer),
+    scenario!(tunnels::the_promise_of_short_pauses_holds_behind_one_forwarded_port),
+    scenario!(tunnels::the_promise_of_short_pauses_holds_without_a_route_to_the_coordinator),
     scenario!(mqtt::the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition),
     by_proxy!(observers::weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one),
     scenario!(mqtt::devices_lose_nothing_through_fifty_faults),

@@ -13,3 +13,5 @@ mod commands;
 mod gateways;
 mod overview;
 mod operator;
+mod library;
+mod tunnel;

@@ -7,3 +7,4 @@ mod gaps;
 mod adopting;
 mod login;
 mod page;
+mod tunnel;

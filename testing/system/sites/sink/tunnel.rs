@@ -1,0 +1,28 @@
+//! A spool and a sink that reach their cluster through one forwarded port.
+
+use quorate_harness::{Outside, succeeds};
+
+use super::site::{PREFIX, Site};
+
+#[test]
+fn a_reading_passes_a_spool_and_a_sink_behind_a_tunnel() {
+    let (Some(site), Some(mut outside)) = (Site::start(), Outside::new()) else { return };
+    let tunnel = outside.forward(&site.fleet.addresses[0]);
+    let url = site.postgres.url();
+    let database = url.split(['@', '/']).find(|part| part.starts_with("127.")).unwrap();
+    let url = url.replace(database, &outside.forward(database));
+    let input = site.fleet.dir().join("input");
+    std::fs::write(&input, "21.5\n").unwrap();
+
+    let mut sink = site.sink(&url, &["--once"]);
+    let mut spool = site.fleet.command(&["spool", &format!("{PREFIX}boiler"), "--dir", "spool"]);
+    spool.stdin(std::fs::File::open(input).unwrap());
+    outside.run(|| {
+        succeeds(sink.env("QUORATE_SERVER", &tunnel));
+        succeeds(spool.env("QUORATE_SERVER", &tunnel));
+        succeeds(&mut sink);
+    });
+    let values =
+        site.postgres.query("SELECT value_text FROM changes WHERE key_text LIKE '%boiler'");
+    assert_eq!(values, "21.5");
+}
