@@ -33,7 +33,7 @@ const STAGGER_MAX: Duration = Duration::from_secs(3);
 const HANDSHAKES_PER_RELAYED_DIAL: u32 = 3;
 
 /// The most routes that one dial tries at the same time.
-const ATTEMPTS_MAX: usize = 6;
+const ATTEMPTS_MAX: usize = 12;
 
 /// The time until the direct route is tried again. It doubles with each failure.
 const RETRY_DIRECT_MIN: Duration = Duration::from_secs(1);
@@ -195,12 +195,12 @@ impl Routes {
         };
         let (mut attempts, mut pending) = (FuturesUnordered::new(), Vec::new());
         let mut failures = Failures::default();
-        let (mut next, mut next_at) = (Some(Way::Direct), began);
+        let (mut next, mut next_at) = (vec![Way::Direct], began);
         if !plan.starts_with_relay {
             next_at += plan.stagger;
         }
         loop {
-            if let Some(way) = next.take().filter(|_| attempts.len() < ATTEMPTS_MAX) {
+            for way in next.drain(..).take(ATTEMPTS_MAX - attempts.len()) {
                 pending.push(way.clone());
                 attempts.push(Box::pin(attempt(way)));
             }
@@ -224,7 +224,7 @@ impl Routes {
                         break;
                     }
                     if pending.iter().all(|way| *way == Way::Direct) {
-                        next = plan.untried.pop_front();
+                        next.extend(plan.untried.pop_front());
                         next_at = Instant::now() + plan.stagger;
                     }
                 }
@@ -300,7 +300,9 @@ impl Routes {
             return;
         }
         if self.is_typed(address) {
-            state.handshake = took;
+            // One slow handshake says little: a load balancer may have waited for a machine that was starting.
+            let limit = if state.handshake.is_zero() { took } else { state.handshake * 2 };
+            state.handshake = took.min(limit);
         }
         state.note_direct(address);
     }
@@ -414,12 +416,14 @@ impl State {
 }
 
 impl Plan {
-    fn next_after_silence(&mut self) -> Option<Way> {
-        self.untried.pop_front().or_else(|| {
-            let way = self.repeated.pop_front()?;
-            self.repeated.push_back(way.clone());
-            Some(way)
-        })
+    fn next_after_silence(&mut self) -> Vec<Way> {
+        if let Some(way) = self.untried.pop_front() {
+            return vec![way];
+        }
+        let Some(way) = self.repeated.pop_front() else { return Vec::new() };
+        self.repeated.push_back(way.clone());
+        // A load balancer rarely leads two connections in a row to the same machine.
+        vec![way.clone(), way]
     }
 }
 
@@ -428,11 +432,9 @@ impl Failures {
     /// dial begins with another relay.
     fn is_conclusive(&self, plan: &Plan, pending: &[Way]) -> bool {
         let has_verdict = matches!(self.relayed, Some((_, RelayedError::Target(_))));
-        match pending {
-            [] => has_verdict,
-            [Way::Direct] => has_verdict && plan.was_relayed && plan.untried.is_empty(),
-            _ => false,
-        }
+        // Behind a load balancer, an earlier attempt may be silent just because it was led to the same dead machine.
+        let expects_no_more = plan.untried.is_empty() && (plan.was_relayed || plan.is_outside);
+        has_verdict && (pending.is_empty() || expects_no_more)
     }
 
     /// A relay's failure proves nothing about the process, so the result is never a rejection if one might work later.

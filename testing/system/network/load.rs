@@ -277,7 +277,8 @@ impl Worker {
         let mut journal = self.journal.borrow_mut();
         match changed {
             Ok(changed) => {
-                let action = if changed.result.deleted() > 0 { wrote } else { Action::Missing };
+                let found = value.is_some() || changed.result.deleted() > 0;
+                let action = if found { wrote } else { Action::Missing };
                 let ended = Some(journal.tick());
                 journal.add(key, begun, ended, action);
                 journal.acknowledged.push(Instant::now());
