@@ -127,9 +127,10 @@ impl<'a> Registry<'a> {
         progress: &'a dyn Progress,
     ) -> Result<Self, AdminError> {
         let (_, status) = Operator::new(given).status(STATUS_TIMEOUT).await.server?;
-        let own = given.connection().links().given().iter().map(ToString::to_string);
+        let links = given.connection().links();
+        let own = links.given().iter().map(ToString::to_string);
         let all: BTreeSet<_> = own.chain(status.servers.into_iter().map(|it| it.address)).collect();
-        let site = Site { cluster: status.cluster, addresses: all.into_iter().collect() };
+        let site = Site { cluster: links.cluster(), addresses: all.into_iter().collect() };
         let client = given.open_site(&site)?;
         Ok(Self { client, timeout, has_tls, progress })
     }

@@ -194,9 +194,19 @@ impl Links {
     pub(super) fn probe(&self, address: &str) -> Option<impl Future<Output = bool> + use<>> {
         let process = self.get(address);
         process.next_probe.lock().take_if(|at| *at <= Instant::now())?;
+        let others = match self.routes.is_relayed(address) {
+            true => self.processes.lock().values().cloned().collect(),
+            false => Vec::new(),
+        };
         Some(async move {
             let answer = process.node.call(KvRequest::Coordinator {}, PROBE_TIMEOUT).await;
             *process.next_probe.lock() = Some(Instant::now() + PROBE_INTERVAL);
+            // The relay may be at fault. Then the connections to the other nodes would each cost a timeout too.
+            if matches!(answer, Err(CallError::TimedOut { .. })) {
+                for other in &others {
+                    other.reconnect();
+                }
+            }
             !answer.is_err_and(|error| error.is_undelivered())
         })
     }

@@ -142,6 +142,10 @@ impl Routes {
         self.typed.contains(address)
     }
 
+    pub(super) fn is_relayed(&self, address: &str) -> bool {
+        self.state.lock().relayed.contains_key(address)
+    }
+
     pub(super) fn cluster(&self) -> ClusterId {
         self.state.lock().cluster
     }

@@ -16,14 +16,14 @@ use crate::Message;
 use crate::cluster::KnownCluster;
 use crate::connection::ServerConnection;
 use crate::connection_limit::{
-    CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot,
+    CLIENT_CONNECTIONS_MAX, ConnectionLimit, PEER_CONNECTIONS_MAX, Slot, Via,
 };
 use crate::hello::{self, Hello, HelloError, HelloPolicy, Route, Status};
 use crate::password::{PasswordKey, WRONG_PASSWORD_DELAY};
 use crate::port::{AcceptError, Port, REVOKED, in_time, secure};
 use crate::rate_limit::RateLimit;
 use crate::relay::{self, Target};
-use crate::relayed::{Handshakes, Origin, Via};
+use crate::relayed::{Handshakes, Origin};
 use crate::relaying::Relay;
 use crate::service::Service;
 use crate::socket::{move_here, tcp_of};

@@ -10,7 +10,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Instant;
@@ -18,8 +18,6 @@ use std::time::Instant;
 use quorate_protocol::access::{Name, Principal};
 
 use crate::budget::Budget;
-use crate::relayed::Via;
-use crate::relaying::CROWDED_SHARE;
 use crate::service::Service;
 use crate::sync::{Mutex, MutexGuard};
 
@@ -48,6 +46,18 @@ const STRANGER_BYTES_MAX: usize = 8 << 10;
 /// The most bytes of answers that may wait for one connection; for a limited user, for all connections together. Without
 /// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
 pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// While a relay is crowded, a target still lets its unauthenticated connections grow to this many, and so the handshakes
+/// of each client address. Any further one replaces an older one.
+pub const CROWDED_SHARE: usize = 4;
+
+/// The relay of a connection.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Via {
+    pub(crate) address: SocketAddr,
+    /// The relay is short of room. Clients that have not logged in must then not take more of it.
+    pub(crate) is_crowded: bool,
+}
 
 /// The limit for clients, or for other processes of the cluster.
 #[derive(Debug)]

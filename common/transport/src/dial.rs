@@ -342,7 +342,8 @@ pub(crate) async fn handshake(
                 Ok(secured) => secured,
                 // A process that is stopping does this too, so it is worth another try.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                    return Err(ConnectError::hung_up(address));
+                    let named = name_port(address, target, hello.service).await;
+                    return Err(named.unwrap_or_else(|| ConnectError::hung_up(address)));
                 }
                 Err(error) => {
                     let target = target.filter(|_| tls::is_plain_answer(&error));
@@ -386,8 +387,9 @@ async fn name_port(
     service: Service,
 ) -> Option<ConnectError> {
     let mut stream = TcpStream::connect(target?).await.ok()?;
-    let answer = greet(address, &mut stream, Hello::new(service, ClusterId::default()), &[]).await;
-    answer.err().filter(|error| matches!(error, ConnectError::Rejected(_)))
+    stream.write_all(&Hello::new(service, ClusterId::default()).to_bytes()).await.ok()?;
+    let Err(HelloError::Garbage(start)) = hello::read_hello(&mut stream).await else { return None };
+    wrong_port::identify(start).map(|port| ConnectError::wrong_port(address, &port))
 }
 
 /// Sends our hello, followed by `request`, and checks the answer.

@@ -8,8 +8,9 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::task::{AbortHandle, JoinSet};
 
+use crate::connection_limit::{CROWDED_SHARE, Via};
 use crate::port::AcceptError;
-use crate::relaying::{CROWDED_SHARE, RELAYED_HANDSHAKES_MAX};
+use crate::relaying::RELAYED_HANDSHAKES_MAX;
 
 /// Where a connection comes from.
 #[derive(Clone, Copy, Debug)]
@@ -17,14 +18,6 @@ pub(crate) struct Origin {
     pub(crate) address: SocketAddr,
     /// The machine that relays the connection, and has reported `address`.
     pub(crate) relay: Option<Via>,
-}
-
-/// The relay of a connection.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Via {
-    pub(crate) address: SocketAddr,
-    /// The relay is short of room. Clients that have not logged in must then not take more of it.
-    pub(crate) is_crowded: bool,
 }
 
 impl fmt::Display for Origin {

@@ -53,10 +53,6 @@ pub const TARGET_DIALS_MAX: usize = 8;
 /// a flood from delaying the clients at other addresses, and the connections that are established.
 pub const ADDRESS_DIALS_MAX: usize = 32;
 
-/// While a relay is crowded, a target still lets its unauthenticated connections grow to this many, and so the handshakes
-/// of each client address. Any further one replaces an older one.
-pub const CROWDED_SHARE: usize = 4;
-
 /// The most clients that wait for the lookup of an unknown target, and the most that wait for the relay's thread.
 pub const WAITING_MAX: usize = 256;
 
