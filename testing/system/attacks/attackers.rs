@@ -168,7 +168,7 @@ async fn large_conditions(target: Target) {
 async fn denied_revokes(target: Target) {
     let alice = target.alice().await;
     flood(256, async |_| {
-        drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await)
+        drop(Leases::new(alice.router()).revoke(LARGE_LEASE, ChangeOptions::default()).await);
     })
     .await;
 }
