@@ -3,6 +3,7 @@
 //! Each connection has a slot from its hello to its end, and counts for its user; all strangers count as one. If all
 //! slots for clients are in use, the user who has most loses one: the connection that was idle longest, or else a busy
 //! one. So nobody can lock the others out. Connections of other processes of the cluster have slots of their own.
+//! Through a crowded relay, an unauthenticated connection replaces an older one: see [`CROWDED_SHARE`].
 //!
 //! A slot counts the bytes of its unanswered requests, and of a large frame that is being read. When a service holds
 //! [`SERVICE_BYTES_MAX`], it reads only from those below [`SHARE_BYTES`]: large clients wait, small ones go on. A
@@ -47,8 +48,8 @@ const STRANGER_BYTES_MAX: usize = 8 << 10;
 /// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
 pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// While a relay is crowded, a target still lets its unauthenticated connections grow to this many, and so the handshakes
-/// of each client address. Any further one replaces an older one.
+/// The limit for unauthenticated connections through a relay that is half full, and for the handshakes of one client
+/// address there. At or above it, each new one replaces an older one.
 pub const CROWDED_SHARE: usize = 4;
 
 /// The relay of a connection.

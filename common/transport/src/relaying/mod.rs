@@ -3,8 +3,8 @@
 //!
 //! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], whose work runs on a thread of its
 //! own. The relay cannot tell a user from an unauthenticated client, because logins are end to end. So it evicts nobody.
-//! It allows more connections to a target than the target accepts, and the target decides whom to close. When the
-//! relay is half full it says so, and the targets then let no more unauthenticated clients stay than they have already.
+//! It allows more connections to a target than the target accepts, and the target decides whom to close. A relay that
+//! is half full tells the target so. The target then closes an older unauthenticated connection for each new one.
 //!
 //! * `targets`: finds the address of a target.
 //! * `pipe`: copies the bytes.
@@ -15,7 +15,7 @@ mod pipe;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_protocol::access::Principal;
@@ -123,7 +123,7 @@ impl Relay {
             connections: Arc::new(Semaphore::new(config.connections_max)),
             reserve: config.connections_max / 2,
             waiting: Semaphore::new(WAITING_MAX),
-            pools: Mutex::default(),
+            pools: PerKey::default(),
         });
         let work = async move {
             while let Some(client) = arrivals.recv().await {
@@ -158,7 +158,7 @@ struct Shared {
     reserve: usize,
     waiting: Semaphore,
     /// By the address of the target.
-    pools: Mutex<BTreeMap<String, Weak<Pool>>>,
+    pools: PerKey<String, Pool>,
 }
 
 /// The limits for one target. Each of its connections holds one reference, so their count is that of the connections.
@@ -264,15 +264,9 @@ impl Shared {
 
     fn take_slot(&self, address: &str) -> Option<Slot> {
         let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
-        let mut pools = self.pools.lock();
-        let pool = pools.get(address).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let pool = Arc::new(Pool {
-                dials: Semaphore::new(TARGET_DIALS_MAX),
-                dials_of: PerKey::default(),
-            });
-            pools.retain(|_, pool| pool.strong_count() > 0);
-            pools.insert(address.to_owned(), Arc::downgrade(&pool));
-            pool
+        let pool = self.pools.get(address.to_owned(), || Pool {
+            dials: Semaphore::new(TARGET_DIALS_MAX),
+            dials_of: PerKey::default(),
         });
         let has_room = Arc::strong_count(&pool) <= TARGET_CONNECTIONS_MAX;
         has_room.then_some(Slot { pool, _of_all: of_all })

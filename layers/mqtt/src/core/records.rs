@@ -164,6 +164,7 @@ pub(crate) fn router_key() -> Key {
 }
 
 /// An observer writes it for its first device, so that the gateways of the machines start.
+#[cfg(feature = "layer")]
 pub(crate) fn wanted_key() -> Key {
     key(&[b"wanted"])
 }
