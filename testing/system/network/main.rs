@@ -109,7 +109,7 @@ macro_rules! small_segments {
 const SHORT: [Scenario; 28] = [
     scenario!(promises::the_promise_of_two_copies_holds_while_nodes_fail_in_turn),
     scenario!(promises::the_promise_of_short_pauses_holds_for_every_kind_of_request),
-    scenario!(tunnels::pauses_are_short_behind_a_load_balancer),
+    scenario!(tunnels::the_promise_of_short_pauses_holds_behind_a_load_balancer),
     scenario!(tunnels::the_promise_of_short_pauses_holds_behind_one_forwarded_port),
     scenario!(tunnels::the_promise_of_short_pauses_holds_without_a_route_to_the_coordinator),
     scenario!(mqtt::the_promise_to_devices_holds_through_a_kill_a_pause_and_a_partition),

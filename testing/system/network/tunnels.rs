@@ -10,7 +10,7 @@ use crate::users::Users;
 /// The port of HAProxy in the hub.
 const PORT: u16 = 5_000;
 
-pub(crate) async fn pauses_are_short_behind_a_load_balancer(
+pub(crate) async fn the_promise_of_short_pauses_holds_behind_a_load_balancer(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
     let (_haproxy, users) = behind_haproxy(scene, &scene.cluster.nodes()).await?;

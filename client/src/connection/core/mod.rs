@@ -107,12 +107,12 @@ impl Core {
                 self.drive(now, call.request, Input::Answered(call, answer), effects);
             }
             Event::Stalled(call) => self.drive(now, call.request, Input::Stalled(call), effects),
-            Event::Unreachable(address) => {
-                for id in self.requests_where(|waiting| waiting.has_call_at(&address)) {
-                    self.drive(now, id, Input::Unreachable, effects);
-                }
-            }
+            Event::Unreachable(address) => self.report_unreachable(now, &address, effects),
             Event::Found(address, found) => {
+                // Discovery gives up on a connection sooner than a probe does.
+                if matches!(found, Err(Failure::Silent(_))) {
+                    self.report_unreachable(now, &address, effects);
+                }
                 self.shared.discovery.record(now, address, found);
                 if self.shared.discovery.is_round_complete() {
                     self.shared.discovery.end_round(now, effects);
@@ -163,6 +163,12 @@ impl Core {
     #[must_use]
     pub fn revision(&self) -> Revision {
         self.shared.revision
+    }
+
+    fn report_unreachable(&mut self, now: Moment, address: &Address, effects: &mut Vec<Effect>) {
+        for id in self.requests_where(|waiting| waiting.has_call_at(address)) {
+            self.drive(now, id, Input::Unreachable, effects);
+        }
     }
 
     fn run_timers(&mut self, now: Moment, effects: &mut Vec<Effect>) {

@@ -2,7 +2,7 @@
 
 use quorate_protocol::command::{Command, Txn};
 use quorate_protocol::ids::{Epoch, Index};
-use quorate_protocol::rpc::kv::{ChangeReply, KvResponse};
+use quorate_protocol::rpc::kv::{ChangeReply, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::CoordinatorInfo;
 
 use super::*;
@@ -172,6 +172,19 @@ fn a_near_observer_that_is_cut_off_decides_only_after_a_long_silence_of_the_mach
         shell.found("a:2", answer);
         assert_eq!(shell.identified(), Some(ClusterId(cluster)));
     }
+}
+
+#[test]
+fn a_call_leaves_a_node_to_which_discovery_cannot_connect() {
+    let mut shell = Shell::new(&["a:1"]);
+    let route = Route::AnyNode { timeout: TIMEOUT, max_age: None };
+    shell.begin(Request::Call { request: KvRequest::Coordinator {}, route });
+    shell.found("a:1", Ok(Found { is_node: false, ..machine(1, &["a:2", "b:2", "c:2"]) }));
+    shell.now = shell.now + Millis(1_000);
+    shell.step(Event::Stalled(shell.call().unwrap().0));
+    let second = shell.call().unwrap().1.to_owned();
+    shell.found(&second, Err(Failure::Silent("no answer".to_owned())));
+    assert_ne!(shell.call().unwrap().1, second);
 }
 
 #[test]
