@@ -35,6 +35,9 @@ const HANDSHAKES_PER_RELAYED_DIAL: u32 = 3;
 /// The most routes that one dial tries at the same time.
 const ATTEMPTS_MAX: usize = 12;
 
+/// How many relayed attempts must fail at the target, if a load balancer may have led some to a machine that is cut off.
+const BALANCED_VERDICTS: usize = 3;
+
 /// The time until the direct route is tried again. It doubles with each failure.
 const RETRY_DIRECT_MIN: Duration = Duration::from_secs(1);
 const RETRY_DIRECT_MAX: Duration = Duration::from_secs(30);
@@ -117,6 +120,8 @@ struct Plan {
 struct Failures {
     direct: Option<ConnectError>,
     relayed: Option<(Address, RelayedError)>,
+    /// How often a relay could not reach the target.
+    verdicts: usize,
 }
 
 impl Routes {
@@ -209,34 +214,38 @@ impl Routes {
                 attempts.push(Box::pin(attempt(way)));
             }
             tokio::select! {
-                biased;
-                ended = attempts.next() => {
-                    let Some((way, took, outcome)) = ended else { break };
-                    let place = pending.iter().position(|it| *it == way).expect("it was begun");
-                    pending.remove(place);
-                    let error = match outcome {
-                        Ok(connection) => {
-                            self.note_success(&to.address, &way, took, &pending[..place]);
-                            return Ok(connection);
-                        }
-                        Err(error) => error,
-                    };
-                    if let Some(verdict) = self.note_failure(to, way, error, &mut failures) {
-                        return Err(verdict);
-                    }
-                    if failures.is_conclusive(&plan, &pending) {
-                        break;
-                    }
-                    if pending.iter().all(|way| *way == Way::Direct) {
-                        next.extend(plan.untried.pop_front());
-                        next_at = Instant::now() + plan.stagger;
-                    }
-                }
-                () = sleep_until(next_at), if next_at + plan.stagger < deadline => {
-                    next = plan.next_after_silence();
-                    next_at = Instant::now() + plan.stagger;
-                }
-            }
+                           biased;
+                           ended = attempts.next() => {
+                               let Some((way, took, outcome)) = ended else { break };
+                               let place = pending.iter().position(|it| *it == way).expect("it was begun");
+                               pending.remove(place);
+                               let error = match outcome {
+                                   Ok(connection) => {
+                                       self.note_success(&to.address, &way, took, &pending[..place]);
+                                       return Ok(connection);
+                                   }
+                                   Err(error) => error,
+                               };
+                               let is_verdict = matches!(error, RelayedError::Target(_));
+                               if let Some(error) = self.note_failure(to, way, error, &mut failures) {
+                                   return Err(error);
+                               }
+                               if failures.is_conclusive(&plan, &pending) {
+                                   break;
+                               }
+                               if pending.iter().all(|way| *way == Way::Direct) {
+                                   next = match is_verdict {
+            true => plan.next_ways(),
+            false => plan.untried.pop_front().into_iter().collect(),
+            };
+                                   next_at = Instant::now() + plan.stagger;
+                               }
+                           }
+                           () = sleep_until(next_at), if next_at + plan.stagger < deadline => {
+                               next = plan.next_ways();
+                               next_at = Instant::now() + plan.stagger;
+                           }
+                       }
         }
         Err(failures.explain(&to.address, plan.is_outside, self.may_relay))
     }
@@ -324,6 +333,7 @@ impl Routes {
             (Way::Relay(relay, _), error) => {
                 let does_not_relay = matches!(error, RelayedError::NoRelay(_));
                 self.state.lock().note_failed_relay(&relay, does_not_relay);
+                failures.verdicts += usize::from(matches!(error, RelayedError::Target(_)));
                 let is_telling = |error: &RelayedError| {
                     !matches!(error, RelayedError::Relay(_) | RelayedError::NoRelay(_))
                 };
@@ -420,7 +430,11 @@ impl State {
 }
 
 impl Plan {
-    fn next_after_silence(&mut self) -> Vec<Way> {
+    fn verdicts_needed(&self) -> usize {
+        if self.repeated.is_empty() { 1 } else { BALANCED_VERDICTS }
+    }
+
+    fn next_ways(&mut self) -> Vec<Way> {
         if let Some(way) = self.untried.pop_front() {
             return vec![way];
         }
@@ -435,7 +449,7 @@ impl Failures {
     /// Whether to end the dial: a relay cannot reach the process, and the direct route is not worth the wait. The next
     /// dial begins with another relay.
     fn is_conclusive(&self, plan: &Plan, pending: &[Way]) -> bool {
-        let has_verdict = matches!(self.relayed, Some((_, RelayedError::Target(_))));
+        let has_verdict = self.verdicts >= plan.verdicts_needed();
         // Behind a load balancer, an earlier attempt may be silent just because it was led to the same dead machine.
         let expects_no_more = plan.untried.is_empty() && (plan.was_relayed || plan.is_outside);
         has_verdict && (pending.is_empty() || expects_no_more)
