@@ -340,15 +340,14 @@ pub(crate) async fn handshake(
             let target = stream.peer_addr().ok().filter(|_| matches!(leg, Leg::Direct));
             let (socket, peer) = match tls.connect(stream).await {
                 Ok(secured) => secured,
+                // A process that is stopping or overloaded does this too, so it is worth another try.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    return Err(ConnectError::hung_up(address));
+                }
                 Err(error) => {
-                    let has_hung_up = error.kind() == io::ErrorKind::UnexpectedEof;
-                    let target = target.filter(|_| has_hung_up || tls::is_plain_answer(&error));
-                    return Err(match name_port(address, target, hello.service).await {
-                        Some(wrong_port) => wrong_port,
-                        // A process that is stopping hangs up too, so it is worth another try.
-                        None if has_hung_up => ConnectError::hung_up(address),
-                        None => failed(error),
-                    });
+                    let target = target.filter(|_| tls::is_plain_answer(&error));
+                    let wrong_port = name_port(address, target, hello.service).await;
+                    return Err(wrong_port.unwrap_or_else(|| failed(error)));
                 }
             };
             // An observer must not pass for a node or a server, even at the address of one.

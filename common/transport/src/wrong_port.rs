@@ -1,7 +1,8 @@
 //! Tells a client of Quorate's own protocol that it has dialed the port of a gateway.
 //!
 //! A gateway answers a hello with `QUOR` and the four letters of its protocol, and closes the connection.
-//! Release 1.0 reports that answer as "not Quorate".
+//! Release 1.0 reports that answer as "not Quorate". A port without TLS gives the start of a TLS handshake the same
+//! answer. The client then knows that the port is not merely overloaded, and asks again without TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -9,7 +10,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::hello::{HELLO_BYTES, MAGIC};
+use crate::hello::MAGIC;
+
+/// How a TLS handshake begins. No protocol of a gateway begins like this.
+const TLS_START: &[u8] = &[22, 3];
 
 /// The name of a gateway's protocol. In lower case, it is also the option that sets the port.
 pub type Protocol = [u8; 4];
@@ -51,7 +55,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.socket).poll_read(cx, buffer))?;
-        let is_hello = buffer.filled()[before..].starts_with(MAGIC);
+        let start = &buffer.filled()[before..];
+        let is_hello = start.starts_with(MAGIC) || start.starts_with(TLS_START);
         let Some(protocol) = self.protocol.take().filter(|_| is_hello) else {
             return Poll::Ready(Ok(()));
         };
@@ -59,7 +64,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for HelloGuard<S> {
         // Nothing here waits: a hello is sent in one piece, and a new connection has room for the answer. The rest of
         // the hello is read because closing with unread bytes sends a reset, which could destroy the answer.
         let mut socket = Pin::new(&mut self.socket);
-        let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; HELLO_BYTES]));
+        let _ = socket.as_mut().poll_read(cx, &mut ReadBuf::new(&mut [0; 4_096]));
         let _ = socket.as_mut().poll_write(cx, [*b"QUOR", protocol].as_flattened());
         let _ = socket.poll_flush(cx);
         Poll::Ready(Err(io::Error::other("a client of Quorate's own protocol dialed this port")))
@@ -112,11 +117,13 @@ mod tests {
             assert_eq!(&bytes, sent);
         }
 
-        let (mut client, socket) = duplex(64);
-        client.write_all(MAGIC).await.unwrap();
-        HelloGuard::new(socket, *b"HTTP").read_exact(&mut bytes).await.unwrap_err();
-        client.read_exact(&mut bytes).await.unwrap();
-        assert_eq!(identify(bytes).unwrap(), "Quorate's HTTP port (--http)");
+        for start in [MAGIC, TLS_START] {
+            let (mut client, socket) = duplex(64);
+            client.write_all(start).await.unwrap();
+            HelloGuard::new(socket, *b"HTTP").read_exact(&mut bytes).await.unwrap_err();
+            client.read_exact(&mut bytes).await.unwrap();
+            assert_eq!(identify(bytes).unwrap(), "Quorate's HTTP port (--http)");
+        }
     }
 
     #[test]

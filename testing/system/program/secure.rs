@@ -253,13 +253,21 @@ async fn a_connection_closed_in_the_handshake_is_no_rejection() {
     let machine = Machine::start();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = listener.local_addr().unwrap().to_string();
-    let closing = std::thread::spawn(move || drop(listener.accept().unwrap()));
+    let closing = std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.shutdown(std::net::Shutdown::Write).unwrap();
+        std::io::copy(&mut stream, &mut std::io::sink()).unwrap();
+        listener
+    });
     let known = KnownCluster::with_credentials(machine.credentials("machine"));
     let hello = Hello::new(Service::Kv, ClusterId::default());
     let dialed = connect::<KvRequest, KvResponse>(&at, hello, &known, TIMEOUT).await;
     let error = dialed.map(drop).unwrap_err();
     assert!(!error.is_rejection(), "{error}");
-    closing.join().unwrap();
+    // An overloaded port hangs up like this. A second connection would abort the handshake of somebody else.
+    let listener = closing.join().unwrap();
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_err());
 }
 
 #[tokio::test]
@@ -307,14 +315,18 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
         Credentials { tls: Some(Arc::clone(&tls)), login: Some(login), is_machine: false }
     };
     let known = KnownCluster::with_credentials(with("root", "wrong"));
-    let mut attempts = tokio::task::JoinSet::new();
-    for _ in 0..1_000 {
+    let attempt = || {
         let (node, known) = (machine.node(), known.clone());
-        attempts.spawn(async move {
+        async move {
             let hello = Hello::new(Service::Kv, ClusterId::default());
             connect::<KvRequest, KvResponse>(&node, hello, &known, TIMEOUT).await.map(drop)
-        });
-    }
+        }
+    };
+    // This comes first because the audit log has a limit, and may leave out any line during a flood.
+    assert!(matches!(attempt().await, Err(ConnectError::WrongPassword)));
+    machine.wait_for_audit("wrong password for user root", 1);
+
+    let mut attempts: tokio::task::JoinSet<_> = (0..1_000).map(|_| attempt()).collect();
     let mut wrong = 0;
     while let Some(attempt) = attempts.join_next().await {
         match attempt.unwrap() {
@@ -326,8 +338,6 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     }
     // How many are checked before they time out depends on the speed of the machine.
     assert!(wrong > 0);
-    // Not one line for each: the audit log has a limit.
-    machine.wait_for_audit("wrong password for user root", 1);
 
     // A name cannot forge a line of the log.
     let forger = quorate_harness::connect_as([&machine.server], with("a\nforged", "wrong")).await;
