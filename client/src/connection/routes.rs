@@ -213,39 +213,39 @@ impl Routes {
                 pending.push(way.clone());
                 attempts.push(Box::pin(attempt(way)));
             }
-            tokio::select! {
-                           biased;
-                           ended = attempts.next() => {
-                               let Some((way, took, outcome)) = ended else { break };
-                               let place = pending.iter().position(|it| *it == way).expect("it was begun");
-                               pending.remove(place);
-                               let error = match outcome {
-                                   Ok(connection) => {
-                                       self.note_success(&to.address, &way, took, &pending[..place]);
-                                       return Ok(connection);
-                                   }
-                                   Err(error) => error,
-                               };
-                               let is_verdict = matches!(error, RelayedError::Target(_));
-                               if let Some(error) = self.note_failure(to, way, error, &mut failures) {
-                                   return Err(error);
-                               }
-                               if failures.is_conclusive(&plan, &pending) {
-                                   break;
-                               }
-                               if pending.iter().all(|way| *way == Way::Direct) {
-                                   next = match is_verdict {
-            true => plan.next_ways(),
-            false => plan.untried.pop_front().into_iter().collect(),
+            let ended = tokio::select! {
+                biased;
+                ended = attempts.next() => ended,
+                () = sleep_until(next_at), if next_at + plan.stagger < deadline => {
+                    next = plan.next_ways();
+                    next_at = Instant::now() + plan.stagger;
+                    continue;
+                }
             };
-                                   next_at = Instant::now() + plan.stagger;
-                               }
-                           }
-                           () = sleep_until(next_at), if next_at + plan.stagger < deadline => {
-                               next = plan.next_ways();
-                               next_at = Instant::now() + plan.stagger;
-                           }
-                       }
+            let Some((way, took, outcome)) = ended else { break };
+            let place = pending.iter().position(|it| *it == way).expect("it was begun");
+            pending.remove(place);
+            let error = match outcome {
+                Ok(connection) => {
+                    self.note_success(&to.address, &way, took, &pending[..place]);
+                    return Ok(connection);
+                }
+                Err(error) => error,
+            };
+            let is_verdict = matches!(error, RelayedError::Target(_));
+            if let Some(error) = self.note_failure(to, way, error, &mut failures) {
+                return Err(error);
+            }
+            if failures.is_conclusive(&plan, &pending) {
+                break;
+            }
+            if pending.iter().all(|way| *way == Way::Direct) {
+                next = match is_verdict {
+                    true => plan.next_ways(),
+                    false => plan.untried.pop_front().into_iter().collect(),
+                };
+                next_at = Instant::now() + plan.stagger;
+            }
         }
         Err(failures.explain(&to.address, plan.is_outside, self.may_relay))
     }
