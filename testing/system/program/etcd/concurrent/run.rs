@@ -15,7 +15,7 @@ use tonic_prost::ProstCodec;
 use tonic_prost::prost::Message;
 
 use super::cluster::MACHINES;
-use super::history::{History, KEYS, KEYS_OF_PREFIX, Read, Revision, State, Value};
+use super::history::{Fault, History, KEYS, KEYS_OF_PREFIX, Read, Revision, State, Value};
 
 /// A client gives up after this long. A machine may be frozen for longer, and carry out the call afterwards.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -27,6 +27,8 @@ pub(super) struct Run {
     pub(super) history: RefCell<History>,
     /// Whether watches resume from notices, and later reads must be as new as what a watch has shown.
     pub(super) trusts_notices: bool,
+    /// Whether a watch may skip events. It could skip the last ones too, and would then wait for ever.
+    pub(super) may_lose_events: bool,
     /// The slow watchers read nothing.
     pub(super) is_flooded: Cell<bool>,
     /// The writers, the readers and the compactor stop.
@@ -55,10 +57,11 @@ pub(super) struct Before {
 }
 
 impl Run {
-    pub(super) fn new(ports: [u16; MACHINES], trusts_notices: bool) -> Self {
+    pub(super) fn new(ports: [u16; MACHINES], tolerated: &[Fault]) -> Self {
         Self {
             history: RefCell::default(),
-            trusts_notices,
+            trusts_notices: !tolerated.contains(&Fault::NoticeAhead),
+            may_lose_events: tolerated.contains(&Fault::CompactedEvent),
             is_flooded: Cell::new(false),
             is_ending: Cell::new(false),
             last_put: Cell::new(None),

@@ -13,7 +13,7 @@ use quorate_etcd::pb;
 use quorate_etcd::pb::watch_create_request::FilterType;
 use quorate_etcd::pb::watch_request::RequestUnion;
 use quorate_protocol::seeded::SeededRng;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -24,6 +24,9 @@ use super::run::{Before, RETRY_PAUSE, Run, client, one_in, pause, random_keys};
 
 /// How often it makes a request.
 const TICK: Duration = Duration::from_millis(25);
+
+/// If events may be lost, it waits this long for the last ones before it asks for them again.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 const WATCHES_MAX: usize = 6;
 
@@ -72,17 +75,24 @@ impl Watcher {
         }
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heard_at = Instant::now();
         loop {
             tokio::select! {
                 response = stream.responses.message() => {
                     let response = response?.ok_or_else(|| Status::unavailable("it has ended"))?;
                     self.receive(&mut stream, &response);
+                    heard_at = Instant::now();
                 }
                 _ = ticks.tick() => match self.run.last_put.get() {
                     None if self.run.is_ending.get() => {}
                     None => self.act(&mut stream).await?,
                     // It asks for nothing meanwhile: the events must come by themselves.
-                    Some(last) if self.next.values().any(|next| *next <= last) => {}
+                    Some(last) if self.next.values().any(|next| *next <= last) => {
+                        if self.run.may_lose_events && heard_at.elapsed() > SILENCE_MAX {
+                            eprintln!("no last event after revision {last}: {:?}", self.next);
+                            return Err(Status::data_loss("the last events did not come"));
+                        }
+                    }
                     Some(last) if stream.progress > last => return Ok(()),
                     Some(_) => self.ask_for_last_notice(&stream),
                 },
