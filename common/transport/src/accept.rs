@@ -60,8 +60,8 @@ enum Purpose {
     Calls(Slot, Principal),
     /// To be relayed to this target.
     Relay(Target),
-    /// To relay the client with this address to us. The flag says whether the relay is crowded.
-    Relayed((SocketAddr, bool)),
+    /// To relay the client with this address to us. The number is our [share](Via::share) of the relay.
+    Relayed((SocketAddr, usize)),
 }
 
 /// The result of a handshake that succeeded.
@@ -174,9 +174,9 @@ impl Acceptor {
                 relay.take(stream, origin.address, target);
                 return Ok(Outcome::PassedToRelay);
             }
-            Purpose::Relayed((address, is_crowded)) => {
+            Purpose::Relayed((address, share)) => {
                 let origin =
-                    Origin { address, relay: Some(Via { address: origin.address, is_crowded }) };
+                    Origin { address, relay: Some(Via { address: origin.address, share }) };
                 return Ok(Outcome::Relayed(into_tcp(stream), origin));
             }
         };

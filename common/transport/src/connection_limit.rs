@@ -3,7 +3,7 @@
 //! Each connection has a slot from its hello to its end, and counts for its user; all strangers count as one. If all
 //! slots for clients are in use, the user who has most loses one: the connection that was idle longest, or else a busy
 //! one. So nobody can lock the others out. Connections of other processes of the cluster have slots of their own.
-//! Through a crowded relay, an unauthenticated connection replaces an older one: see [`CROWDED_SHARE`].
+//! The same rule applies among the connections through one relay, once they use the room that this relay has for us.
 //!
 //! A slot counts the bytes of its unanswered requests, and of a large frame that is being read. When a service holds
 //! [`SERVICE_BYTES_MAX`], it reads only from those below [`SHARE_BYTES`]: large clients wait, small ones go on. A
@@ -48,16 +48,23 @@ const STRANGER_BYTES_MAX: usize = 8 << 10;
 /// this limit, a client could ask for thousands of large values with small requests, read none, and exhaust the memory.
 pub const QUEUED_ANSWER_BYTES_MAX: usize = 64 << 20;
 
-/// The limit for unauthenticated connections through a relay that is half full, and for the handshakes of one client
-/// address there. At or above it, each new one replaces an older one.
-pub const CROWDED_SHARE: usize = 4;
-
 /// The relay of a connection.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Via {
     pub(crate) address: SocketAddr,
-    /// The relay is short of room. Clients that have not logged in must then not take more of it.
-    pub(crate) is_crowded: bool,
+    /// How many connections the relay can spare for this process. The relay cannot choose whom to close, so we keep
+    /// below that: half is for established connections, a quarter for handshakes, and the rest for the relay's dials.
+    pub(crate) share: usize,
+}
+
+impl Via {
+    fn connections_max(self) -> usize {
+        self.share / 2
+    }
+
+    pub(crate) fn handshakes_max(self) -> usize {
+        self.share / 4
+    }
 }
 
 /// The limit for clients, or for other processes of the cluster.
@@ -159,11 +166,17 @@ impl ConnectionLimit {
         relay: Option<Via>,
     ) -> Option<Slot> {
         let (mut connections, owner) = (self.connections(), Owner::of(who));
-        if let Some(replaced) = relay.and_then(|relay| connections.to_replace(&owner, relay)) {
-            connections.remove(replaced);
+        if let Some(relay) = relay {
+            let is_of_relay = |usage: &Usage| usage.relay == Some(relay.address.ip());
+            // A share shrinks when the cluster grows, so more than one may have to go.
+            let of_relay = connections.open.values().filter(|usage| is_of_relay(usage)).count();
+            for _ in relay.connections_max()..=of_relay {
+                let evicted = connections.to_evict_for(&owner, is_of_relay)?;
+                connections.remove(evicted);
+            }
         }
         if connections.open.len() >= self.connections_max {
-            let evicted = connections.to_evict_for(&owner).filter(|_| self.evicts)?;
+            let evicted = connections.to_evict_for(&owner, |_| true).filter(|_| self.evicts)?;
             connections.remove(evicted);
         }
         connections.next += 1;
@@ -190,10 +203,14 @@ impl ConnectionLimit {
 }
 
 impl Connections {
-    /// The connection that has to go for a new one of this owner.
-    fn to_evict_for(&self, owner: &Owner) -> Option<u64> {
-        let count =
-            |owner: &Owner| self.accounts.get(owner).map_or(0, |account| account.connections);
+    /// The connection that has to go for a new one of this owner. Only those that pass the filter count.
+    fn to_evict_for(&self, owner: &Owner, filter: impl Fn(&Usage) -> bool) -> Option<u64> {
+        let open = self.open.iter().filter(|(_, usage)| filter(usage));
+        let mut counts = BTreeMap::<&Owner, usize>::new();
+        for (_, usage) in open.clone() {
+            *counts.entry(&usage.owner).or_default() += 1;
+        }
+        let count = |owner: &Owner| counts.get(owner).copied().unwrap_or_default();
         let own = count(owner);
         let may_go = |usage: &Usage| {
             let theirs = count(&usage.owner);
@@ -202,19 +219,8 @@ impl Connections {
         };
         let rank =
             |usage: &Usage| (count(&usage.owner), usage.calls == 0, Reverse(usage.idle_since));
-        let candidates = self.open.iter().filter(|(_, usage)| may_go(usage));
+        let candidates = open.filter(|(_, usage)| may_go(usage));
         candidates.max_by_key(|(_, usage)| rank(usage)).map(|(id, _)| *id)
-    }
-
-    /// The connection that has to go so that clients without a login take no more room at a crowded relay.
-    fn to_replace(&self, owner: &Owner, relay: Via) -> Option<u64> {
-        if !relay.is_crowded || !matches!(owner, Owner::Stranger | Owner::Unknown) {
-            return None;
-        }
-        let is_alike = |it: &Usage| it.owner == *owner && it.relay == Some(relay.address.ip());
-        let alike = self.open.iter().filter(|(_, usage)| is_alike(usage));
-        let idlest = alike.clone().max_by_key(|(_, it)| (it.calls == 0, Reverse(it.idle_since)));
-        idlest.filter(|_| alike.count() >= CROWDED_SHARE).map(|(id, _)| *id)
     }
 
     fn insert(&mut self, id: u64, usage: Usage) {

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::connection_limit::{CROWDED_SHARE, Via};
+use crate::connection_limit::Via;
 use crate::port::AcceptError;
 use crate::relaying::RELAYED_HANDSHAKES_MAX;
 
@@ -47,13 +47,12 @@ impl<T: Send + 'static> Handshakes<T> {
         handshake: impl Future<Output = T> + Send + 'static,
     ) {
         self.handles.retain(|(_, task)| !task.is_finished());
-        let is_crowded = origin.relay.is_some_and(|relay| relay.is_crowded);
-        let own = self.handles.iter().filter(|(it, _)| it.address.ip() == origin.address.ip());
-        if self.handles.len() >= RELAYED_HANDSHAKES_MAX
-            || (is_crowded && own.count() >= CROWDED_SHARE)
-        {
-            self.abort_one();
+        if let Some(relay) = origin.relay {
+            let is_of_relay =
+                |it: &Origin| it.relay.is_some_and(|it| it.address.ip() == relay.address.ip());
+            self.make_room(relay.handshakes_max(), is_of_relay);
         }
+        self.make_room(RELAYED_HANDSHAKES_MAX, |_| true);
         self.handles.push((origin, self.tasks.spawn(handshake)));
     }
 
@@ -67,14 +66,18 @@ impl<T: Send + 'static> Handshakes<T> {
         }
     }
 
-    /// Aborts the oldest handshake of the client address that has the most.
-    fn abort_one(&mut self) {
+    /// If `max` handshakes pass the filter, aborts one of them: the oldest of the client address that has the most.
+    fn make_room(&mut self, max: usize, filter: impl Fn(&Origin) -> bool) {
         let mut counts = BTreeMap::<IpAddr, usize>::new();
-        for (origin, _) in &self.handles {
+        for (origin, _) in self.handles.iter().filter(|(origin, _)| filter(origin)) {
             *counts.entry(origin.address.ip()).or_default() += 1;
         }
+        if counts.values().sum::<usize>() < max {
+            return;
+        }
         let most = counts.values().max();
-        let has_most = |(origin, _): &(Origin, _)| counts.get(&origin.address.ip()) == most;
+        let has_most =
+            |(origin, _): &(Origin, _)| filter(origin) && counts.get(&origin.address.ip()) == most;
         if let Some(oldest) = self.handles.iter().position(has_most) {
             let (origin, task) = self.handles.remove(oldest);
             task.abort();

@@ -3,8 +3,8 @@
 //!
 //! The [`Listener`](crate::Listener)s of a process pass such clients to one [`Relay`], whose work runs on a thread of its
 //! own. The relay cannot tell a user from an unauthenticated client, because logins are end to end. So it evicts nobody.
-//! It allows more connections to a target than the target accepts, and the target decides whom to close. A relay that
-//! is half full tells the target so. The target then closes an older unauthenticated connection for each new one.
+//! It divides its room evenly among the processes that it knows, and tells each target its share. The target stays well
+//! below that, and decides whom to close.
 //!
 //! * `targets`: finds the address of a target.
 //! * `pipe`: copies the bytes.
@@ -46,11 +46,15 @@ pub const RELAYED_HANDSHAKES_MAX: usize = 256;
 /// use them up.
 pub const TARGET_CONNECTIONS_MAX: usize = CLIENT_CONNECTIONS_MAX + RELAYED_HANDSHAKES_MAX + 256;
 
+/// The least share of a target. With less, even one client could not work.
+const SHARE_MIN: usize = 16;
+
 /// The most handshakes that a relay makes with one target at once. They share the target's limit with those of its peers.
 pub const TARGET_DIALS_MAX: usize = 8;
 
 /// The most connections from one client address that wait for their turn at one target, or are being dialed. This keeps
-/// a flood from delaying the clients at other addresses, and the connections that are established.
+/// a flood from delaying the clients at other addresses, and the connections that are established. The limit is lower if
+/// the target's share is small.
 pub const ADDRESS_DIALS_MAX: usize = 32;
 
 /// The most clients that wait for the lookup of an unknown target, and the most that wait for the relay's thread.
@@ -121,7 +125,7 @@ impl Relay {
             credentials: config.credentials,
             ports: Arc::clone(&ports),
             connections: Arc::new(Semaphore::new(config.connections_max)),
-            reserve: config.connections_max / 2,
+            connections_max: config.connections_max,
             waiting: Semaphore::new(WAITING_MAX),
             pools: PerKey::default(),
         });
@@ -154,8 +158,7 @@ struct Shared {
     targets: Arc<Targets>,
     ports: Ports,
     connections: Arc<Semaphore>,
-    /// With fewer free connections than this, the relay is crowded.
-    reserve: usize,
+    connections_max: usize,
     waiting: Semaphore,
     /// By the address of the target.
     pools: PerKey<String, Pool>,
@@ -240,7 +243,10 @@ impl Shared {
         client: SocketAddr,
     ) -> Result<(TcpStream, Slot), Refusal> {
         let slot = self.take_slot(address).ok_or(Refusal::Busy)?;
-        let of_address = slot.pool.dials_of.get(client.ip(), || Semaphore::new(ADDRESS_DIALS_MAX));
+        let share = self.connections_max / self.targets.count().max(1);
+        let share = share.clamp(SHARE_MIN, TARGET_CONNECTIONS_MAX);
+        let dials_max = ADDRESS_DIALS_MAX.min(share / 8);
+        let of_address = slot.pool.dials_of.get(client.ip(), || Semaphore::new(dials_max));
         let _dialing = of_address.try_acquire().map_err(|_| Refusal::Busy)?;
         let dial = Dial {
             address,
@@ -251,8 +257,7 @@ impl Shared {
         };
         let dialing = async {
             let _turn = slot.pool.dials.acquire().await;
-            let is_crowded = self.connections.available_permits() < self.reserve;
-            dial::open(dial, Leg::WithRequest(&encode(&(client, is_crowded)))).await
+            dial::open(dial, Leg::WithRequest(&encode(&(client, share)))).await
         };
         let why = match timeout(DIAL_TIMEOUT, dialing).await {
             Ok(Ok((socket, _))) => return Ok((into_tcp(socket), slot)),

@@ -137,6 +137,15 @@ impl Targets {
         }
     }
 
+    /// The number of processes that clients can name. For a shard that was never asked, this is an estimate.
+    pub(super) fn count(&self) -> usize {
+        let state = self.state.lock();
+        let known = state.clusters.values().flat_map(Cluster::addresses);
+        let known: BTreeSet<_> = known.chain(&self.servers).chain(&self.node).collect();
+        let unasked = state.sites.value.iter().filter(|(id, _)| !state.clusters.contains_key(id));
+        known.len() + unasked.map(|(_, site)| 2 * site.len()).sum::<usize>()
+    }
+
     /// Asks until the target is known, for at most [`LOOKUP_TIMEOUT`].
     pub(super) async fn look_up(
         self: &Arc<Self>,
@@ -172,13 +181,12 @@ impl Targets {
     pub(super) fn refresh(self: &Arc<Self>, home: ClusterId, cluster: ClusterId) {
         let mut state = self.state.lock();
         let mut wanted = state.lookups_in(home, &self.servers, self.node.as_slice());
-        if cluster != home {
-            let of_nodes = wanted.iter().filter(|it| it.question == Question::Nodes);
-            let maps = of_nodes.map(|it| Lookup { question: Question::Shards, ..it.clone() });
-            wanted.extend(maps.collect::<Vec<_>>());
-            if let Some(site) = state.sites.value.get(&cluster) {
-                wanted.extend(state.lookups_at_site(cluster, site));
-            }
+        // The map also decides the shares of the home cluster's processes.
+        let of_nodes = wanted.iter().filter(|it| it.question == Question::Nodes);
+        let maps = of_nodes.map(|it| Lookup { question: Question::Shards, ..it.clone() });
+        wanted.extend(maps.collect::<Vec<_>>());
+        if let Some(site) = state.sites.value.get(&cluster).filter(|_| cluster != home) {
+            wanted.extend(state.lookups_at_site(cluster, site));
         }
         for lookup in wanted {
             let has_room = lookup.cluster == home || state.lookups.len() < LOOKUPS_MAX;

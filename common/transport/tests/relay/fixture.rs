@@ -75,7 +75,14 @@ impl Authority {
     }
 
     pub(crate) fn root(&self) -> Credentials {
-        Credentials { tls: self.issue(&[&format!("root{USER_SUFFIX}")]), ..Credentials::default() }
+        self.user("root")
+    }
+
+    pub(crate) fn user(&self, name: &str) -> Credentials {
+        Credentials {
+            tls: self.issue(&[&format!("{name}{USER_SUFFIX}")]),
+            ..Credentials::default()
+        }
     }
 }
 

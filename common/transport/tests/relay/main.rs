@@ -17,7 +17,9 @@ use quorate_protocol::shard::Site;
 use quorate_transport::connection_limit::CLIENT_CONNECTIONS_MAX;
 use quorate_transport::hello::HELLO_BYTES;
 use quorate_transport::relay::{Member, RelayedError};
-use quorate_transport::relaying::{Config, LOOKUP_PAUSE, RELAYED_HANDSHAKES_MAX};
+use quorate_transport::relaying::{
+    ADDRESS_DIALS_MAX, Config, LOOKUP_PAUSE, RELAYED_HANDSHAKES_MAX,
+};
 use quorate_transport::wire::{Call, Reply};
 use quorate_transport::{ConnectError, Credentials, Hello, Service};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -229,7 +231,7 @@ async fn a_relayed_connection_gets_no_peer_service_and_no_second_hop() {
     let address: std::net::SocketAddr = relay.address.parse().unwrap();
     let requests = [
         (Service::Relay, postcard::to_stdvec(&(HOME, Member::Beside)).unwrap()),
-        (Service::Relayed, postcard::to_stdvec(&(address, false)).unwrap()),
+        (Service::Relayed, postcard::to_stdvec(&(address, 64_usize)).unwrap()),
     ];
     for (service, request) in requests {
         let mut pipe = raw_pipe(&relay).await;
@@ -305,6 +307,39 @@ async fn clients_without_a_login_cannot_fill_a_small_relay() {
         held.push(relay.relay(&anybody, (HOME, &Member::Beside), Service::Kv).await.unwrap());
         stalled.push(raw_pipe(&relay).await);
     }
+}
+
+#[tokio::test]
+async fn one_user_cannot_fill_a_small_relay() {
+    const ROOM: usize = 64;
+    let authority = Authority::new(true);
+    let configure = |config| Some(Config { connections_max: ROOM, ..config });
+    let relay = Process::start_with(HOME, Service::OF_SERVER, authority.machine(), configure).await;
+    let targets = join_all([(); 3].map(|()| node(&authority, HOME))).await;
+    let members: Vec<_> = targets.iter().map(|target| relay.add(&target.address)).collect();
+    let (greedy, modest) = (authority.user("ann"), authority.user("bob"));
+    let mut early = relay.relay(&modest, (HOME, &members[0]), Service::Kv).await.unwrap();
+    let mut held = Vec::new();
+    for member in members.iter().flat_map(|member| [member; ROOM / 2]) {
+        held.extend(relay.relay(&greedy, (HOME, member), Service::Kv).await);
+    }
+    assert_eq!(answerer(&mut early).await, targets[0].address);
+    for (target, member) in targets.iter().zip(&members) {
+        let mut late = relay.relay(&modest, (HOME, member), Service::Kv).await.unwrap();
+        assert_eq!(answerer(&mut late).await, target.address);
+    }
+}
+
+#[tokio::test]
+async fn one_address_has_only_so_many_dials_in_progress() {
+    let authority = Authority::new(false);
+    let (relay, (_port, address)) = (server(&authority, HOME).await, silent().await);
+    let (member, root) = (relay.add(&address), authority.root());
+    let attempts =
+        (0..=ADDRESS_DIALS_MAX).map(|_| relay.relay(&root, (HOME, &member), Service::Kv));
+    let outcomes = join_all(attempts).await;
+    let refused = outcomes.iter().filter(|it| matches!(it, Err(RelayedError::Busy(_))));
+    assert_eq!(refused.count(), 1, "{outcomes:?}");
 }
 
 #[tokio::test]
