@@ -27,7 +27,8 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     let mut cluster = Cluster::apart_with(2, args);
     assert!(!ok(&cluster, "status").contains("shard"));
     assert!(!ok(&cluster, "status --json").contains("shard"));
-    assert!(!get(&http, "/metrics").contains("shard"));
+    // A relay may have asked for the map, which is counted as a request.
+    assert!(!get(&http, "/metrics").contains("quorate_shard"));
 
     cluster.join(2);
     cluster.move_prefix("b/", 2);
