@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::command::{Item, KeyChange};
 use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::Key;
+use tokio::time::Instant;
 
 /// The keys of a queue at one revision.
 #[derive(Debug, Default)]
@@ -12,6 +13,8 @@ pub(super) struct Mirror {
     as_of: Revision,
     created: BTreeMap<Key, Revision>,
     in_order: BTreeSet<(Revision, Key)>,
+    /// When a waiter last called the coordinator.
+    pub(super) route_checked_at: Option<Instant>,
 }
 
 /// The place of a key in a queue.
@@ -26,7 +29,7 @@ impl Mirror {
     pub(super) fn new(queue: Vec<Item>, as_of: Revision) -> Self {
         let created: BTreeMap<_, _> = queue.into_iter().map(|it| (it.key, it.created)).collect();
         let in_order = created.iter().map(|(key, created)| (*created, key.clone())).collect();
-        Self { as_of, created, in_order }
+        Self { as_of, created, in_order, route_checked_at: None }
     }
 
     pub(super) fn as_of(&self) -> Revision {

@@ -4,6 +4,7 @@
 //! its lease. A client whose own key is gone has left the queue, whether it waits or holds the lock. A change of the
 //! holder's key asks it to let go.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
 use quorate_protocol::command::{
@@ -14,7 +15,8 @@ use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
 use quorate_transport::boxed;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::changes::{Changes, wait_for_change, wait_for_key};
 use super::handle::Router;
@@ -23,6 +25,9 @@ use super::lock_mirror::{Mirror, Place, is_in_queue};
 use super::options::{ChangeOptions, ReadOptions};
 use crate::error::Error;
 use crate::time::DEFAULT_TIMEOUT;
+
+/// How often a process that waits for a lock calls the coordinator.
+const ROUTE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How long after the end of a lease its keys are normally deleted, at most.
 const EXPIRY_DELAY: Duration = Duration::from_secs(1);
@@ -96,10 +101,30 @@ impl<'a> LockQueue<'a> {
             needed = tokio::select! {
                 changed = wait_for_change(self.router, &before, as_of) => changed?,
                 changed = wait_for_change(self.router, key, as_of) => changed?,
+                never = self.check_route(&shared, key) => match never {},
                 () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
                     return Ok(Turn::TimedOut);
                 }
             };
+        }
+    }
+
+    /// Keeps calling the coordinator, once for all waiters of this process. Otherwise each waiter would notice a dead
+    /// connection only in its turn, and those delays would add up along the queue.
+    async fn check_route(&self, shared: &Mutex<Mirror>, key: &Key) -> Infallible {
+        loop {
+            sleep(ROUTE_CHECK_INTERVAL).await;
+            let now = Instant::now();
+            let Ok(mut mirror) = shared.try_lock() else { continue };
+            if mirror.route_checked_at.is_some_and(|at| now < at + ROUTE_CHECK_INTERVAL) {
+                continue;
+            }
+            mirror.route_checked_at = Some(now);
+            drop(mirror);
+            if let Ok(shard) = self.router.known_owner(key) {
+                // The call itself repairs the connection. An outage is reported when it is our turn.
+                let _ = shard.connection().committed(DEFAULT_TIMEOUT).await;
+            }
         }
     }
 
