@@ -64,7 +64,14 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
             as_root(&format!("settings set client_rate {}", 100_000 + round));
             as_root(&format!("shard move 2 --prefix moved/{round}/"));
             as_root("shard list");
-            as_root("doctor");
+            let doctor = command(fleet, &tunnel, "doctor").env("QUORATE_TLS", &root).output();
+            let found = stdout(&doctor.unwrap());
+            // The speed and the free space of the disk depend on where the test runs.
+            let is_problem = |line: &str| line.starts_with('!') && !line.contains("its disk");
+            assert!(
+                found.contains("all 2 shards serve") && !found.lines().any(is_problem),
+                "{found}"
+            );
             let status: Json = serde_json::from_str(&as_root("status --json")).unwrap();
             assert_eq!(status["serves"], true, "{status}");
         });
