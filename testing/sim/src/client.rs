@@ -62,8 +62,8 @@ struct Pending {
     is_cancelled: bool,
     /// The last token that was sent.
     token: Option<Token>,
-    /// The state that answered a read last. The error of a failed read does not name it.
-    served_at: Option<EntryId>,
+    /// The states at which a read has failed. Its error does not name one, and a weak read chooses among several answers.
+    failed_at: Vec<(Answer, EntryId)>,
 }
 
 pub(crate) struct Client {
@@ -208,7 +208,7 @@ impl Client {
                 author: self.actor.author(),
                 is_cancelled: false,
                 token: None,
-                served_at: None,
+                failed_at: Vec::new(),
             },
         };
         let request = self.request_for(pending.task.clone(), env);
@@ -403,10 +403,11 @@ impl Client {
     }
 
     pub(crate) fn note_response(&mut self, id: RequestId, response: &KvResponse) {
-        if let KvResponse::Read(ReadReply::Served { applied, .. }) = response
+        if let KvResponse::Read(ReadReply::Served { answer, applied, .. }) = response
+            && matches!(answer, Answer::Failed(_))
             && let Some(pending) = self.pending(id)
         {
-            pending.served_at = Some(*applied);
+            pending.failed_at.push((answer.clone(), *applied));
         }
     }
 
@@ -459,8 +460,10 @@ impl Client {
                 check_read(&pending, read, applied, Answer::Txn(result), env);
             }
             (Task::Read(read), Err(Error::Failed(failure))) => {
-                let applied = pending.served_at.expect("a state has answered");
-                check_read(&pending, read, applied, Answer::Failed(failure), env);
+                let answer = Answer::Failed(failure);
+                let states = pending.failed_at.iter().filter(|(failed, _)| *failed == answer);
+                let applied = states.map(|(_, at)| *at).max().expect("a state has answered");
+                check_read(&pending, read, applied, answer, env);
             }
             (Task::Watch(watch), Ok(Outcome::Response(KvResponse::Watch(reply)))) => {
                 self.receive_watch(watch.clone(), &pending.author, reply, env);
