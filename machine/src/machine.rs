@@ -82,8 +82,8 @@ impl Machine {
         let mut servers = vec![address.clone()];
         servers.extend(cluster.iter().filter(|at| *at != address).cloned());
         let own_node = (!self.witness).then(|| node_address.clone());
-        let relay =
-            self.relay.then(|| relay::start(&process, servers.clone(), own_node)).transpose()?;
+        let relay = self.relay.then(|| relay::start(&process, &port, servers.clone(), own_node));
+        let relay = relay.transpose()?.flatten();
         let config = quorate_server::Config {
             data: data.join("server"),
             tls: process.tls(),

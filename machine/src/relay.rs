@@ -1,18 +1,34 @@
 //! Starts the relay, which connects clients to the other processes of the cluster.
 
 use std::future::pending;
+use std::net::IpAddr;
 
+use quorate_process::port::Port;
 use quorate_process::{Error, Process, open_files_max};
 use quorate_transport::Credentials;
 use quorate_transport::relaying::{Config, Relay, connections_max};
 
+/// With fewer files, a target's share is so small that a few stalled handshakes per second keep distant users out.
+const OPEN_FILES_MIN: usize = 16_384;
+
 /// Starts the relay on a thread of its own, so that relayed traffic never delays the node. `servers` and `node` are the
 /// processes that it asks first for the addresses of others.
+///
+/// Returns `None`, with a warning, if the process has too few files to relay safely at `port`.
 pub(crate) fn start(
     process: &Process,
+    port: &Port,
     servers: Vec<String>,
     node: Option<String>,
-) -> Result<Relay, Error> {
+) -> Result<Option<Relay>, Error> {
+    let files = open_files_max();
+    if !is_safe(port.bound.ip(), files) {
+        process.say(&format!(
+            "this process does not relay connections, because it may open only {files} files; raise the limit to \
+             {OPEN_FILES_MIN} or more (`ulimit -n`, or LimitNOFILE under systemd), or pass --no-relay"
+        ));
+        return Ok(None);
+    }
     let (relay, work) = Relay::new(Config {
         credentials: Credentials::machine(process.tls()),
         servers,
@@ -24,5 +40,23 @@ pub(crate) fn start(
         // The ports have closed, so the process is stopping. That is no fault of this thread.
         pending().await
     })?;
-    Ok(relay)
+    Ok(Some(relay))
+}
+
+/// A cluster on loopback has no distant users, and often runs in a shell with a low limit.
+fn is_safe(listen: IpAddr, open_files_max: usize) -> bool {
+    listen.is_loopback() || open_files_max >= OPEN_FILES_MIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_beyond_loopback_relays_only_with_enough_files() {
+        assert!(is_safe([127, 0, 0, 1].into(), 1_024));
+        assert!(!is_safe([0, 0, 0, 0].into(), 4_096));
+        assert!(!is_safe([10, 0, 0, 1].into(), OPEN_FILES_MIN - 1));
+        assert!(is_safe([10, 0, 0, 1].into(), OPEN_FILES_MIN));
+    }
 }

@@ -41,7 +41,8 @@ impl Server {
         let (process, port) = Process::start(&role, mode, options, |_| Ok(known_as))?;
         let address = address.unwrap_or_else(|| port.bound.to_string());
         let servers = [&address].into_iter().chain(&cluster).cloned().collect();
-        let relay = relay.then(|| relay::start(&process, servers, None)).transpose()?;
+        let relay =
+            relay.then(|| relay::start(&process, &port, servers, None)).transpose()?.flatten();
         let config = quorate_server::Config {
             data,
             tls: process.tls(),
@@ -89,14 +90,15 @@ impl Node {
         let role = Role { name: "node", listen: &listen, certificate: Some(Principal::Machine) };
         let (mut process, port) = Process::start(&role, mode, options, address_of)?;
         let address = address_of(port.bound)?;
-        let relay = relay.then(|| relay::start(&process, servers.clone(), Some(address.clone())));
+        let relay =
+            relay.then(|| relay::start(&process, &port, servers.clone(), Some(address.clone())));
         let placement = Placement {
             is_observer: false,
             address,
             public_address: advertised(node.public_address.as_deref(), port.bound.port())?,
             servers,
             data,
-            relay: relay.transpose()?,
+            relay: relay.transpose()?.flatten(),
         };
         node::run(&mut process, port, placement, node, Box::new(|stop| stop))
     }

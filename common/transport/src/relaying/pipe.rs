@@ -11,8 +11,9 @@ use tokio::time::sleep;
 /// The most bytes that a connection holds in each direction. An idle one holds none.
 const BUFFER_BYTES: usize = 16 << 10;
 
-/// After one side has closed, the other has this long to take the remaining bytes.
-const LINGER: Duration = Duration::from_secs(1);
+/// After one side has closed, the other has this long to take the remaining bytes. It is short because a connection that
+/// its target has evicted occupies the relay meanwhile.
+const LINGER: Duration = Duration::from_millis(100);
 
 /// How often a socket with unread input is checked for its end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
