@@ -13,7 +13,7 @@ use tokio::runtime::Handle;
 
 use super::grammar::Grammar;
 use crate::data::tree::Children;
-use quorate_cli_common::data::words::split_words;
+use quorate_cli_common::data::words::{last_word, quote, split_words};
 
 /// The prompt is frozen meanwhile. After this time, nothing is offered.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -64,12 +64,8 @@ impl Completer for Completion {
         _: &Context<'_>,
     ) -> rustyline::Result<(usize, Vec<String>)> {
         let typed = line.get(..at).unwrap_or_default();
-        let start = last_word_start(typed);
-        let (Ok(before), Ok(word)) = (split_words(&typed[..start]), split_words(&typed[start..]))
-        else {
-            return Ok((at, Vec::new()));
-        };
-        let word = word.concat();
+        let (start, word) = last_word(typed);
+        let Ok(before) = split_words(&typed[..start]) else { return Ok((at, Vec::new())) };
         let candidates = if before.is_empty() || before == ["help"] {
             let names = self.grammar.names().into_iter();
             let matching = names.filter(|name| name.starts_with(&word.to_ascii_lowercase()));
@@ -83,22 +79,10 @@ impl Completer for Completion {
     }
 }
 
-/// Where the last word begins. An escaped space does not end a word.
-fn last_word_start(line: &str) -> usize {
-    let mut spaces = line.rmatch_indices(' ').map(|(at, _)| at);
-    spaces.find(|at| !line[..*at].ends_with('\\')).map_or(0, |at| at + 1)
-}
-
 /// A key as it is typed; `None` if it cannot be. No space follows a directory, so that the next Tab goes on.
 fn candidate(key: &[u8]) -> Option<String> {
     let key = std::str::from_utf8(key).ok().filter(|key| !key.contains(char::is_control))?;
-    let mut typed = String::new();
-    for letter in key.chars() {
-        if letter.is_whitespace() || matches!(letter, '\\' | '\'' | '"' | '#') {
-            typed.push('\\');
-        }
-        typed.push(letter);
-    }
+    let mut typed = quote(key);
     if !key.ends_with('/') {
         typed.push(' ');
     }
@@ -124,8 +108,10 @@ mod tests {
         for key in ["a", "a b/", "#it's \"x\"", r"a\b/"] {
             let line = format!("read {}", candidate(key.as_bytes()).unwrap());
             assert_eq!(split_words(&line).unwrap(), ["read", key]);
-            assert_eq!(last_word_start(line.trim_end()), "read ".len());
+            assert_eq!(last_word(line.trim_end()), ("read ".len(), key.to_owned()));
         }
+        assert_eq!(last_word("read 'a b"), ("read ".len(), "a b".to_owned()));
+        assert_eq!(last_word("read "), ("read ".len(), String::new()));
         assert_eq!(candidate(b"a\x1b[2J"), None);
     }
 }

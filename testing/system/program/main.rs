@@ -8,7 +8,7 @@
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
 //! * [`threads`]: a machine exits when one of its threads dies.
-//! * [`wrong_turns`]: common mistakes, and the hints for them.
+//! * [`wrong_turns`]: common mistakes, and the hints for them; [`mistakes`]: quoting, prompts and `undo`.
 //! * [`tidy`], [`layers`]: rules about the source text; [`frozen`]: the formats of the releases.
 
 #![allow(clippy::unwrap_used, clippy::print_stderr, reason = "a test's helpers are test code")]
@@ -31,6 +31,7 @@ mod layers;
 mod locks;
 mod machines;
 mod metrics;
+mod mistakes;
 mod recipes;
 mod secure;
 mod terminal;
