@@ -14,7 +14,7 @@ use quorate_admin::Access;
 use quorate_client::router::{Level, ReadOptions, Refused};
 use quorate_client::{Error, Revision};
 use quorate_gateway::Logins;
-use quorate_protocol::access::{Name, Password, Principal, Proof};
+use quorate_protocol::access::{NAME_BYTES_MAX, Name, Password, Principal, Proof};
 use quorate_protocol::metrics::now_ms;
 use quorate_transport::sync::{Mutex, MutexGuard};
 use quorate_transport::{audit, password};
@@ -26,6 +26,9 @@ use crate::{TIMEOUT, errors};
 
 /// How long a token is valid. After that etcd's clients log in again by themselves.
 const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
+
+/// Longer tokens are cut. The longest [`Token`] has two numbers of 20 digits, three dots, and 64 bytes in base 64.
+pub(crate) const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
 
 /// How many callers are remembered. With one more, all are forgotten.
 const KNOWN_MAX: usize = 1 << 14;

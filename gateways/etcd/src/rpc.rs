@@ -18,7 +18,7 @@ use quorate_transport::port::Visitor;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::auth::{Auth, Credentials};
+use crate::auth::{Auth, Credentials, TOKEN_BYTES_MAX};
 use crate::body::{CALL_BYTES, Frames, decode};
 use crate::caller::Caller;
 use crate::counts::Counts;
@@ -39,9 +39,6 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The longest request that needs no login.
 const PUBLIC_BYTES_MAX: usize = 4 << 10;
-
-/// Longer tokens are cut. Ours are shorter.
-const TOKEN_BYTES_MAX: usize = 128;
 
 /// About how much memory a decoded operation takes, in all its copies.
 const OPERATION_BYTES: usize = 1 << 10;

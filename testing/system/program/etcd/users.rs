@@ -1,7 +1,13 @@
 //! Random changes of users and roles. etcd and Quorate must answer them in the same way, and allow the same requests.
 
+use quorate_client::router::ChangeOptions;
+use quorate_client::router::command::Command;
+use quorate_client::{Client, Revision};
 use quorate_etcd::pb;
+use quorate_harness::{Fleet, free_pair, succeeds};
+use quorate_protocol::access::NAME_BYTES_MAX;
 use quorate_protocol::seeded::SeededRng;
+use tonic::transport::Channel;
 
 use super::both::{Answer, Both, Outcome, Request};
 use super::random::RandomRequests;
@@ -167,4 +173,26 @@ async fn users_and_roles_allow_what_they_allow_in_etcd() {
             _ => compare_access(both, &user, &password, &mut random).await,
         }
     }
+}
+
+#[tokio::test]
+async fn the_longest_name_can_use_its_token_at_a_high_revision() {
+    let (mut fleet, port) = (Fleet::new(1), free_pair());
+    fleet.start(0, 1, &["--etcd", &format!("127.0.0.1:{port}")]);
+    fleet.wait_whole(1);
+    let client = Client::connect(&fleet.addresses).await.unwrap();
+    let skip = Command::SkipTo { revision: Revision(1 << 61) };
+    client.router().command(skip, ChangeOptions::default()).await.unwrap();
+    let name = "n".repeat(NAME_BYTES_MAX);
+    for args in [&["add", &name][..], &["grant", &name, "root"], &["add", "root"]] {
+        succeeds(fleet.command(&["user"]).args(args).env("QUORATE_NEW_PASSWORD", PASSWORD));
+    }
+
+    let channel = Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap().connect_lazy();
+    let login = pb::AuthenticateRequest { name, password: PASSWORD.to_owned() };
+    let login: pb::AuthenticateResponse =
+        call(&channel, "/etcdserverpb.Auth/Authenticate", login).await.unwrap();
+    let put = pb::PutRequest { key: b"k".to_vec(), ..Default::default() };
+    let _: pb::PutResponse =
+        call_with_token(&channel, &login.token, "/etcdserverpb.KV/Put", put).await.unwrap();
 }
