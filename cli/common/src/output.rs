@@ -167,6 +167,16 @@ pub fn confirm(yes: bool, question: &str) -> Result<(), Failure> {
     Err(Failure::usage("nothing was changed; add --yes to do it without being asked"))
 }
 
+/// Whether a person can see a question, and answer it.
+pub fn is_at_terminal() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Continues if the user confirms. Scripts of 1.0 expect no question, so call it only [at a terminal](is_at_terminal).
+pub fn confirm_at_terminal(question: &str) -> Result<(), Failure> {
+    if ask(question)? { Ok(()) } else { Err(Failure::usage("nothing was changed")) }
+}
+
 /// Asks a yes/no question. The default is no.
 pub fn ask(question: &str) -> Result<bool, Failure> {
     print_message(&format!("{question} [y/N]"));

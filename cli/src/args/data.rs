@@ -224,6 +224,12 @@ pub(crate) struct Delete {
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     #[arg(conflicts_with_all = ["prefix", "all"])]
     pub(crate) if_value: Option<String>,
+    /// With --prefix or --all: only print the keys that would be deleted
+    #[arg(long, conflicts_with = "key")]
+    pub(crate) dry_run: bool,
+    /// Do not ask. At a terminal, --prefix and --all ask first
+    #[arg(long, short)]
+    pub(crate) yes: bool,
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]

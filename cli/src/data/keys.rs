@@ -1,4 +1,4 @@
-//! The commands on keys: read, write, publish, delete, list, ttl, expire and keep.
+//! The commands on keys: read, write, publish, list, ttl, expire and keep.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_admin::json::{BytesField, item_json};
 use quorate_cli_common::data::lines::item_lines;
 use quorate_client::router::command::{
-    Compare, Delete, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
+    Compare, Get, Operation, OperationResult, Publish, Put, Range, Relation, Target, Txn,
 };
 use quorate_client::router::{
     AGE_UNKNOWN, ChangeOptions, Committed, Leases, Listing, QueryResult, ReadOptions, Router,
@@ -143,7 +143,7 @@ struct UnmetJson<'a> {
 }
 
 /// Applies an operation if the conditions hold. Otherwise the inner error says at which revision the key is.
-async fn change(
+pub(super) async fn change(
     client: &Router,
     request: RequestArgs,
     (key, holding): (&Key, &Holding),
@@ -181,7 +181,7 @@ async fn change(
     Ok(Err(CommandOutput::unmet(why, json)))
 }
 
-fn compare(key: &Key, target: Target) -> Compare {
+pub(super) fn compare(key: &Key, target: Target) -> Compare {
     Compare { range: Range::Key(key.clone()), relation: Relation::Equal, target }
 }
 
@@ -263,66 +263,6 @@ pub(crate) async fn publish(
         Ok(committed) => reply_to(&committed, "published", KeyJson { key: &name }),
         Err(unmet) => unmet,
     })
-}
-
-#[derive(Serialize)]
-struct DeletedPrefixJson<'a> {
-    prefix: &'a str,
-    deleted: u64,
-}
-
-#[derive(Serialize)]
-struct DeletedKeyJson<'a> {
-    key: &'a str,
-    deleted: bool,
-}
-
-pub(crate) async fn delete(
-    client: &Router,
-    args: args::Delete,
-    if_value: Option<Vec<u8>>,
-) -> Result<CommandOutput, Failure> {
-    let args::Delete { key, prefix, if_revision, holding, common, .. } = args;
-    let (name, range) = match (key, prefix) {
-        (Some(key), _) => (key.clone(), Range::Key(key.into())),
-        (None, prefix) => {
-            // `--all` has none.
-            let prefix = prefix.unwrap_or_default();
-            (prefix.clone(), prefix_range(&prefix))
-        }
-    };
-    let first = range.first().clone();
-    let compares = if_revision.map(|it| compare(&first, Target::Modified(Revision(it))));
-    let delete = Operation::Delete(Delete::of(range.clone()));
-    let has_value = if_value.map(|it| compare(&first, Target::Value(it.into())));
-    let compares = compares.into_iter().chain(has_value).collect();
-    let result = change(client, common.request, (&first, &holding), compares, delete).await?;
-    let committed = match result {
-        Ok(committed) => committed,
-        Err(unmet) => return Ok(unmet),
-    };
-    let count = match unfenced(&committed) {
-        Some((_, [OperationResult::Delete { count, .. }])) => *count,
-        _ => 0,
-    };
-    match range {
-        Range::Span(..) => {
-            if count == 0 {
-                hints::print_wildcard("delete --prefix", &name);
-            }
-            let reply =
-                reply_to(&committed, "", DeletedPrefixJson { prefix: &name, deleted: count });
-            Ok(CommandOutput { data: Some(count.to_string().into()), ..reply })
-        }
-        Range::Key(_) => {
-            let reply =
-                reply_to(&committed, "deleted", DeletedKeyJson { key: &name, deleted: count > 0 });
-            if count > 0 {
-                return Ok(reply);
-            }
-            Ok(CommandOutput::missing(&name, reply.json).with_origin(reply.origin))
-        }
-    }
 }
 
 #[derive(Serialize)]

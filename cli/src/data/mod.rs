@@ -1,6 +1,6 @@
 //! The commands on keys, which applications and their developers type.
 //!
-//! * `keys`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
+//! * `keys`, `delete`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
 //! * `checkpoint`: a backup from an observer's files.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
@@ -10,6 +10,7 @@
 //! * `at`: which revision `--at` means.
 
 mod keys;
+mod delete;
 pub(crate) mod tree;
 mod txn;
 mod watch;
@@ -36,7 +37,9 @@ use quorate_cli_common::connect::{Target, data_dir};
 use quorate_cli_common::data::value::take_value;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::local::runtime::RuntimeFile;
-use quorate_cli_common::output::{CommandOutput, print_data, print_error, print_message};
+use quorate_cli_common::output::{
+    CommandOutput, is_at_terminal, print_data, print_error, print_message,
+};
 
 use quorate_cli_common::connect::STATUS_TIMEOUT;
 
@@ -47,6 +50,8 @@ pub(crate) struct Input {
     if_value: Option<Vec<u8>>,
     txn: Statements,
     etcd: Option<from_etcd::Origin>,
+    /// A person has typed the command at a terminal, and can answer a question.
+    pub(crate) may_ask: bool,
 }
 
 impl Input {
@@ -85,7 +90,7 @@ impl Input {
 
 /// Runs a single command: prints its data, and returns the exit code.
 pub(crate) async fn data(connect: &ConnectArgs, mut command: Data) -> Result<Code, Failure> {
-    let input = Input::take(&command, true)?;
+    let input = Input { may_ask: is_at_terminal(), ..Input::take(&command, true)? };
     let request = command.common().request;
     let raw = matches!(&command, Data::Read(read) if read.raw);
     if let Some(done) = checkpoint::backup_if_named(&command) {
@@ -162,7 +167,9 @@ async fn run(
     Ok(Some(match command {
         Data::Read(args) => keys::read(client, args).await?,
         Data::Write(args) => keys::write(client, args, input.value, input.if_value).await?,
-        Data::Delete(args) => keys::delete(client, args, input.if_value).await?,
+        Data::Delete(args) => {
+            return delete::delete(client, args, input.if_value, input.may_ask).await;
+        }
         Data::Add(args) => txn::add(client, args).await?,
         Data::Ttl(args) => keys::ttl(client, args).await?,
         Data::Expire(args) => keys::expire(client, args).await?,

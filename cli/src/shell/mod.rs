@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 
 use self::completion::Completion;
 use self::grammar::{Grammar, ParseError, Step, is_short_step};
-use self::session::Session;
+use self::session::{Session, Source};
 use self::terminal::{LineReader, TerminalGuard};
 use crate::args::{self, Data, Run, Shell};
 use quorate_cli_common::args::Format;
@@ -148,9 +148,11 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
         let outcome = match parsed {
             Ok(Step::Quit) => break,
             // If Ctrl-C ended the step, the command might run on without its lock.
-            Ok(step) if interactive && runs_command(&step) => session.perform(step).await,
+            Ok(step) if interactive && runs_command(&step) => {
+                session.perform(step, Source::Prompt).await
+            }
             Ok(step) if interactive => tokio::select! {
-                outcome = session.perform(step) => outcome,
+                outcome = session.perform(step, Source::Prompt) => outcome,
                 _ = tokio::signal::ctrl_c() => Err(Failure::unavailable("interrupted")),
             },
             Ok(step) => perform_in_script(session, step, &mut ending).await,
@@ -221,7 +223,7 @@ async fn perform_in_script(
         },
         _ => None,
     };
-    let outcome = session.perform(step).await;
+    let outcome = session.perform(step, Source::Script).await;
     if let Some(mut signals) = signals {
         ending.spawn(async move {
             let signal = signals.next().await;
@@ -238,7 +240,7 @@ async fn perform_in_script(
 async fn run_steps(session: &Session, steps: Vec<Step>) -> Code {
     let mut first_failure = None;
     for (at, step) in steps.into_iter().enumerate() {
-        match session.perform(step).await {
+        match session.perform(step, Source::Script).await {
             Ok(()) => {}
             Err(Failure::StdoutClosed) => break,
             Err(Failure::Error { code, why, .. }) => {

@@ -14,8 +14,15 @@ use crate::data::{Input, answer};
 use quorate_cli_common::args::{ConnectArgs, Consistency, Format, RequestArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{print_data, print_message};
+use quorate_cli_common::output::{is_at_terminal, print_data, print_message};
 use quorate_local::control;
+
+/// Where a step comes from. A script is never asked a question.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Prompt,
+    Script,
+}
 
 /// A client, and the options that the shell or script was started with.
 #[derive(Clone, Debug)]
@@ -45,12 +52,13 @@ impl Session {
     }
 
     /// Runs one step and prints its result. A missing key is a result, not an error.
-    pub(crate) async fn perform(&self, step: Step) -> Result<(), Failure> {
+    pub(crate) async fn perform(&self, step: Step, from: Source) -> Result<(), Failure> {
         match step {
             Step::Data(mut command) => {
                 let format = command.common().request.format();
                 let stdin_is_free = false;
-                let input = Input::take(&command, stdin_is_free)?;
+                let mut input = Input::take(&command, stdin_is_free)?;
+                input.may_ask = from == Source::Prompt && is_at_terminal();
                 // A hint costs a request, which a script should not pay for each missing key.
                 let hint = DirectoryHint::of(&mut command).filter(|_| io::stdin().is_terminal());
                 let reply = answer(&self.client, *command, input).await?;

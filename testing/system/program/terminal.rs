@@ -7,6 +7,8 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
 
+use quorate_harness::Fleet;
+
 const PROMPT: &str = "quorate> ";
 
 /// `quorate` on a terminal.
@@ -154,4 +156,36 @@ fn the_shell_works_without_a_history_file() {
     terminal.wait_for(PROMPT);
     terminal.press("quit\r");
     assert_eq!(terminal.wait(), Some(0));
+}
+
+#[test]
+fn deleting_a_prefix_asks_a_person_and_never_a_script() {
+    let fleet = Fleet::founded(1);
+    let start = |args: &str| {
+        Terminal::start(fleet.dir(), &format!("{args} --server {}", fleet.addresses[0]))
+    };
+    fleet.run_ok(&["txn", "write a/1 v", "write a/2 v", "write b v", "write c v", "write d v"]);
+    for (answer, code, left) in [("\r", 2, "5\n"), ("y\r", 0, "3\n")] {
+        let Some(mut terminal) = start("delete --prefix a/") else { return };
+        terminal.wait_for("  a/2\r\nDelete 2 keys? [y/N]");
+        terminal.press(answer);
+        assert_eq!(terminal.wait(), Some(code));
+        assert_eq!(fleet.run_ok(&["list", "--count"]), left);
+    }
+
+    std::fs::write(fleet.dir().join("script"), "delete --prefix b").unwrap();
+    for args in ["run script", "delete --prefix c --yes"] {
+        let mut terminal = start(args).unwrap();
+        terminal.wait_for("1\r\n");
+        assert_eq!(terminal.wait(), Some(0));
+    }
+    let mut shell = start("shell").unwrap();
+    shell.wait_for(PROMPT);
+    shell.press("delete --all\r");
+    shell.wait_for("Delete 1 key? [y/N]");
+    shell.press("n\r");
+    shell.wait_for(PROMPT);
+    shell.press("quit\r");
+    shell.wait();
+    assert_eq!(fleet.run_ok(&["list", "--keys"]), "d\n");
 }

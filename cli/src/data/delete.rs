@@ -1,0 +1,142 @@
+//! `delete`: one key, or all keys with a prefix.
+
+use quorate_cli_common::args::RequestArgs;
+use quorate_cli_common::data::lines::item_lines;
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::{
+    CommandOutput, confirm_at_terminal, escaped, print_data, print_message,
+};
+use quorate_client::router::command::{
+    Delete, Get, Item, Operation, OperationResult, Range, Target,
+};
+use quorate_client::router::{Committed, Listing, ReadOptions, Router};
+use quorate_client::{Error, Key, Revision};
+use serde::Serialize;
+
+use super::hints;
+use super::keys::{change, compare, prefix_range, reply_to, unfenced};
+use crate::args;
+
+/// How many keys the question shows.
+const SHOWN_MAX: u64 = 10;
+
+#[derive(Serialize)]
+struct DeletedPrefixJson<'a> {
+    prefix: &'a str,
+    deleted: u64,
+}
+
+#[derive(Serialize)]
+struct DeletedKeyJson<'a> {
+    key: &'a str,
+    deleted: bool,
+}
+
+/// Returns `None` after a dry run, which prints its own output.
+pub(super) async fn delete(
+    client: &Router,
+    args: args::Delete,
+    if_value: Option<Vec<u8>>,
+    may_ask: bool,
+) -> Result<Option<CommandOutput>, Failure> {
+    if let Some(key) = &args.key {
+        return delete_key(client, &args, key, if_value).await.map(Some);
+    }
+    // `--all` has no prefix.
+    let (prefix, request) = (args.prefix.as_deref().unwrap_or_default(), args.common.request);
+    if args.dry_run {
+        return dry_run(client, prefix, request).await.map(|()| None);
+    }
+    if may_ask && !args.yes {
+        ask_first(client, prefix, request).await?;
+    }
+    let (first, delete) = (Key::from(prefix), Operation::Delete(Delete::of(prefix_range(prefix))));
+    let committed = match change(client, request, (&first, &args.holding), vec![], delete).await? {
+        Ok(committed) => committed,
+        Err(unmet) => return Ok(Some(unmet)),
+    };
+    let deleted = deleted(&committed);
+    if deleted == 0 {
+        hints::print_wildcard("delete --prefix", prefix);
+    }
+    let reply = reply_to(&committed, "", DeletedPrefixJson { prefix, deleted });
+    Ok(Some(CommandOutput { data: Some(deleted.to_string().into()), ..reply }))
+}
+
+async fn delete_key(
+    client: &Router,
+    args: &args::Delete,
+    name: &str,
+    if_value: Option<Vec<u8>>,
+) -> Result<CommandOutput, Failure> {
+    let key = Key::from(name);
+    let has_revision = args.if_revision.map(|it| compare(&key, Target::Modified(Revision(it))));
+    let has_value = if_value.map(|it| compare(&key, Target::Value(it.into())));
+    let compares = has_revision.into_iter().chain(has_value).collect();
+    let delete = Operation::Delete(Delete::of(Range::Key(key.clone())));
+    let outcome = change(client, args.common.request, (&key, &args.holding), compares, delete);
+    let committed = match outcome.await? {
+        Ok(committed) => committed,
+        Err(unmet) => return Ok(unmet),
+    };
+    let existed = deleted(&committed) > 0;
+    let reply = reply_to(&committed, "deleted", DeletedKeyJson { key: name, deleted: existed });
+    if existed {
+        return Ok(reply);
+    }
+    Ok(CommandOutput::missing(name, reply.json).with_origin(reply.origin))
+}
+
+fn deleted(committed: &Committed) -> u64 {
+    match unfenced(committed) {
+        Some((_, [OperationResult::Delete { count, .. }])) => *count,
+        _ => 0,
+    }
+}
+
+fn list_keys(client: &Router, prefix: &str, request: RequestArgs) -> Listing {
+    let get = Get { keys_only: true, ..Get::of(prefix_range(prefix)) };
+    Listing::new(client, get, ReadOptions::default().timeout(request.timeout))
+}
+
+async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<(), Failure> {
+    let (mut listing, mut count) = (list_keys(client, prefix, request), 0);
+    while let Some(items) = listing.next().await? {
+        count += items.len() as u64;
+        print_data(item_lines(&items, true, request.format()))?;
+    }
+    print_message(&format!("would delete {}; nothing was changed", counted(count)));
+    Ok(())
+}
+
+/// Shows the first keys and their number, and asks unless there are none.
+async fn ask_first(client: &Router, prefix: &str, request: RequestArgs) -> Result<(), Failure> {
+    let (mut listing, mut count) = (list_keys(client, prefix, request), 0);
+    loop {
+        let items = match listing.next().await {
+            Ok(Some(items)) => items,
+            Ok(None) => break,
+            // A user may be allowed to delete keys, and not to list them.
+            Err(Error::Refused(_)) => {
+                return confirm_at_terminal(&format!(
+                    "Delete all keys that begin with '{prefix}'?"
+                ));
+            }
+            Err(error) => return Err(error.into()),
+        };
+        for Item { key, .. } in items {
+            count += 1;
+            if count <= SHOWN_MAX {
+                print_message(&format!("  {}", escaped(key.as_bytes())));
+            }
+        }
+    }
+    if count > SHOWN_MAX {
+        print_message(&format!("  and {} more", count - SHOWN_MAX));
+    }
+    if count == 0 { Ok(()) } else { confirm_at_terminal(&format!("Delete {}?", counted(count))) }
+}
+
+pub(super) fn counted(keys: u64) -> String {
+    if keys == 1 { "1 key".to_owned() } else { format!("{keys} keys") }
+}
