@@ -16,11 +16,13 @@ use quorate_protocol::time::Timestamp;
 use quorate_transport::password::PasswordKey;
 use serde::Serialize;
 
-use crate::args::{AuthCommand, RoleCommand, UserCommand, UserRole};
+use crate::args::{AuthCommand, RoleCommand, UserCommand, UserLogin, UserRole};
 use quorate_cli_common::args::{Format, OperatorArgs};
 use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
-use quorate_cli_common::output::{Terminal, json_line, print_data, print_message};
+use quorate_cli_common::output::{
+    Terminal, confirm_at_terminal, is_at_terminal, json_line, print_data, print_message,
+};
 use quorate_cli_common::password::ask_password;
 
 const MUST_LOG_IN: &str = "every client must log in now: with --user NAME, or a user's certificate";
@@ -33,20 +35,13 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
     let users = Users { client: target.connect(args.timeout).await?, timeout: args.timeout };
     let role = |UserRole { name: user, role }, has| AccessChange::SetRole { user, role, has };
     match command {
-        UserCommand::Add { name, certificate } => {
-            if target.credentials.tls.is_none() {
-                if certificate {
-                    return Err(Failure::usage(format!(
-                        "this cluster does not use TLS, so nobody can log in with a certificate; \
-                         for a password instead, run `quorate user add {name}`"
-                    )));
-                }
-                print_message(
-                    "warning: this cluster does not use TLS, so anyone on the network can read \
-                     passwords in transit, and act as a machine; see `quorate certs`",
-                );
-            }
-            users.add(name, certificate).await?;
+        UserCommand::Add(login) => {
+            check_tls(&target, &login)?;
+            users.add(&login).await?;
+        }
+        UserCommand::Passwd(login) => {
+            check_tls(&target, &login)?;
+            users.passwd(&login).await?;
         }
         UserCommand::Remove { name: user } => {
             let keeps_certificates = user.is_root() && target.credentials.tls.is_some();
@@ -72,6 +67,25 @@ pub(crate) async fn user(command: UserCommand, args: &OperatorArgs) -> Result<Co
         }
     }
     Ok(Code::Done)
+}
+
+/// Without TLS, a certificate is useless and a password is not secret.
+fn check_tls(target: &Target, login: &UserLogin) -> Result<(), Failure> {
+    if target.credentials.tls.is_some() {
+        return Ok(());
+    }
+    if login.certificate {
+        return Err(Failure::usage(format!(
+            "this cluster does not use TLS, so nobody can log in with a certificate; for a password \
+             instead, run `quorate user add {}`",
+            login.name
+        )));
+    }
+    print_message(
+        "warning: this cluster does not use TLS, so anyone on the network can read passwords in \
+         transit, and act as a machine; see `quorate certs`",
+    );
+    Ok(())
 }
 
 pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Code, Failure> {
@@ -153,22 +167,29 @@ impl Users {
         }
     }
 
-    /// Adds a user, or sets the password of the one there is.
-    async fn add(&self, user: Name, by_certificate: bool) -> Result<(), Failure> {
-        // First, so that nobody types a password only to be refused.
+    /// Adds a user, or sets the password of an existing one.
+    async fn add(&self, login: &UserLogin) -> Result<(), Failure> {
+        let user = login.name.clone();
+        // These come first, so that nobody types a password only to be refused.
         let was_on = Access::new(&self.client).is_on(self.read_options()).await?;
-        let password = if by_certificate { None } else { Some(self.new_password(&user).await?) };
+        let exists = self.exists(&user).await?;
+        if exists && is_at_terminal() {
+            confirm_at_terminal(&format!(
+                "The user {user} exists. Replace its password, and end its logins?"
+            ))?;
+        }
+        let password = self.new_password(login).await?;
+        // A full store refuses `AddUser`, but must accept a new password after a leak.
+        let change = match exists {
+            true => AccessChange::SetPassword { user: user.clone(), password },
+            false => AccessChange::AddUser { user: user.clone(), password },
+        };
         let switch = user.is_root().then_some(AccessChange::Switch { on: true });
-        let with_switch = |change| [change].into_iter().chain(switch.clone()).collect();
-        let add = AccessChange::AddUser { user: user.clone(), password };
-        match self.change(with_switch(add)).await {
-            Err(Error::Failed(CommandError::Access(AccessError::UserExists(user)))) => {
-                let note =
-                    format!("user {user} already existed; logins with its old password have ended");
-                self.change(with_switch(AccessChange::SetPassword { user, password })).await?;
-                print_message(&note);
-            }
-            outcome => outcome?,
+        self.change([change].into_iter().chain(switch).collect()).await?;
+        if exists {
+            print_message(&format!(
+                "user {user} already existed; logins with its old password have ended"
+            ));
         }
         if !was_on {
             print_message(if user.is_root() { MUST_LOG_IN } else { IS_OFF });
@@ -176,8 +197,25 @@ impl Users {
         Ok(())
     }
 
-    /// Asks for the password of a new user.
-    async fn new_password(&self, user: &Name) -> Result<Password, Failure> {
+    async fn passwd(&self, login: &UserLogin) -> Result<(), Failure> {
+        let user = login.name.clone();
+        if !self.exists(&user).await? {
+            let why = format!("there is no user {user}; add it with `quorate user add {user}`");
+            return Err(Failure::refused(why));
+        }
+        let password = self.new_password(login).await?;
+        self.change(vec![AccessChange::SetPassword { user, password }]).await?;
+        print_message("logins with the old password have ended");
+        Ok(())
+    }
+
+    async fn exists(&self, user: &Name) -> Result<bool, Error> {
+        Ok(Access::new(&self.client).user(user, self.read_options()).await?.is_some())
+    }
+
+    /// Asks for a new password. Returns `None` for a user who logs in with a certificate.
+    async fn new_password(&self, login: &UserLogin) -> Result<Option<Password>, Failure> {
+        let UserLogin { name: user, certificate: false } = login else { return Ok(None) };
         let status = Operator::new(&self.client).status(STATUS_TIMEOUT).await;
         let salt = match status.cluster {
             Some(cluster) => cluster,
@@ -187,7 +225,10 @@ impl Users {
         if password.is_empty() {
             return Err(Failure::usage("the password is empty"));
         }
-        Ok(Password { salt, hash: PasswordKey::derive(salt, user.as_str(), &password).hash() })
+        Ok(Some(Password {
+            salt,
+            hash: PasswordKey::derive(salt, user.as_str(), &password).hash(),
+        }))
     }
 }
 

@@ -78,15 +78,11 @@ pub(crate) struct Revoke {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Add a user, or change its password, which ends its logins. `root` is the administrator: adding it turns
-    /// access control on
-    Add {
-        /// The user
-        name: Name,
-        /// Without a password: the user logs in with a certificate from `quorate certs issue --client`. Needs TLS
-        #[arg(long)]
-        certificate: bool,
-    },
+    /// Add a user. `root` is the administrator: adding it turns access control on. If the user exists, this replaces
+    /// its password; at a terminal, it asks first
+    Add(UserLogin),
+    /// Replace the password of a user, which ends its logins
+    Passwd(UserLogin),
     /// Remove a user, and revoke its certificates
     Remove {
         /// The user
@@ -98,6 +94,15 @@ pub(crate) enum UserCommand {
     Revoke(UserRole),
     /// Show all users and roles; as JSON, only the users
     List(OutputArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UserLogin {
+    /// The user. The password is taken from QUORATE_NEW_PASSWORD, or asked for
+    pub(crate) name: Name,
+    /// Without a password: the user logs in with a certificate from `quorate certs issue --client`. Needs TLS
+    #[arg(long)]
+    pub(crate) certificate: bool,
 }
 
 #[derive(Debug, Args)]

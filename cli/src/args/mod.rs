@@ -30,7 +30,7 @@ use quorate_sink::SinkCommand;
 use quorate_spool::Spool;
 
 pub(crate) use access::{
-    AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserRole,
+    AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserLogin, UserRole,
 };
 pub(crate) use at::At;
 pub(crate) use bench::{Bench, Workload};

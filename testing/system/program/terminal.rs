@@ -7,7 +7,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc;
 use std::time::Instant;
 
-use quorate_harness::Fleet;
+use quorate_harness::{Fleet, succeeds};
 
 const PROMPT: &str = "quorate> ";
 
@@ -188,4 +188,15 @@ fn deleting_a_prefix_asks_a_person_and_never_a_script() {
     shell.press("quit\r");
     shell.wait();
     assert_eq!(fleet.run_ok(&["list", "--keys"]), "d\n");
+}
+
+#[test]
+fn adding_an_existing_user_asks_first() {
+    let fleet = Fleet::founded(1);
+    succeeds(fleet.command(&["user", "add", "ada"]).env("QUORATE_NEW_PASSWORD", "old"));
+    let add = format!("user add ada --server {}", fleet.addresses[0]);
+    let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
+    terminal.wait_for("The user ada exists.");
+    terminal.press("n\r");
+    assert_eq!(terminal.wait(), Some(2));
 }
