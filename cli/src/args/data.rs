@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::builder::FalseyValueParser;
+use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
 use clap::{Args, Subcommand};
 use quorate_client::parse_address;
 use quorate_client::router::command::CursorName;
@@ -464,9 +464,12 @@ pub(crate) enum CursorCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct Lock {
-    /// The name of the lock
-    #[arg(required_unless_present = "list")]
+    /// The name of the lock. Its key is locks/NAME, so `etcdctl lock NAME` is a different lock
+    #[arg(required_unless_present_any = ["list", "key"])]
     pub(crate) name: Option<String>,
+    /// The full key of the lock, instead of a name. `--key deploy` is the lock of `etcdctl lock deploy`
+    #[arg(long, conflicts_with = "name", value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) key: Option<String>,
     /// The command with its arguments. If this process is killed, so is the command, but not what it has started.
     /// The command gets QUORATE_TOKEN, a fencing token that rises with every holder. It also gets QUORATE_HOLDING:
     /// `quorate` then refuses its changes once the lock is lost

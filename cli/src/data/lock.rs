@@ -1,5 +1,6 @@
 //! `lock`, `elect` and `register`: run a command while holding a lock, being the leader, or keeping a key.
 
+use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::os::unix::process::{CommandExt, parent_id};
 use std::pin::pin;
@@ -10,7 +11,7 @@ use quorate_client::router::command::{Get, Item, Operation, Put, Txn};
 use quorate_client::router::{
     Broken, Leases, Listing, LockQueue, ReadOptions, Router, is_in_queue, wait_for_key,
 };
-use quorate_client::{Client, Key, Lease, LeaseId, Lock, Loss, Value};
+use quorate_client::{Client, Election, Key, Lease, LeaseId, Lock, Loss, Value};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
     set_parent_process_death_signal, waitpgid,
@@ -34,6 +35,8 @@ const ELECTIONS: &str = "elections/";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a command may take to stop after its lock is lost, before it is killed.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long `lock` and `elect` wait before they say so.
+const SILENT_WAIT: Duration = Duration::from_millis(500);
 /// How long `register` pauses before it writes its key once more.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -41,12 +44,13 @@ pub(crate) async fn lock(
     client: &Router,
     args: args::Lock,
 ) -> Result<Option<CommandOutput>, Failure> {
-    let args::Lock { name, command, break_lock, lease, common, .. } = args;
+    let args::Lock { name, key, command, break_lock, lease, common, .. } = args;
+    let (prefix, name) = if key.is_some() { ("", key) } else { (LOCKS, name) };
     if args.list {
-        return list(client, LOCKS, name.as_deref(), common.request).await.map(|()| None);
+        return list(client, prefix, name.as_deref(), common.request).await.map(|()| None);
     }
     let name = name.expect("clap requires one");
-    let (key, what) = (format!("{LOCKS}{name}"), format!("the lock {name}"));
+    let (key, what) = (format!("{prefix}{name}"), format!("the lock {name}"));
     if break_lock {
         return take_away(client, &key, &what, lease.wait).await.map(Some);
     }
@@ -136,7 +140,10 @@ async fn hold(
         interrupted = true;
     };
     let election = Client::from(client.clone()).election(key);
-    let taken = election.campaign_until(value, ttl, wait, give_up).await?;
+    let taken = tokio::select! {
+        taken = election.campaign_until(value, ttl, wait, give_up) => taken?,
+        never = report_wait(&election, what, value) => match never {},
+    };
     let Some(mut lock) = taken else {
         return Err(match interrupted {
             true => Failure::unavailable("interrupted"),
@@ -175,6 +182,20 @@ async fn hold(
         print_message(&format!("cannot release {what}, so it expires after --ttl: {error}"));
     }
     ended
+}
+
+/// Prints once whom this process waits for, if the wait is noticeable. `own` is its name in the queue.
+async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
+    tokio::time::sleep(SILENT_WAIT).await;
+    if let Ok(Some(holder)) = election.leader().await
+        && holder.value.as_bytes() != own.as_bytes()
+    {
+        // The holders of etcd's clients have no name.
+        let name = Some(escaped(holder.value.as_bytes())).filter(|name| !name.is_empty());
+        let name = name.unwrap_or_else(|| "another client".to_owned());
+        print_message(&format!("waiting for {what}, held by {name} with token {}", holder.token));
+    }
+    std::future::pending().await
 }
 
 /// Keeps a key for as long as a command runs. An outage of the cluster does not stop the command.
@@ -406,7 +427,7 @@ async fn list(
     only: Option<&str>,
     request: RequestArgs,
 ) -> Result<(), Failure> {
-    let has = if prefix == LOCKS { "held by" } else { "led by" };
+    let has = if prefix == ELECTIONS { "led by" } else { "held by" };
     let options = ReadOptions::default().timeout(request.timeout);
     let within = only.map_or_else(|| prefix.to_owned(), |name| format!("{prefix}{name}/"));
     let mut all = Listing::new(client, Get::of(prefix_range(&within)), options).all().await?;
@@ -434,7 +455,7 @@ async fn list(
             }
             Format::Json => {
                 let queue =
-                    if prefix == LOCKS { Queue::Lock(&name) } else { Queue::Election(&name) };
+                    if prefix == ELECTIONS { Queue::Election(&name) } else { Queue::Lock(&name) };
                 json_line(TurnJson { queue, by: holder, holds, token: item.created.0 })
             }
         };

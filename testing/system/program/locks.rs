@@ -120,3 +120,25 @@ fn after_a_signal_the_lock_is_held_until_the_children_of_the_command_have_ended(
     assert_eq!(events(fleet.dir()), "first begins\nfirst ends\nsecond begins\n");
     first.wait_ended();
 }
+
+#[tokio::test]
+async fn a_lock_with_a_full_key_waits_and_says_for_whom() {
+    let fleet = Fleet::founded(1);
+    let client = Client::connect(&fleet.addresses).await.unwrap();
+    let ttl = std::time::Duration::from_secs(600);
+    let held = client.election("deploy").campaign("host-a", ttl).await.unwrap();
+    fleet.run_ok(&["lock", "deploy", "--wait", "0", "--", "true"]);
+    let listed = fleet.run_ok(&["lock", "--key", "deploy", "--list"]);
+    assert!(listed.starts_with("deploy\theld by host-a"), "{listed}");
+
+    let (mut command, log) =
+        (fleet.command(&["lock", "--key", "deploy", "--", "true"]), fleet.dir().join("waiter"));
+    let mut waiter = Process::spawn_logged(&mut command, &log);
+    wait_until("it names the holder", || {
+        std::fs::read_to_string(&log)
+            .unwrap()
+            .contains("waiting for the lock deploy, held by host-a")
+    });
+    held.unlock().await.unwrap();
+    assert!(waiter.wait_ended().success());
+}
