@@ -537,6 +537,13 @@ pub(crate) struct Register {
     /// How long the key stays if this process is killed or cut off
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
+    /// A health check, run with `sh -c`. The key exists only while the check exits with 0
+    #[arg(long, value_name = "COMMAND")]
+    pub(crate) check: Option<String>,
+    /// How often to run the check. A run that takes longer is killed, and has failed
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "3s")]
+    #[arg(requires = "check")]
+    pub(crate) check_interval: Duration,
     #[command(flatten)]
     pub(crate) holding: Holding,
     #[command(flatten)]

@@ -383,7 +383,8 @@ mod tests {
                             limit reverse file after exec list value merge skip wait client days \
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
-                            status position-key via checkpoint observer shard into replaces name";
+                            status position-key via checkpoint observer shard into replaces name \
+                            dry-run batches missing-only check check-interval";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

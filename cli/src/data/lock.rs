@@ -1,4 +1,4 @@
-//! `lock`, `elect` and `register`: run a command while holding a lock, being the leader, or keeping a key.
+//! `lock` and `elect`: run a command while holding a lock, or being the leader.
 
 use std::convert::Infallible;
 use std::io::IsTerminal;
@@ -7,11 +7,9 @@ use std::pin::pin;
 use std::process::{Child, Command};
 use std::time::Duration;
 
-use quorate_client::router::command::{Get, Item, Operation, Put, Txn};
-use quorate_client::router::{
-    Broken, Leases, Listing, LockQueue, ReadOptions, Router, is_in_queue, wait_for_key,
-};
-use quorate_client::{Client, Election, Key, Lease, LeaseId, Lock, Loss, Value};
+use quorate_client::router::command::Get;
+use quorate_client::router::{Broken, Listing, LockQueue, ReadOptions, Router, is_in_queue};
+use quorate_client::{Client, Election, Lock, Loss};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpid, kill_process, kill_process_group, set_child_subreaper,
     set_parent_process_death_signal, waitpgid,
@@ -19,8 +17,7 @@ use rustix::process::{
 use rustix::system::uname;
 use serde::Serialize;
 
-use super::keys::{LOCK_LOST, fenced, prefix_range, unfenced};
-use super::shards;
+use super::keys::prefix_range;
 use crate::args::{self, LeaseTime};
 use quorate_cli_common::args::{Format, RequestArgs};
 use quorate_cli_common::exit::{Code, Failure};
@@ -37,8 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `lock` and `elect` wait before they say so.
 const SILENT_WAIT: Duration = Duration::from_millis(500);
-/// How long `register` pauses before it writes its key once more.
-const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) async fn lock(
     client: &Router,
@@ -198,96 +193,6 @@ async fn report_wait(election: &Election, what: &str, own: &str) -> Infallible {
     std::future::pending().await
 }
 
-/// Keeps a key for as long as a command runs. An outage of the cluster does not stop the command.
-pub(crate) async fn register(
-    client: &Router,
-    args: &args::Register,
-    value: Vec<u8>,
-) -> Result<(), Failure> {
-    let value = Value::from(value);
-    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
-    let begin = async {
-        // `Router::lease_for` takes no timeout. So first wait for a coordinator, with ours.
-        client.connection().committed(args.common.request.timeout).await?;
-        let lease = Client::from(client.clone()).lease_for(args.key.as_str(), args.ttl).await?;
-        write_leased(client, args, &value, &lease).await?;
-        Ok::<_, Failure>(lease)
-    };
-    let mut lease = tokio::select! {
-        lease = begin => lease?,
-        _ = signals.next() => return Err(Failure::unavailable("interrupted")),
-    };
-    let ended = match RunningCommand::start(&args.command, None) {
-        Ok(mut running) => {
-            // Pinned, so that a signal does not cancel a write of the key.
-            let mut replacing = pin!(replace_lost(client, args, &value, &mut lease));
-            loop {
-                tokio::select! {
-                    ended = running.wait() => break ended,
-                    () = &mut replacing => {}
-                    signal = signals.next() => running.forward(signal),
-                }
-            }
-        }
-        Err(failure) => Err(failure),
-    };
-    if let Err(error) = lease.revoke().await {
-        let key = &args.key;
-        print_message(&format!("cannot delete {key}, so it expires after --ttl: {error}"));
-    }
-    ended
-}
-
-/// Writes the key of `register` with this lease.
-async fn write_leased(
-    client: &Router,
-    args: &args::Register,
-    value: &Value,
-    lease: &Lease,
-) -> Result<(), Failure> {
-    let timeout = args.common.request.timeout;
-    let put = Put { lease: Some(lease.id()), ..Put::of(args.key.as_str().into(), value.clone()) };
-    let txn = fenced(Txn::of([Operation::Put(put)]), &args.holding)?;
-    let committed = shards::commit(client, txn, timeout).await?;
-    match unfenced(&committed) {
-        Some(_) => Ok(()),
-        None => Err(Failure::new(Code::Unmet, LOCK_LOST)),
-    }
-}
-
-/// Writes the key again whenever it is deleted or no longer expires, with a new lease if that was lost. Never returns.
-async fn replace_lost(client: &Router, args: &args::Register, value: &Value, lease: &mut Lease) {
-    let key = Key::from(args.key.as_str());
-    // Another lease means another process that registers it, and the two must not take turns for ever.
-    let is_lost =
-        |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
-    let mut is_written = true;
-    loop {
-        if is_written {
-            tokio::select! {
-                () = lease.ended() => {}
-                // A user who may only write the key cannot watch it.
-                Ok(()) = wait_for_key(client, &key, is_lost) => {
-                    is_written = false;
-                }
-            }
-        }
-        // Ask, because it may have survived: leases do not end without a coordinator.
-        if let Ok(None) =
-            Leases::of_key(client, &key).keep_alive(lease.id(), args.common.request.timeout).await
-            && let Ok(new) = Client::from(client.clone()).lease_for(key.clone(), args.ttl).await
-        {
-            // Even if the command ends during the write, `register` revokes this one.
-            *lease = new;
-            is_written = false;
-        }
-        if !is_written {
-            is_written = write_leased(client, args, value, lease).await.is_ok();
-        }
-        tokio::time::sleep(RETRY_INTERVAL).await;
-    }
-}
-
 /// Becomes the command of `lock`, `elect` or `register`, which the kernel kills when its parent dies. Otherwise it
 /// would still run when another process gets the lock, or when its key has expired.
 pub(crate) fn held_command(parent: u32, command: &[String]) -> Result<Code, Failure> {
@@ -311,7 +216,7 @@ pub(super) struct RunningCommand {
 }
 
 impl RunningCommand {
-    fn start(command: &[String], lock: Option<&Lock>) -> Result<Self, Failure> {
+    pub(super) fn start(command: &[String], lock: Option<&Lock>) -> Result<Self, Failure> {
         Self::start_with(command, |starter| {
             let Some(lock) = lock else { return Ok(()) };
             let token = lock.token().to_string();
@@ -397,7 +302,7 @@ impl RunningCommand {
         self.kill();
     }
 
-    fn kill(&mut self) {
+    pub(super) fn kill(&mut self) {
         self.send(Signal::KILL);
         let _ = self.child.wait();
     }

@@ -1,6 +1,6 @@
 //! The commands on keys, which applications and their developers type.
 //!
-//! * `keys`, `delete`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `backup`: the commands.
+//! * `keys`, `delete`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
 //! * `checkpoint`: a backup from an observer's files.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
@@ -15,6 +15,7 @@ pub(crate) mod tree;
 mod txn;
 mod watch;
 pub(crate) mod lock;
+mod register;
 mod cursor;
 mod origin;
 pub(crate) mod backup;
@@ -190,7 +191,7 @@ async fn run(
         Data::Lock(args) => return lock::lock(client, args).await,
         Data::Elect(args) => return lock::elect(client, args).await,
         Data::Register(args) => {
-            return lock::register(client, &args, input.value).await.map(|()| None);
+            return register::register(client, &args, input.value).await.map(|()| None);
         }
         Data::Backup(args) => return backup::backup(client, args, false).await.map(|()| None),
         Data::Export(args) => return backup::backup(client, args, true).await.map(|()| None),

@@ -1,6 +1,6 @@
 //! Everyday mistakes change no data unexpectedly, or can be undone.
 
-use quorate_harness::{Fleet, run_script, stderr, succeeds, wait_until};
+use quorate_harness::{Fleet, Process, run_script, stderr, succeeds, wait_until};
 
 #[test]
 fn values_are_stored_as_typed_in_transactions_and_scripts() {
@@ -39,5 +39,27 @@ fn a_password_can_be_replaced_in_a_full_store() {
     for (command, old, new) in [("passwd", "leaked", "second"), ("add", "second", "third")] {
         succeeds(&mut user(command, "ada", new));
         assert_eq!([old, new].map(logs_in), [false, true], "{command}");
+    }
+}
+
+#[test]
+fn a_service_is_listed_only_while_its_check_passes() {
+    let fleet = Fleet::founded(1);
+    let (check, log) = (fleet.dir().join("check"), fleet.dir().join("register"));
+    let set_check = |script| std::fs::write(&check, script).unwrap();
+    let is_listed = || fleet.run(&["read", "web"]).status.success();
+    set_check("exit 1");
+    let mut register = fleet.command(&["register", "web", "here", "--check", ". ./check"]);
+    register.args(["--check-interval", "1s", "--ttl", "1h", "--", "sleep", "600"]);
+    let _service = Process::spawn_logged(&mut register, &log);
+    wait_until("the check has run", || {
+        std::fs::read_to_string(&log).unwrap().contains("not written")
+    });
+    assert!(!is_listed());
+    for fault in ["exit 1", "sleep 600"] {
+        set_check("exit 0");
+        wait_until("it is listed", is_listed);
+        set_check(fault);
+        wait_until("it is no longer listed", || !is_listed());
     }
 }

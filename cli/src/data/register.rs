@@ -1,0 +1,208 @@
+//! `register`: keeps a key for as long as a command runs, and passes its health check.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::process::Stdio;
+use std::time::Duration;
+
+use quorate_cli_common::exit::{Code, Failure};
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::signals::Signals;
+use quorate_client::router::command::{Item, Operation, Put, Txn};
+use quorate_client::router::{Leases, Router, wait_for_key};
+use quorate_client::{Client, Error, Key, Lease, LeaseId, Value};
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::keys::{LOCK_LOST, fenced, unfenced};
+use super::lock::RunningCommand;
+use super::shards;
+use crate::args;
+
+/// The pause before the key is written once more.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Runs the command. An outage of the cluster does not stop it, and neither does a failing check.
+pub(super) async fn register(
+    client: &Router,
+    args: &args::Register,
+    value: Vec<u8>,
+) -> Result<(), Failure> {
+    let key = Key::from(args.key.as_str());
+    let mut registration = Registration { client, args, key, value: value.into(), lease: None };
+    let mut signals = Signals::listen(&[Signal::TERM, Signal::INT])?;
+    tokio::select! {
+        begun = registration.begin() => begun?,
+        _ = signals.next() => return Err(Failure::unavailable("interrupted")),
+    }
+    let ended = match RunningCommand::start(&args.command, None) {
+        Ok(mut running) => {
+            // Pinned, so that a signal does not cancel a write of the key.
+            let mut keeping = pin!(registration.follow_check());
+            loop {
+                tokio::select! {
+                    ended = running.wait() => break ended,
+                    never = &mut keeping => match never {},
+                    signal = signals.next() => running.forward(signal),
+                }
+            }
+        }
+        Err(failure) => Err(failure),
+    };
+    registration.withdraw().await;
+    ended
+}
+
+struct Registration<'a> {
+    client: &'a Router,
+    args: &'a args::Register,
+    key: Key,
+    value: Value,
+    /// `None` while the key is withdrawn.
+    lease: Option<Lease>,
+}
+
+impl Registration<'_> {
+    /// Writes the key, unless it has to wait for a check.
+    async fn begin(&mut self) -> Result<(), Failure> {
+        // A grant takes no timeout. So first wait for a coordinator, with ours.
+        self.client.connection().committed(self.args.common.request.timeout).await?;
+        // With a check, this only shows that the user may have leases.
+        let lease = self.grant().await?;
+        if self.args.check.is_none() {
+            self.write(lease.id()).await?;
+            self.lease = Some(lease);
+        }
+        Ok(())
+    }
+
+    async fn grant(&self) -> Result<Lease, Error> {
+        Client::from(self.client.clone()).lease_for(self.key.clone(), self.args.ttl).await
+    }
+
+    async fn write(&self, lease: LeaseId) -> Result<(), Failure> {
+        let put = Put { lease: Some(lease), ..Put::of(self.key.clone(), self.value.clone()) };
+        let txn = fenced(Txn::of([Operation::Put(put)]), &self.args.holding)?;
+        let committed = shards::commit(self.client, txn, self.args.common.request.timeout).await?;
+        unfenced(&committed).map(drop).ok_or_else(|| Failure::new(Code::Unmet, LOCK_LOST))
+    }
+
+    /// Deletes the key by revoking its lease, so that a write that is still under way cannot bring it back.
+    async fn withdraw(&mut self) {
+        let Some(lease) = self.lease.take() else { return };
+        if let Err(error) = lease.revoke().await {
+            let key = &self.args.key;
+            print_message(&format!("cannot delete {key}, so it expires after --ttl: {error}"));
+        }
+    }
+
+    /// Keeps the key while the check passes, or always if there is no check.
+    async fn follow_check(&mut self) -> Infallible {
+        let args::Register { key, check, check_interval: interval, .. } = self.args;
+        let Some(command) = check else { return self.keep().await };
+        let mut check = Check { command, interval: *interval, next_at: Instant::now() };
+        if let Err(why) = check.run().await {
+            print_message(&format!("{key} is not written until the check passes: {why}"));
+            check.until_it_passes().await;
+        }
+        loop {
+            print_message(&format!("the check passes; writing {key}"));
+            let why = tokio::select! {
+                never = self.keep() => match never {},
+                why = check.until_it_fails() => why,
+            };
+            print_message(&format!("the check fails; deleting {key}: {why}"));
+            self.withdraw().await;
+            check.until_it_passes().await;
+        }
+    }
+
+    /// Writes the key whenever it is missing or no longer expires, with a new lease if that was lost.
+    async fn keep(&mut self) -> Infallible {
+        // Another lease means another process that registers it, and the two must not take turns for ever.
+        let is_lost =
+            |item: Option<&Item>| item.is_none_or(|it| it.lease == LeaseId::NONE).then_some(());
+        let (mut is_written, mut is_reported) = (self.lease.is_some(), false);
+        loop {
+            if let Some(lease) = self.lease.as_mut().filter(|_| is_written) {
+                tokio::select! {
+                    () = lease.ended() => {}
+                    // A user who may only write the key cannot watch it.
+                    Ok(()) = wait_for_key(self.client, &self.key, is_lost) => is_written = false,
+                }
+            }
+            if self.needs_lease().await
+                && let Ok(new) = self.grant().await
+            {
+                // Even if the command ends during the write, this one is revoked.
+                self.lease = Some(new);
+                is_written = false;
+            }
+            if let Some(lease) = self.lease.as_ref().filter(|_| !is_written) {
+                let written = self.write(lease.id()).await;
+                is_written = written.is_ok();
+                if let Some(why) = written.err().filter(|_| !is_reported) {
+                    print_message(&format!("cannot write {}; trying again: {why}", self.args.key));
+                }
+                is_reported = !is_written;
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Asks the cluster, because a lease does not end while there is no coordinator.
+    async fn needs_lease(&self) -> bool {
+        let Some(lease) = &self.lease else { return true };
+        let (leases, request) = (Leases::of_key(self.client, &self.key), self.args.common.request);
+        matches!(leases.keep_alive(lease.id(), request.timeout).await, Ok(None))
+    }
+}
+
+/// The command of `--check`.
+struct Check<'a> {
+    command: &'a str,
+    interval: Duration,
+    next_at: Instant,
+}
+
+impl Check<'_> {
+    /// Runs the command when it is due. A run that takes longer than the interval has failed.
+    async fn run(&mut self) -> Result<(), Failure> {
+        sleep_until(self.next_at).await;
+        self.next_at = Instant::now() + self.interval;
+        let words = ["sh", "-c", self.command].map(str::to_owned);
+        let running = RunningCommand::start_with(&words, |starter| {
+            starter.stdin(Stdio::null()).stdout(Stdio::null());
+            Ok(())
+        })?;
+        let mut unfinished = KillOnDrop(Some(running));
+        let running = unfinished.0.as_mut().expect("it was just started");
+        let Ok(outcome) = timeout(self.interval, running.wait()).await else {
+            return Err(Failure::unavailable("it took longer than --check-interval"));
+        };
+        unfinished.0 = None;
+        outcome
+    }
+
+    async fn until_it_passes(&mut self) {
+        while self.run().await.is_err() {}
+    }
+
+    async fn until_it_fails(&mut self) -> Failure {
+        loop {
+            if let Err(why) = self.run().await {
+                return why;
+            }
+        }
+    }
+}
+
+struct KillOnDrop(Option<RunningCommand>);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        if let Some(running) = &mut self.0 {
+            running.kill();
+        }
+    }
+}
