@@ -3,18 +3,17 @@
 //! Options that say *what* a command acts on, such as `--prefix`, cannot be set by environment variables: a
 //! forgotten variable would change every later command.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{FalseyValueParser, NonEmptyStringValueParser};
 use clap::{Args, Subcommand};
-use quorate_client::parse_address;
 use quorate_client::router::command::CursorName;
 
-use super::At;
+use super::at::At;
+use super::backup::{Backup, Restore};
+use super::shared::{Common, Holding, Via};
 use quorate_cli_common::args::{
-    ConnectArgs, Consistency, RequestArgs, parse_delete_prefix, parse_duration, parse_number,
-    parse_revision, parse_wait,
+    Consistency, parse_delete_prefix, parse_duration, parse_number, parse_revision, parse_wait,
 };
 
 #[derive(Debug, Subcommand)]
@@ -34,6 +33,8 @@ pub(crate) enum Data {
     Ls(Ls),
     /// Print the past changes of a key or a prefix: the revision, when, by whom, and what
     History(History),
+    /// Put a key or a prefix back as it was before its last change, or at an earlier time
+    Undo(Undo),
     /// Read and change several keys atomically, under conditions
     Txn(Txn),
     /// Add to a counter, and print the result
@@ -74,15 +75,6 @@ pub(crate) enum Data {
     Import(Restore),
 }
 
-/// Arguments of every command on keys.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Common {
-    #[command(flatten)]
-    pub(crate) connect: ConnectArgs,
-    #[command(flatten)]
-    pub(crate) request: RequestArgs,
-}
-
 impl Data {
     pub(crate) fn common(&mut self) -> &mut Common {
         match self {
@@ -92,6 +84,7 @@ impl Data {
             | Self::List(List { common, .. })
             | Self::Ls(Ls { common, .. })
             | Self::History(History { common, .. })
+            | Self::Undo(Undo { common, .. })
             | Self::Expire(Expire { common, .. })
             | Self::Txn(Txn { common, .. })
             | Self::Add(Add { common, .. })
@@ -137,13 +130,6 @@ impl Data {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct Via {
-    /// Ask only the machine, node or observer at this address
-    #[arg(long, value_name = "ADDR", value_parser = parse_address)]
-    via: Option<String>,
-}
-
-#[derive(Debug, Args)]
 pub(crate) struct Read {
     /// The key. In bash, `$'a\nb'` is one with a newline
     pub(crate) key: String,
@@ -160,14 +146,6 @@ pub(crate) struct Read {
     pub(crate) via: Via,
     #[command(flatten)]
     pub(crate) common: Common,
-}
-
-/// The locks that must be held for a change.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct Holding {
-    /// Only while these locks are held. `lock` and `elect` set it for the commands that they run
-    #[arg(long, env = "QUORATE_HOLDING", value_name = "LOCK@TOKEN")]
-    pub(crate) holding: Option<String>,
 }
 
 /// In 1.0, changes accepted `--level` for a ledger, and a cluster ignored it. Scripts may still pass it.
@@ -300,6 +278,32 @@ pub(crate) struct History {
     pub(crate) prefix: Option<String>,
     #[command(flatten)]
     pub(crate) consistency: Consistency,
+    #[command(flatten)]
+    pub(crate) common: Common,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Shows what will change, and asks. All keys change together, and only if none of them has changed
+meanwhile. An undo is a change like any other, so a second `undo` takes it back.")]
+pub(crate) struct Undo {
+    /// The key. In bash, `$'a\nb'` is one with a newline
+    #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
+    pub(crate) key: Option<String>,
+    /// All keys with this prefix, except temporary ones such as locks and registered services
+    #[arg(long, value_parser = NonEmptyStringValueParser::new())]
+    pub(crate) prefix: Option<String>,
+    /// Go back to this revision, or to a time such as 14:30 or '10m ago' [default: before the last change]
+    #[arg(long, value_name = "REVISION | TIME")]
+    pub(crate) to: Option<At>,
+    /// Only show what would change
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Do not ask
+    #[arg(long, short)]
+    pub(crate) yes: bool,
+    #[command(flatten)]
+    pub(crate) holding: Holding,
     #[command(flatten)]
     pub(crate) common: Common,
 }
@@ -548,80 +552,4 @@ pub(crate) struct Register {
     pub(crate) holding: Holding,
     #[command(flatten)]
     pub(crate) common: Common,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Backup {
-    /// Where to write; `-` is standard output
-    pub(crate) file: PathBuf,
-    /// Overwrite the file if it exists
-    #[arg(long)]
-    pub(crate) force: bool,
-    /// Read an observer's data directory, or a checkpoint file in it, instead of asking a cluster
-    #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via", "max_age"])]
-    pub(crate) checkpoint: Option<PathBuf>,
-    /// Only keys with this prefix
-    #[arg(long, default_value = "")]
-    pub(crate) prefix: String,
-    /// As of this revision, or of a time such as 14:30, '10m ago' or 2030-01-31T14:30:00Z
-    #[arg(long, value_name = "REVISION | TIME")]
-    pub(crate) at: Option<At>,
-    #[command(flatten)]
-    pub(crate) consistency: Consistency,
-    #[command(flatten)]
-    pub(crate) via: Via,
-    #[command(flatten)]
-    pub(crate) common: Common,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Restore {
-    /// The file; `-` is standard input. `restore` and `import` both take a backup, or lines as `export` and
-    /// `list --json` print them. These need only `key` and `value`
-    #[arg(required_unless_present = "from_etcd", conflicts_with = "FromEtcd")]
-    pub(crate) file: Option<PathBuf>,
-    /// Write into a cluster that has keys already, and overwrite those of the same name. Its users and
-    /// settings stay as they are
-    #[arg(long)]
-    pub(crate) merge: bool,
-    /// With --merge: also restore the users and settings
-    #[arg(long)]
-    pub(crate) all: bool,
-    /// Skip this many keys, to resume after an interruption
-    #[arg(long, value_name = "N", default_value = "0", value_parser = parse_number::<u64>)]
-    pub(crate) skip: u64,
-    #[command(flatten)]
-    pub(crate) etcd: FromEtcd,
-    #[command(flatten)]
-    pub(crate) holding: Holding,
-    #[command(flatten)]
-    pub(crate) common: Common,
-}
-
-/// The options of an import from a running etcd.
-#[derive(Debug, Args)]
-pub(crate) struct FromEtcd {
-    /// Copy the keys of a running etcd, such as `http://10.0.0.1:2379`, as of one revision. Keys keep their leases,
-    /// which get their full time again. Revisions go on far above etcd's, and etcd's users are not copied
-    #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip"])]
-    pub(crate) from_etcd: Option<String>,
-    /// With --from-etcd: only the keys that begin with this
-    #[arg(long)]
-    pub(crate) prefix: Option<String>,
-    /// With --from-etcd: leave out the keys that this cluster refuses, such as too long ones. Without it, nothing
-    /// is imported if there are any
-    #[arg(long)]
-    pub(crate) skip_refused: bool,
-    /// For https: the certificate of the authority that signed etcd's
-    #[arg(long, value_name = "FILE")]
-    pub(crate) etcd_cacert: Option<PathBuf>,
-    /// For https: a client certificate that etcd accepts
-    #[arg(long, value_name = "FILE", requires_all = ["etcd_cacert", "etcd_key"])]
-    pub(crate) etcd_cert: Option<PathBuf>,
-    /// The private key of --etcd-cert
-    #[arg(long, value_name = "FILE", requires = "etcd_cert")]
-    pub(crate) etcd_key: Option<PathBuf>,
-    /// Log in to etcd as this user. The password is taken from QUORATE_ETCD_PASSWORD, or asked for
-    #[arg(long, value_name = "NAME")]
-    pub(crate) etcd_user: Option<String>,
 }

@@ -11,7 +11,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Try it out", "demo up down shell"),
     (
         "Keys",
-        "read write delete list ls history watch publish spool cursor txn add expire ttl keep",
+        "read write delete list ls history undo watch publish spool cursor txn add expire ttl keep",
     ),
     ("Locks, leaders and services", "lock elect register"),
     ("Backups and history", "backup verify restore export import sink"),

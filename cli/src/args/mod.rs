@@ -5,6 +5,8 @@
 
 pub(crate) mod invocation;
 mod help;
+mod shared;
+mod backup;
 mod data;
 mod at;
 mod cluster;
@@ -33,15 +35,17 @@ pub(crate) use access::{
     AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserLogin, UserRole,
 };
 pub(crate) use at::At;
+pub(crate) use backup::{Backup, FromEtcd, Restore};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
     MachineCommand, Node, NodeOptions, Observe, Rebuild, Serve, Server, UpgradeCommand,
 };
 pub(crate) use data::{
-    Add, Backup, Common, CursorCommand, Data, Delete, Elect, Expire, FromEtcd, History, Holding,
-    Keep, KeyArgs, LeaseTime, List, Lock, Ls, Publish, Read, Register, Restore, Txn, Watch, Write,
+    Add, CursorCommand, Data, Delete, Elect, Expire, History, Keep, KeyArgs, LeaseTime, List, Lock,
+    Ls, Publish, Read, Register, Txn, Undo, Watch, Write,
 };
 pub(crate) use help::with_shared_heading;
+pub(crate) use shared::{Common, Holding};
 pub(crate) use trace::TraceCommand;
 
 const EXIT_CODES: &str = "Exit codes: 0 done, 1 no such key, 2 usage, 3 refused, \

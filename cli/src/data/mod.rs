@@ -1,6 +1,6 @@
 //! The commands on keys, which applications and their developers type.
 //!
-//! * `keys`, `delete`, [`tree`], `txn`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
+//! * `keys`, `delete`, [`tree`], `txn`, `undo`, `watch`, `cursor`, `lock`, `register`, `backup`: the commands.
 //! * `checkpoint`: a backup from an observer's files.
 //! * `from_etcd`: the import of a running etcd.
 //! * [`hints`]: what to type instead, if a command finds nothing.
@@ -13,6 +13,7 @@ mod keys;
 mod delete;
 pub(crate) mod tree;
 mod txn;
+mod undo;
 mod watch;
 pub(crate) mod lock;
 mod register;
@@ -179,6 +180,7 @@ async fn run(
         Data::List(args) => return keys::list(client, args).await,
         Data::Ls(args) => return tree::ls(client, args).await,
         Data::History(args) => return watch::history(client, args).await.map(|()| None),
+        Data::Undo(args) => undo::undo(client, &args, input.may_ask).await?,
         Data::Watch(args) => {
             match &args.cursor {
                 Some(name) => cursor::watch(client, &args, name).await?,

@@ -1,6 +1,7 @@
 //! Everyday mistakes change no data unexpectedly, or can be undone.
 
 use quorate_harness::{Fleet, Process, run_script, stderr, succeeds, wait_until};
+use serde_json::Value as Json;
 
 #[test]
 fn values_are_stored_as_typed_in_transactions_and_scripts() {
@@ -62,4 +63,30 @@ fn a_service_is_listed_only_while_its_check_passes() {
         set_check(fault);
         wait_until("it is no longer listed", || !is_listed());
     }
+}
+
+#[test]
+fn undo_puts_a_prefix_back_and_leaves_temporary_keys_alone() {
+    let fleet = Fleet::founded(1);
+    let code = |args: &[&str]| fleet.run(args).status.code().unwrap();
+    assert_eq!(code(&["undo", "a/1", "--yes"]), 1);
+    fleet.run_ok(&["txn", "write a/1 old", "write a/2 old", "write a/3 old", "write b old"]);
+    let good: Json = serde_json::from_str(&fleet.run_ok(&["read", "b", "--json"])).unwrap();
+    let good = good["revision"].to_string();
+    fleet.run_ok(&["txn", "write a/1 new", "delete a/2", "write a/4 new", "write b new"]);
+    fleet.run_ok(&["write", "a/3", "new", "--ttl", "1h"]);
+    fleet.run_ok(&["write", "a/service", "here", "--ttl", "1h"]);
+    let before = fleet.run_ok(&["list"]);
+
+    assert_eq!(fleet.run_ok(&["undo", "--prefix", "a/", "--dry-run"]), "- a/3\tnew\n+ a/3\told\n");
+    assert_eq!(code(&["undo", "--prefix", "a/"]), 2, "nobody can be asked");
+    assert_eq!(fleet.run_ok(&["list"]), before);
+
+    fleet.run_ok(&["undo", "--prefix", "a/", "--to", &good, "--yes"]);
+    assert_eq!(fleet.run_ok(&["list"]), "a/1\told\na/2\told\na/3\told\na/service\there\nb\tnew\n");
+    assert_eq!(fleet.run_ok(&["ttl", "a/3"]), "does not expire\n");
+
+    fleet.run_ok(&["write", "brief", "v", "--ttl", "1s"]);
+    wait_until("it has expired", || code(&["read", "brief"]) == 1);
+    assert_eq!(code(&["undo", "brief", "--yes"]), 3);
 }

@@ -200,3 +200,17 @@ fn adding_an_existing_user_asks_first() {
     terminal.press("n\r");
     assert_eq!(terminal.wait(), Some(2));
 }
+
+#[test]
+fn undo_does_nothing_if_a_key_changes_while_it_asks() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "a/1", "old"]);
+    fleet.run_ok(&["write", "a/1", "new"]);
+    let undo = format!("undo --prefix a/ --server {}", fleet.addresses[0]);
+    let Some(mut terminal) = Terminal::start(fleet.dir(), &undo) else { return };
+    terminal.wait_for("[y/N]");
+    fleet.run_ok(&["write", "a/2", "meanwhile"]);
+    terminal.press("y\r");
+    assert_eq!(terminal.wait(), Some(6));
+    assert_eq!(fleet.run_ok(&["read", "a/1"]), "new\n");
+}

@@ -274,3 +274,14 @@ fn up_starts_shards_and_keeps_them_over_restarts() {
     assert_ne!(machine(&second).0, address);
     assert_eq!(run_ok(cluster.dir(), &["read", "a/1"]), "one\n");
 }
+
+#[test]
+fn undo_does_not_take_a_move_for_a_change() {
+    let cluster = Cluster::start(2, 1);
+    fill(&cluster, "a/", 3, 1);
+    cluster.move_prefix("a/", 2);
+    expect(&run(&cluster, "undo --prefix a/ --yes"), 1, "nothing to undo");
+    cluster.run_ok(&words("delete --prefix a/"));
+    cluster.run_ok(&words("undo --prefix a/ --yes"));
+    assert_eq!(cluster.run_ok(&words("list a/ --count")), "3\n");
+}
