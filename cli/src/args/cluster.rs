@@ -102,8 +102,8 @@ pub(crate) struct Rebuild {
 pub(crate) struct Serve {
     /// The machines that keep the registry of a new cluster: one, three or five. The cluster keeps
     /// running while a majority of them does. Later the list only helps to find the others: see `quorate machine add`
+    /// [default: one machine, at 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
-    #[arg(required = true)]
     pub(crate) cluster: Vec<String>,
     /// Hold a seat of the registry and no data, as the third machine beside two with data. If one of those is away,
     /// writes are on one disk only

@@ -6,6 +6,7 @@ use quorate_cli_common::address::server_address;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::print_message;
 use quorate_client::DEFAULT_PORT;
+use quorate_process::port::is_loopback;
 use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use crate::args::{Serve, Server};
@@ -30,6 +31,22 @@ pub(super) fn seats(cluster: &[String]) -> Result<Vec<String>, Failure> {
         ));
     }
     Ok(seats)
+}
+
+/// The `--cluster` list of a machine. Without one, the machine is a cluster of its own, on loopback.
+pub(super) fn seats_of_machine(args: &Serve) -> Result<Vec<String>, Failure> {
+    if !args.cluster.is_empty() {
+        return seats(&args.cluster);
+    }
+    let own = server_address(args.listen.as_deref().unwrap_or("127.0.0.1"))?;
+    // These options suggest that the machine should join others, so it must not found a cluster.
+    if !is_loopback(&own) || args.process.advertise.is_some() || args.witness {
+        return Err(Failure::usage(
+            "without --cluster, this is a single machine on loopback; to be reached by others, list \
+             the machines in --cluster, even if this is the only one",
+        ));
+    }
+    Ok(vec![own])
 }
 
 /// The address of this server for the others. It must be one of `seats`, unless that is empty.
@@ -113,7 +130,16 @@ mod tests {
     fn own(args: &[&str]) -> Result<String, Failure> {
         let args = Cli::try_parse_from([&["quorate", "serve"], args].concat()).unwrap();
         let Command::Serve(args) = args.command else { panic!("{args:?}") };
-        own_address(&args, &seats(&args.cluster)?)
+        own_address(&args, &seats_of_machine(&args)?)
+    }
+
+    #[test]
+    fn without_a_list_a_machine_stays_on_loopback() {
+        assert_eq!(own(&[]).unwrap(), "127.0.0.1:4747");
+        assert_eq!(own(&["--listen", "127.0.0.1:5000"]).unwrap(), "127.0.0.1:5000");
+        for args in [&["--listen", "0.0.0.0"][..], &["--advertise", "db"], &["--witness"]] {
+            assert!(own(args).unwrap_err().to_string().contains("--cluster"), "{args:?}");
+        }
     }
 
     #[test]

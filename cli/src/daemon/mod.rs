@@ -16,7 +16,7 @@ use quorate_client::DEFAULT_PORT;
 use quorate_machine::{Layer, Machine, Mode, Node, NodeOptions, Observer, Options, Server};
 use quorate_protocol::settings::Settings;
 
-use self::addresses::{own_address, own_seat, seats};
+use self::addresses::{own_address, own_seat, seats, seats_of_machine};
 use crate::args;
 
 /// The layers of every machine and observer. This is the only place that plugs them in.
@@ -25,7 +25,10 @@ fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
 }
 
 pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
-    let cluster = seats(&args.cluster)?;
+    let cluster = seats_of_machine(args)?;
+    if args.witness && args.options.mqtt.mqtt.is_some() {
+        print_message("warning: a witness has no node, so --mqtt has no effect");
+    }
     // Before looking for this machine in the list, so that a wrong list is reported as such.
     quorate_machine::check_ports(&cluster)?;
     let machine = Machine {

@@ -167,9 +167,10 @@ fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
 fn a_witness_holds_a_seat_and_no_data() {
     let mut fleet = Fleet::new(3);
     fleet.start(0, 3, &[]);
-    fleet.start(1, 3, &["--witness"]);
+    fleet.start(1, 3, &["--witness", "--mqtt", "127.0.0.1:0"]);
     fleet.start(2, 3, &[]);
     wait_until("one may be lost", || fleet.status()["may_lose"] == 1);
+    assert!(fleet.log(1).contains("--mqtt has no effect"));
     let status = fleet.run_ok(&["status"]);
     assert!(status.contains("2 with data and 1 with only a seat"), "{status}");
     assert!(status.contains("writes are on one disk only"), "{status}");
