@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use quorate_admin::health::{CHECK_NETWORK, Health};
 use quorate_admin::{NoServer, Operator};
 use quorate_protocol::rpc::kv::NodeStatus;
 use quorate_protocol::rpc::registry::{AdminCommand, ServerStatus};
@@ -12,7 +13,7 @@ use quorate_server::rebuild;
 use crate::args::Rebuild;
 use quorate_cli_common::address::server_address;
 use quorate_cli_common::args::OperatorArgs;
-use quorate_cli_common::connect::Target;
+use quorate_cli_common::connect::{STATUS_TIMEOUT, Target};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, print_message};
 
@@ -25,13 +26,27 @@ pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `
 const NEEDS_DIRECT_ROUTE: &str = "this client may see only a part of the cluster, through a tunnel or \
     a load balancer; run this command on one of the machines, with their own addresses in --server";
 
+/// What both commands destroy, even if no write is lost.
+const HISTORY_IS_LOST: &str = "The history is LOST too: old values for `undo`, and all changes and events \
+    that a watch, a cursor, a sink or the MQTT broker has not read yet.";
+
 /// Gives up the data of the lost majority, and continues with that of one node.
 pub(crate) async fn abandon_data(yes: bool, args: &OperatorArgs) -> Result<Code, Failure> {
     let timeout = args.timeout;
     let client = Target::with_login(&args.connect)?.connect(timeout).await?;
-    let status = Operator::new(&client).status(timeout).await;
-    let (_, server) = status.server?;
-    if server.is_leaderless() && status.is_outside {
+    let health = Health::diagnose(&client, timeout.min(STATUS_TIMEOUT)).await;
+    if health.is_unknown() {
+        let why = "nothing was changed: this client cannot tell whether the cluster is available";
+        return Err(Failure::unavailable(why).hint(CHECK_NETWORK));
+    }
+    let (_, server) = health.found.server.clone()?;
+    if health.outage().is_none() {
+        return Err(Failure::refused(
+            "nothing was changed: the cluster is available, so it has a majority and needs no recovery. \
+             To drop a machine that is gone, use `quorate machine remove`",
+        ));
+    }
+    if server.is_leaderless() && health.found.is_outside {
         return Err(Failure::unavailable("none of the servers leads").hint(NEEDS_DIRECT_ROUTE));
     }
     if server.is_leaderless() {
@@ -92,6 +107,7 @@ pub(crate) async fn rebuild(args: Rebuild) -> Result<Code, Failure> {
          Writes that only other nodes had, or lost disks, are lost. The old servers must never run \
          again. Settings return to their defaults. Users, roles and revoked certificates are kept.",
     );
+    print_message(HISTORY_IS_LOST);
     confirm(args.yes, "Make a new registry?")?;
     // The servers that know of a cluster come last. As soon as none does, a server next to a new, empty node creates an
     // empty registry, unless it has the command by then.
@@ -207,7 +223,7 @@ fn what_is_lost(server: &ServerStatus) -> String {
     let _ = write!(
         text,
         "Acknowledged writes that this node lacks are LOST: all writes, if it is new or empty. A \
-         write with an unknown outcome may turn out to be applied.\n\
+         write with an unknown outcome may turn out to be applied.\n{HISTORY_IS_LOST}\n\
          So start the node with the most data before you go on. If {} of the members can still be \
          started, start them instead of going on: nothing is lost then.",
         members.takeover_quorum()

@@ -4,10 +4,12 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Output};
 
+use quorate_admin::Operator;
 use quorate_client::router::command::{Attempt, Operation, Put, ShardCommand, Txn};
 use quorate_client::router::{EntryId, ShardId};
 use quorate_harness::{Detached, is_alive, quorate, run_ok, stderr, wait_until};
-use quorate_protocol::ids::AttemptId;
+use quorate_protocol::ids::{AttemptId, Incarnation};
+use quorate_protocol::rpc::registry::AdminCommand;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value as Json, json};
 
@@ -158,6 +160,13 @@ fn a_move_that_waits_can_be_interrupted_cancelled_and_repeated() {
     assert_eq!(json(&cluster, "shard move 2 --prefix a/")["keys"], 10);
 }
 
+/// Does what `abandon-data` does, which refuses a shard that is available.
+fn begin_new_history(cluster: &Cluster, shard: u32) {
+    let command = AdminCommand::AbandonData { incarnation: Incarnation(0) };
+    let operator = Operator::new(cluster.operator.shard(shard).router());
+    cluster.block_on(operator.admin(command, quorate_harness::TIMEOUT)).unwrap();
+}
+
 #[test]
 fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     let mut cluster = Cluster::start(3, 1);
@@ -166,7 +175,8 @@ fn a_shard_that_lost_data_is_resumed_and_one_that_is_gone_is_replaced() {
     expect(&run(&cluster, "shard resume 2"), 0, "nothing to resume");
     expect(&run(&cluster, "shard resume 3 --replaces 2 --yes"), 3, "shard 2 still runs");
 
-    cluster.fleet(2).run_ok(&["abandon-data", "--yes"]);
+    expect(&cluster.fleet(2).run(&["abandon-data", "--yes"]), 3, "needs no recovery");
+    begin_new_history(&cluster, 2);
     wait_until("it is suspended", || column(&cluster, "state")[1] == "suspended");
     expect(&run(&cluster, "read a/001"), 3, "quorate shard resume");
     expect(&run(&cluster, "shard resume 2"), 2, "shard 2 will own a/*");
@@ -201,7 +211,7 @@ fn a_first_shard_that_has_forgotten_other_shards_does_not_take_their_keys() {
         expect(&run(&cluster, line), 0, "");
     }
     restart_after(&mut cluster, "rm -r data-0 && mv old data-0");
-    cluster.run_ok(&["abandon-data", "--yes"]);
+    begin_new_history(&cluster, 1);
     wait_until("it is suspended", || column(&cluster, "state")[0] == "suspended");
 
     expect(&run(&cluster, "shard resume 1 --yes"), 0, "had forgotten shard 4");
