@@ -14,6 +14,7 @@
 //! * [`queue`]: whose request is ordered next.
 //! * [`streams`], [`stream`], [`recent`]: send entries to members and learners.
 //! * [`round`]: has a majority confirm reads and keepalives.
+//! * `opening`: the commands that come before the first request of a new cluster or history.
 //! * `leases`, `history`: end leases, and drop old history.
 //! * [`members`]: which nodes to evict and which to admit.
 //!
@@ -28,6 +29,7 @@ pub mod streams;
 pub mod stream;
 pub mod recent;
 pub mod round;
+mod opening;
 mod leases;
 mod history;
 pub mod members;
@@ -56,6 +58,7 @@ use event::{EntryApplied, Event, OwnReplica, Sequence};
 use history::History;
 use leases::Leases;
 use members::Membership;
+use opening::Opening;
 use order::Orderer;
 use round::{OwnStateDamaged, Rounds};
 use stream::Stream;
@@ -100,6 +103,7 @@ pub struct Core {
     shares: Shares,
     streams: Streams,
     rounds: Rounds,
+    opening: Opening,
     leases: Leases,
     history: History,
     membership: Membership,
@@ -133,6 +137,7 @@ impl Core {
             shares: Shares::default(),
             streams: Streams::new(me),
             rounds: Rounds::default(),
+            opening: Opening::default(),
             leases: Leases::default(),
             history: History::default(),
             membership: Membership::default(),
@@ -411,6 +416,7 @@ impl Core {
         self.orderer.expire(step);
         self.rounds.expire(step);
         self.tick_takeover(step);
+        self.try_serve(step);
         if matches!(self.phase, Phase::Idle | Phase::Preparing | Phase::Pulling { .. }) {
             return;
         }

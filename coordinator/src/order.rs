@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 use quorate_protocol::access::Author;
 use quorate_protocol::command::{
-    Barrier, COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
+    COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
 };
 use quorate_protocol::entry::{Entry, FRAME_BODY_BYTES_MAX};
 use quorate_protocol::entry_id::EntryId;
@@ -76,17 +76,19 @@ impl Orderer {
         self.waiting.len() + self.own.len() >= self.ordered.len() - done
     }
 
-    /// Orders the barrier that opens an epoch.
-    pub(super) fn barrier(
+    /// Orders these commands of the coordinator behind `tail`, and nothing that waits.
+    pub(super) fn of_own(
         &mut self,
-        entry_id: EntryId,
+        tail: EntryId,
         time: Timestamp,
-        barrier: Barrier,
+        commands: Vec<Command>,
     ) -> Batch {
-        let mut bytes = BytesMut::new();
-        let command = Command::Barrier(Box::new(barrier));
-        self.add(&mut bytes, &Entry { time, ..Entry::of(entry_id, command) }, None);
-        Batch { bytes: bytes.freeze(), last: entry_id }
+        let (mut bytes, mut id) = (BytesMut::new(), tail);
+        for command in commands {
+            id.index = id.index.next();
+            self.add(&mut bytes, &Entry { time, ..Entry::of(id, command) }, None);
+        }
+        Batch { bytes: bytes.freeze(), last: id }
     }
 
     /// Orders what waits, behind `tail`, as much as one batch holds. Refuses what fails its [`check`].

@@ -11,7 +11,7 @@
 //! Changing the members goes the same way under a new epoch. The incumbent finds that its own
 //! position is the best and pulls nothing; requests that come meanwhile wait.
 
-use quorate_protocol::command::Barrier;
+use quorate_protocol::command::{Barrier, Command};
 use quorate_protocol::entry::decode_batch;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::NodeId;
@@ -26,6 +26,7 @@ use quorate_store::Store;
 
 use super::effect::Effect;
 use super::leases::Leases;
+use super::opening::Next;
 use super::recent::Batch;
 use super::streams::copy_order;
 use super::{Core, Step};
@@ -92,6 +93,7 @@ impl Core {
         self.phase = Phase::Preparing;
         self.progress_at = step.now;
         self.prepared.clear();
+        self.opening.rules_known.clear();
         self.prepare_all(step);
     }
 
@@ -122,8 +124,9 @@ impl Core {
             Ok(answer) => answer,
             Err(refused) => return self.refused(step, refused),
         };
+        self.opening.rules_known.insert(from, answer.rules_known);
         if !matches!(self.phase, Phase::Preparing) {
-            return;
+            return self.try_serve(step);
         }
         self.prepared.insert(from, answer);
         // Learners promise too, but only members of the active view count.
@@ -271,7 +274,9 @@ impl Core {
         self.barrier = EntryId { epoch: self.view.epoch, index: last.index.next() };
         self.applied_before = step.replica.applied;
         let (view, before) = (self.view.clone(), self.active.clone());
-        let batch = self.orderer.barrier(self.barrier, step.replica.time, Barrier { view, before });
+        let barrier = Command::Barrier(Box::new(Barrier { view, before }));
+        let tail = EntryId { epoch: self.view.epoch, ..last };
+        let batch = self.orderer.of_own(tail, step.replica.time, vec![barrier]);
         let header = self.header();
         self.streams.push(step, &header, batch);
     }
@@ -307,9 +312,22 @@ impl Core {
         }
     }
 
-    /// Serves once the view is active and our own state has applied the barrier.
+    /// Serves once the view is active, and our own state has applied the barrier and the commands that open the epoch.
     pub(super) fn try_serve(&mut self, step: &mut Step<'_>) {
-        if matches!(self.phase, Phase::Finishing) && step.replica.applied >= self.barrier {
+        let has_applied_all = |core: &Self, step: &Step<'_>| {
+            matches!(core.phase, Phase::Finishing) && step.replica.applied >= core.streams.tail
+        };
+        if has_applied_all(self, step) && self.streams.tail == self.barrier {
+            let may_wait = step.now < self.progress_at + self.settings.suspect_after_ms;
+            let next = self.opening.next(step.replica, (&self.view, self.barrier), may_wait);
+            let Next::Order(commands) = next else { return };
+            if !commands.is_empty() {
+                let batch = self.orderer.of_own(self.barrier, step.replica.time, commands);
+                let header = self.header_for_others(step.replica);
+                self.streams.push(step, &header, batch);
+            }
+        }
+        if has_applied_all(self, step) {
             self.phase = Phase::Serving;
             self.progress_at = step.now;
             let store = step.replica.store;
@@ -337,6 +355,14 @@ impl Core {
             }
             Phase::Pulling { after, .. } if is_due => self.pull(step, after),
             Phase::Activating if is_due => self.activate(step),
+            Phase::Finishing if is_due => {
+                self.retry_at = Some(step.now + RETRY_INTERVAL);
+                let (incarnation, promise) = (self.view.incarnation, self.view.promise());
+                for to in self.opening.awaited(step.replica, &self.view).iter() {
+                    step.effects
+                        .push(Effect::Prepare { to, prepare: Prepare { incarnation, promise } });
+                }
+            }
             _ => {}
         }
     }

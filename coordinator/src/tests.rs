@@ -32,6 +32,7 @@
 //! remove CALL NAME                removes a user
 //! read CALL KEY [times=] [keys=], keep CALL LEASE [ask=], confirm CALL [for=]   `ask`: does not renew
 //! by NAME | machine | stranger | unknown     who calls from now on; at first a client without a login
+//! knows VERSION [except=n2]       the state machine version that the nodes know; at first 1
 //! time MS                         the time of day from now on
 //! activated [refused=] [lost=], proposed EPOCH MEMBER… | refused | lost
 //! live [newest=e2/n2] [nodes=n1,n2] [instead=n2,n4] [removed=n3] [marked=n3] [lost=]
@@ -186,8 +187,9 @@ impl Runner {
         answer: Option<Result<EntryId, ReplicaRefused>>,
     ) -> String {
         let epoch = self.core.view().epoch;
-        let full =
-            |position| Prepared { position, log_base: EntryId::ZERO, applied: EntryId::ZERO };
+        let rules_known = if self.world.older.contains(from) { 0 } else { self.world.rules_known };
+        let (log_base, applied) = (EntryId::ZERO, EntryId::ZERO);
+        let full = |position| Prepared { position, log_base, applied, rules_known };
         self.step(Event::Prepared { from, epoch, answer: answer.map(|it| it.map(full)) })
     }
 
@@ -364,6 +366,10 @@ impl Runner {
             }
             "promised" => self.world.promised = args.take_as(promise)?,
             "by" => self.caller = args.take_as(requests::principal)?,
+            "knows" => {
+                self.world.rules_known = args.take()?;
+                self.world.older = args.key_as("except", members)?.unwrap_or_default();
+            }
             "time" => self.world.time = Timestamp(args.take()?),
             "write" | "delete" | "clear" | "scan" | "compare" | "grant" | "revoke" | "raise"
             | "users" | "remove" | "publish" | "cursor" | "remove-cursor" => {

@@ -39,11 +39,6 @@ impl Store {
         let origin = Origin { time, user: author.who.name().cloned() };
         let request = Request { entry_id, token, origin, who: author.who };
         let answer = match command {
-            // An example for the tests of an upgrade: version 2 does not let transactions be empty.
-            #[cfg(test)]
-            Command::Txn(txn) if self.rules() >= 2 && txn.count() == 0 => {
-                Answer::Failed(CommandError::TooLarge)
-            }
             Command::Txn(txn) | Command::Layer { txn, .. } => match self.before_txn(&txn) {
                 Ok(()) => {
                     return self.run_slice(cost_before, Execution::of_txn(self, request, txn));

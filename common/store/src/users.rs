@@ -11,14 +11,14 @@ use quorate_protocol::access::{
 };
 use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
 use quorate_protocol::exact;
-use quorate_protocol::ids::LeaseId;
+use quorate_protocol::ids::{LeaseId, Revision};
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::time::Timestamp;
 use serde::de::DeserializeOwned;
 
 use crate::Store;
 use crate::changes::Origin;
-use crate::record::Record;
+use crate::record::{ChangeSeq, Record};
 
 /// The new value of each key; `None` deletes it.
 type Writes = BTreeMap<Key, Option<Value>>;
@@ -41,7 +41,17 @@ impl Store {
 
     pub(crate) fn raise_rules(&mut self, to: u32, origin: &Origin) -> Answer {
         let raised = (to > self.rules()).then(|| (SystemKey::Rules.key(), Some(encode(&to))));
+        if raised.is_some() && self.is_new() {
+            // The change joins the current revision. So the first write of a new cluster has revision 2, as in etcd.
+            self.revision = Revision(self.revision.0 - 1);
+        }
         self.write_system(raised.into_iter().collect(), origin)
+    }
+
+    /// Whether nothing was ever written.
+    #[must_use]
+    pub fn is_new(&self) -> bool {
+        self.changes.next_seq() == ChangeSeq(0) && self.shard.is_none()
     }
 
     /// Writes or deletes a system key, for the next revision.

@@ -4,12 +4,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use quorate_golden_scripts::{Args, ScriptResult, list};
-use quorate_protocol::command::RULES;
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::ids::{Epoch, Index, NodeId};
 use quorate_protocol::time::Timestamp;
+use quorate_protocol::view::Members;
 use quorate_store::Store;
 
 use crate::effect::Effect;
@@ -37,6 +37,9 @@ pub(super) struct World {
     pub(super) state_bytes_max: u64,
     pub(super) room: bool,
     pub(super) time: Timestamp,
+    pub(super) rules_known: u32,
+    /// The nodes that run release 1.0.
+    pub(super) older: Members,
     sent: BTreeMap<NodeId, VecDeque<Sent>>,
 }
 
@@ -52,6 +55,8 @@ impl World {
             state_bytes_max: u64::MAX,
             room: true,
             time: Timestamp(0),
+            rules_known: 1,
+            older: Members::default(),
             sent: BTreeMap::new(),
         }
     }
@@ -88,7 +93,7 @@ impl World {
             promised: self.promised,
             has_room: self.room,
             state_bytes_max: self.state_bytes_max,
-            rules_known: RULES,
+            rules_known: self.rules_known,
             time: self.time,
         }
     }

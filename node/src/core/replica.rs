@@ -13,6 +13,7 @@ mod incarnation;
 
 use std::collections::VecDeque;
 
+use quorate_protocol::command::RULES;
 use quorate_protocol::entry::Frame;
 use quorate_protocol::entry_id::{EntryId, Promise};
 use quorate_protocol::ids::{Epoch, Incarnation};
@@ -234,15 +235,11 @@ impl Replica {
         let mut ops = Vec::new();
         self.raise_promise(prepare.promise, &mut ops);
         self.submit(ops, Vec::new(), effects);
-        let prepared = if is_outdated {
-            Prepared { position: EntryId::ZERO, log_base: EntryId::ZERO, applied: EntryId::ZERO }
-        } else {
-            Prepared {
-                position: self.log.epochs.last(),
-                log_base: self.log.epochs.base(),
-                applied: self.applied,
-            }
+        let [position, log_base, applied] = match is_outdated {
+            true => [EntryId::ZERO; 3],
+            false => [self.log.epochs.last(), self.log.epochs.base(), self.applied],
         };
+        let prepared = Prepared { position, log_base, applied, rules_known: RULES };
         self.reply_durably(call, ReplicaResponse::Prepare(Ok(prepared)), effects);
     }
 

@@ -3,6 +3,7 @@
 //! Each run has only some kinds of faults, at its own rate. Many runs that each exaggerate a few faults reach
 //! more states than runs in which everything fails at once.
 
+use quorate_protocol::command::RULES;
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
@@ -30,6 +31,8 @@ pub(crate) struct Plan {
     /// Clients are users, whose rights and passwords change.
     pub(crate) has_users: bool,
     pub(crate) keys: u64,
+    /// The state machine version that the coordinators know.
+    pub(crate) rules_known: u32,
     /// The size of a snapshot part.
     pub(crate) part_bytes: usize,
     /// How many client sessions and answers the store keeps.
@@ -86,6 +89,7 @@ impl Plan {
             clients: rng.one_of(&[3, 4, 5, 6]) + usize::from(has_users),
             has_users,
             keys: rng.one_of(&[1, 2, 4]),
+            rules_known: rng.one_of(&[1, RULES, RULES, RULES]),
             part_bytes: rng.one_of(&[1, 300, 1 << 20]),
             session_limits: SessionLimits {
                 sessions: rng.one_of(&[1, 2, 4, 64, 64, 64]),

@@ -43,6 +43,9 @@ pub struct Prepared {
     /// Where its log starts: it has the entries after this one.
     pub log_base: EntryId,
     pub applied: EntryId,
+    /// The newest state machine version that the node knows. Zero from release 1.0, which knows version 1.
+    #[serde(with = "crate::since::Since::<22>")]
+    pub rules_known: u32,
 }
 
 /// One message of the ordered stream to a member.

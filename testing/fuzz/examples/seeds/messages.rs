@@ -361,7 +361,7 @@ pub(crate) fn answers(seeds: &Seeds) {
     );
     let fingerprint = Fingerprint(5);
     let holds = Holds::State(fingerprint);
-    let prepared = Prepared { position: entry_id(7), log_base: entry_id(1), applied: entry_id(6) };
+    let prepared = Prepared { position: entry_id(7), log_base: entry_id(1), applied: entry_id(6), rules_known: 2 };
     answer(
         seeds,
         5,

@@ -9,7 +9,6 @@ use quorate_node::core::{Core, NodeIdentity};
 use quorate_node::driver::InitialState;
 use quorate_node::log::Meta;
 use quorate_node::log::disk::{DiskLog, DiskOptions, SEGMENT_BYTES_MIN};
-use quorate_protocol::command::RULES;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId, ProcessId};
 use quorate_protocol::seeded::SeededRng;
@@ -189,7 +188,7 @@ impl Host {
             state_bytes_max: u64::MAX,
             log_bytes: log.bytes(),
             part_bytes: plan.part_bytes,
-            rules_known: RULES,
+            rules_known: plan.rules_known,
         };
         let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
         self.process = Some(Process::new(self.clock.now(now), name, found, log));

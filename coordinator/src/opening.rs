@@ -1,0 +1,63 @@
+//! The commands that a coordinator orders after its barrier, and before it accepts requests.
+//!
+//! A new cluster gets the newest state machine version, if all members know it. In a cluster with data, only the operator
+//! raises the version, because no machine can go back to an older release afterwards.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::command::Command;
+use quorate_protocol::entry_id::EntryId;
+use quorate_protocol::ids::{Index, NodeId};
+use quorate_protocol::view::{Members, View};
+use quorate_store::Store;
+
+use super::event::OwnReplica;
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Opening {
+    /// This coordinator has begun the log, or has found an empty state after data was abandoned.
+    is_founder: bool,
+    /// The newest version that each node knows, from its promise in this epoch.
+    pub(super) rules_known: BTreeMap<NodeId, u32>,
+}
+
+/// What follows the barrier.
+pub(super) enum Next {
+    /// A member of a new cluster has not said yet which versions it knows.
+    AwaitPromises,
+    Order(Vec<Command>),
+}
+
+impl Opening {
+    /// Call it when our own state has applied the barrier. Without `may_wait`, a silent member prevents the raise.
+    pub(super) fn next(
+        &mut self,
+        replica: &OwnReplica<'_>,
+        (view, barrier): (&View, EntryId),
+        may_wait: bool,
+    ) -> Next {
+        let mut commands = Vec::new();
+        self.is_founder |= barrier.index == Index(1) || view.incarnation.0 > 0;
+        if may_wait && !self.awaited(replica, view).is_empty() {
+            return Next::AwaitPromises;
+        }
+        let to = replica.rules_known;
+        let knows = |node| self.rules_known.get(&node).is_some_and(|known| *known >= to);
+        if self.wants_raise(replica) && view.members.iter().all(knows) {
+            commands.push(Command::RaiseRules { to });
+        }
+        Next::Order(commands)
+    }
+
+    /// The members whose promise is needed to decide on the raise.
+    pub(super) fn awaited(&self, replica: &OwnReplica<'_>, view: &View) -> Members {
+        view.members
+            .filter(|node| self.wants_raise(replica) && !self.rules_known.contains_key(&node))
+    }
+
+    fn wants_raise(&self, replica: &OwnReplica<'_>) -> bool {
+        let is_new_and_older =
+            |store: &Store| store.is_new() && store.rules() < replica.rules_known;
+        self.is_founder && replica.store.is_some_and(is_new_and_older)
+    }
+}
