@@ -1,5 +1,8 @@
 //! The commands that a coordinator orders after its barrier, and before it accepts requests.
 //!
+//! After a loss of data, the revision [jumps](jump) to the time. Under state machine version 2, the barrier does that
+//! itself. But the state that is left may have version 1, also because it is empty.
+//!
 //! A new cluster gets the newest state machine version, if all members know it. In a cluster with data, only the operator
 //! raises the version, because no machine can go back to an older release afterwards.
 
@@ -8,6 +11,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::command::Command;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Index, NodeId};
+use quorate_protocol::jump;
 use quorate_protocol::view::{Members, View};
 use quorate_store::Store;
 
@@ -40,6 +44,10 @@ impl Opening {
         self.is_founder |= barrier.index == Index(1) || view.incarnation.0 > 0;
         if may_wait && !self.awaited(replica, view).is_empty() {
             return Next::AwaitPromises;
+        }
+        if let Some(store) = replica.store.filter(|store| store.needs_jump()) {
+            let jump = jump::by_clock(store.revision(), replica.time);
+            commands.extend(jump.map(|revision| Command::SkipTo { revision }));
         }
         let to = replica.rules_known;
         let knows = |node| self.rules_known.get(&node).is_some_and(|known| *known >= to);

@@ -13,6 +13,9 @@ use std::time::{Duration, Instant};
 use quorate_client::router::command::{Command, Compare, Get, Operation, Put, Range, Txn};
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router};
 use quorate_client::{Error, Revision};
+use quorate_protocol::jump;
+use quorate_protocol::metrics::now_ms;
+use quorate_protocol::time::Timestamp;
 use quorate_transport::boxed;
 
 use crate::backup::{BackupSetup, left_out};
@@ -29,8 +32,25 @@ pub const BATCH_BYTES: usize = 512 << 10;
 pub const SETTINGS_DELAY: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How far the revisions here begin above those of the source, which may have gone on since it was read.
-const REVISION_GAP: u64 = 1_000_000_000;
+/// Makes the revision of one cluster or shard [jump], beyond its own and beyond `old`. This drops its history.
+pub async fn jump_past(
+    shard: &Router,
+    old: Revision,
+    timeout: Duration,
+    progress: &dyn Progress,
+) -> Result<(), Error> {
+    let own = shard.query(Txn::default(), ReadOptions::default().timeout(timeout)).await?;
+    let old = old.max(own.result.revision);
+    let revision = jump::by_clock(old, Timestamp(now_ms())).unwrap_or_else(|| {
+        progress.message(&format!(
+            "warning: the clock of this machine is wrong, or revision {old} is ahead of it; a second \
+             recovery from the same data may repeat revisions"
+        ));
+        Revision(old.0.saturating_add(jump::REVISION_GAP))
+    });
+    let options = ChangeOptions::default().timeout(timeout);
+    shard.command(Command::SkipTo { revision }, options).await.map(drop)
+}
 
 /// The destination and the options of a restore.
 pub struct Restore<'a> {
@@ -60,9 +80,7 @@ impl Restore<'_> {
         if let Source::Backup(reader) = &checked
             && !self.merge
         {
-            let old = reader.as_of().highest();
-            // Skipping drops the history, so do not if the cluster is past the backup already.
-            match self.skip_past(old, |newest| newest < old).await {
+            match self.skip_past(reader.as_of().highest()).await {
                 Err(Error::Refused(Refused::Denied(_))) => self.progress.message(
                     "warning: revisions will be lower than in the backup; only root may raise them",
                 ),
@@ -125,21 +143,11 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Continues far above a revision of another cluster. A client that remembers one from there is told that it is
-    /// compacted, and reads again. Each shard skips if `needs_it` says so for its revision.
-    pub async fn skip_past(
-        &self,
-        old: Revision,
-        needs_it: impl Fn(Revision) -> bool,
-    ) -> Result<(), Error> {
-        let revision = Revision(old.0.saturating_add(REVISION_GAP));
+    /// Makes every shard continue far above a revision of another cluster. A client that remembers one from there is told
+    /// that it is compacted, and reads again.
+    pub async fn skip_past(&self, old: Revision) -> Result<(), Error> {
         for (_, shard) in shards::each(self.client, self.timeout).await? {
-            let now =
-                shard.query(Txn::default(), ReadOptions::default().timeout(self.timeout)).await?;
-            if needs_it(now.result.revision) {
-                let options = ChangeOptions::default().timeout(self.timeout);
-                shard.command(Command::SkipTo { revision }, options).await?;
-            }
+            jump_past(&shard, old, self.timeout, self.progress).await?;
         }
         Ok(())
     }

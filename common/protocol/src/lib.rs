@@ -15,6 +15,7 @@
 //! * [`since`]: fields that older protocol versions lack; `protocol_21`: the refusals of release 1.0.
 //! * [`settings`]: what an operator can change at run time.
 //! * [`time`], [`seeded`]: time and randomness as plain values, for the pure cores.
+//! * [`jump`]: the revision after a loss of data.
 //! * [`units`]: durations and sizes as people type them.
 //! * [`invariant!`]: asserts an invariant of the protocol.
 //! * [`metrics`]: a node's measurements of itself.
@@ -40,6 +41,7 @@ pub mod since;
 mod protocol_21;
 pub mod settings;
 pub mod time;
+pub mod jump;
 pub mod units;
 pub mod seeded;
 mod invariant;

@@ -8,6 +8,7 @@ use quorate_protocol::command::{Answer, Barrier, Command, CommandError};
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, Index, LeaseId, Revision};
+use quorate_protocol::jump::{self, REVISION_GAP};
 use quorate_protocol::record::Key;
 use quorate_protocol::time::Timestamp;
 
@@ -16,8 +17,8 @@ use crate::execution::{Execution, Request};
 use crate::shard::Outcome;
 use crate::snapshot::Snapshot;
 use crate::{
-    ApplyResult, DROPPED_AT_ONCE, FINGERPRINTS_MAX, Lease, REVISION_GAP, SKIPPED_REVISION_MAX,
-    Store, StoredAnswer, shares,
+    ApplyResult, DROPPED_AT_ONCE, FINGERPRINTS_MAX, Lease, SKIPPED_REVISION_MAX, Store,
+    StoredAnswer, shares,
 };
 
 impl Store {
@@ -173,13 +174,32 @@ impl Store {
         if is_new_history {
             self.incarnation = self.incarnation.max(barrier.view.incarnation);
             // The state that goes on may be empty, and know nothing of the jumps before.
-            let histories =
-                self.incarnation.0.saturating_add(entry_id.epoch.0 / Epoch::SKIPPED_BY_REBUILD);
-            let least = histories.saturating_mul(REVISION_GAP).min(SKIPPED_REVISION_MAX.0);
-            self.revision = Revision(self.revision.0.saturating_add(REVISION_GAP).max(least));
+            let least = self.recoveries(entry_id.epoch).saturating_mul(REVISION_GAP);
+            let least = Revision(least).min(SKIPPED_REVISION_MAX);
+            // The constant would carry a revision beyond the clock, which the next recovery goes by.
+            let by_clock = jump::by_clock(self.revision.max(least), time);
+            self.revision = match by_clock.filter(|_| self.rules() >= 2) {
+                Some(revision) => revision,
+                None => Revision(self.revision.0.saturating_add(REVISION_GAP)).max(least),
+            };
             self.changes.begin_anew(self.revision, time);
         }
         Answer::Done
+    }
+
+    /// How many new histories have begun up to this epoch.
+    fn recoveries(&self, epoch: Epoch) -> u64 {
+        self.incarnation.0.saturating_add(epoch.0 / Epoch::SKIPPED_BY_REBUILD)
+    }
+
+    /// Whether a new history has begun at a revision that is not the time, and has no change yet. This is also true if
+    /// such a cluster has compacted and freed all its changes; one more jump does no harm then.
+    #[must_use]
+    pub fn needs_jump(&self) -> bool {
+        let is_unchanged = self.oldest() == self.revision && self.changes.newest() < self.revision;
+        let has_jumped =
+            jump::by_clock(Revision(0), self.changes.oldest_time()) == Some(self.revision);
+        self.recoveries(self.applied.epoch) > 0 && is_unchanged && !has_jumped
     }
 
     fn record_answer(&mut self, request: Request, answer: Answer) -> ApplyResult {

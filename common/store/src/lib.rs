@@ -133,10 +133,6 @@ pub const FINGERPRINTS_MAX: usize = 1 << 16;
 /// How many compacted changes each entry frees. Freeing all at once would stall the node.
 const DROPPED_AT_ONCE: usize = 64;
 
-/// How far the revision jumps when a new history begins. Otherwise its revisions could be
-/// mistaken for those of the data that was given up.
-const REVISION_GAP: u64 = 1_000_000_000;
-
 /// No command skips further. That leaves room for any number of changes, also in signed integers.
 const SKIPPED_REVISION_MAX: Revision = Revision(1 << 62);
 

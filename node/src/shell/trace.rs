@@ -13,12 +13,14 @@ use bytes::Bytes;
 use quorate_coordinator::Core as Coordinator;
 use quorate_coordinator::effect::Effect as CoordinatorEffect;
 use quorate_coordinator::event::{CallId, Event as CoordinatorEvent};
+use quorate_protocol::entry::Entry;
 use quorate_protocol::entry::{Frame, TokenId, decode_frames};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{Epoch, NodeId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Change, KvResponse};
 use quorate_protocol::rpc::registry::RegistryRequest;
+use quorate_store::Store;
 use quorate_transport::trace_context;
 use tracing::Span;
 
@@ -45,11 +47,23 @@ pub(super) struct Timeline {
     takeover: Option<Span>,
     copy: Option<Span>,
     apply: Option<Span>,
+    has_warned_of_clock: bool,
     /// Measures whether or not the process is traced.
     pub(super) meter: Meter,
 }
 
 impl Probe for Timeline {
+    fn applies(&mut self, store: &Store, entry: &Entry) {
+        if entry.token.is_some() && !self.has_warned_of_clock && store.needs_jump() {
+            self.has_warned_of_clock = true;
+            tracing::warn!(
+                revision = %store.revision(),
+                "after the recovery, the revision did not jump to the time; check the coordinator's \
+                 clock, or another recovery may repeat revisions"
+            );
+        }
+    }
+
     fn node(&mut self, event: &Event) {
         if let Event::Persisted(ticket) = event {
             self.meter.log_is_written(*ticket);

@@ -45,6 +45,8 @@ pub(crate) struct Plan {
     pub(crate) disk: Disk,
     /// Clocks run at different rates.
     pub(crate) clocks_drift: bool,
+    /// Every process learns the true time of day when it starts.
+    pub(crate) knows_time_of_day: bool,
     /// How long faults are injected.
     pub(crate) faults_ms: u64,
     /// The longest time between two faults.
@@ -100,6 +102,7 @@ impl Plan {
             delivers_in_order,
             disk,
             clocks_drift: rng.percent(30),
+            knows_time_of_day: rng.percent(70),
             faults_ms: rng.one_of(&[3_000, 5_000, 8_000]),
             fault_gap_ms: if loses_data {
                 rng.one_of(&[150, 500])

@@ -90,3 +90,18 @@ fn undo_puts_a_prefix_back_and_leaves_temporary_keys_alone() {
     wait_until("it has expired", || code(&["read", "brief"]) == 1);
     assert_eq!(code(&["undo", "brief", "--yes"]), 3);
 }
+
+#[test]
+fn a_second_restore_of_one_file_repeats_no_revision() {
+    let source = Fleet::founded(1);
+    source.run_ok(&["write", "k", "old"]);
+    source.run_ok(&["backup", "file"]);
+    let file = source.dir().join("file");
+    let revisions = [(); 2].map(|()| {
+        let fleet = Fleet::founded(1);
+        fleet.run_ok(&["restore", file.to_str().unwrap()]);
+        let read: Json = serde_json::from_str(&fleet.run_ok(&["read", "k", "--json"])).unwrap();
+        read["revision"].as_u64().unwrap()
+    });
+    assert!(revisions[0] + 1_000 < revisions[1], "{revisions:?}");
+}

@@ -103,9 +103,9 @@ fn a_backup_overwrites_no_file_and_its_revisions_go_on() {
     assert!(revision(new.dir()) > before + 1_000_000);
     ends(new.dir(), &format!("watch k --limit 1 --after {before}"), 3, "revision");
 
-    // The cluster that the backup came from keeps its history.
+    // With --merge, the cluster keeps its history.
     run_ok(dir, &["delete", "k"]);
-    run_ok(dir, &["restore", "file"]);
+    run_ok(dir, &["restore", "file", "--merge"]);
     assert_eq!(revision(dir), before + 2);
 }
 

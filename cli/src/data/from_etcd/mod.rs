@@ -166,7 +166,7 @@ pub(crate) async fn import(
         )));
     }
     if !args.merge {
-        destination(client, args)?.skip_past(snapshot.revision, |_| true).await?;
+        destination(client, args)?.skip_past(snapshot.revision).await?;
     }
     let written = write(client, args, &snapshot, limits_hold).await;
     progress("");

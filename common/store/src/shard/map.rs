@@ -6,6 +6,7 @@ use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{Answer, CommandError, Range, ShardAnswer, ShardError, UserCopy};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
+use quorate_protocol::jump::REVISION_GAP;
 use quorate_protocol::range_map::RangeMap;
 use quorate_protocol::record::Key;
 use quorate_protocol::shard::{Owner, SHARDS_MAX, ShardMap, Site, Tenure, TenureEnd};
@@ -192,7 +193,7 @@ impl Store {
         let claimed =
             head.map.owners.iter().map(|(_, owner)| owner.revision).max().unwrap_or_default();
         // A lost owner went on after its claim. Its revisions must not come again: they may be fencing tokens.
-        let gap = if is_new || claimed > self.revision { crate::REVISION_GAP } else { 0 };
+        let gap = if is_new || claimed > self.revision { REVISION_GAP } else { 0 };
         let least = Revision(claimed.0.saturating_add(gap));
         self.revision = self.revision.max(least.min(crate::SKIPPED_REVISION_MAX));
         let revision = self.revision.next();

@@ -5,6 +5,7 @@
 use std::fmt::Write as _;
 use std::time::Instant;
 
+use quorate_admin::restore::jump_past;
 use quorate_client::router::ShardId;
 use quorate_client::router::command::{Range, ShardCommand};
 use quorate_protocol::ids::ClusterId;
@@ -15,7 +16,7 @@ use serde_json::Value as Json;
 use super::shards::{POLL_INTERVAL, Report, Shards, Survey};
 use super::{ranges, remove};
 use quorate_cli_common::exit::Failure;
-use quorate_cli_common::output::{CommandOutput, confirm, print_message};
+use quorate_cli_common::output::{CommandOutput, Terminal, confirm, print_message};
 
 /// What a shard would get.
 #[derive(Debug, PartialEq, Eq)]
@@ -63,6 +64,9 @@ pub(super) async fn resume(
         ));
     }
     if is_needed {
+        // The last owner of these keys may have made any revision until now.
+        let claimed = shards.map.owners.iter().map(|(_, owner)| owner.revision).max();
+        jump_past(&shard.client, claimed.unwrap_or_default(), shards.timeout, &Terminal).await?;
         shard.send(ShardCommand::Resume { owned: plan.owned.clone() }).await?;
         if shard.report().await?.status.owned != plan.owned {
             return Err(needs_new_shard(id));

@@ -3,14 +3,14 @@
 //! the answers that the nodes computed, and the cluster is not told to drop an answer that one still waits for.
 //!
 //! The applied entries form one chain. Each time the operator abandons data, it may fork once. A *history* is the path
-//! from the first entry to the end of a branch.
+//! from the first entry to the end of a branch. The revisions of a history are above those of all earlier ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::command::Answer;
 use quorate_protocol::entry::{Entry, TokenId};
 use quorate_protocol::entry_id::EntryId;
-use quorate_protocol::ids::{Fingerprint, Index};
+use quorate_protocol::ids::{Fingerprint, Incarnation, Index, Revision};
 use quorate_store::{ApplyResult, Store};
 
 use super::FirstViolation;
@@ -44,6 +44,10 @@ pub(crate) struct Applied {
     answers: BTreeMap<ChangeId, (Option<EntryId>, Answer)>,
     /// How many copies of changes were ordered after their change had run.
     late_copies: u64,
+    /// Whether the clocks are good enough to keep revisions from repeating.
+    pub(crate) checks_revisions: bool,
+    /// The lowest and the highest revision that clients made in each incarnation, under state machine version 2.
+    revisions: BTreeMap<Incarnation, (Revision, Revision)>,
 }
 
 impl Applied {
@@ -87,6 +91,12 @@ impl Applied {
                 });
             }
             _ => return,
+        }
+        if self.checks_revisions && store.rules() >= 2 {
+            let revision = store.revision();
+            let (lowest, highest) =
+                self.revisions.entry(store.incarnation()).or_insert((revision, revision));
+            (*lowest, *highest) = (revision.min(*lowest), revision.max(*highest));
         }
         // If its first run was abandoned, a change may run again.
         let is_first =
@@ -165,6 +175,11 @@ impl Applied {
 
     pub(super) fn end(&mut self, figures: &mut Figures) {
         *figures.events.entry("late copy of a change").or_default() += self.late_copies;
+        for (older, newer) in self.revisions.iter().zip(self.revisions.iter().skip(1)) {
+            figures.count("jump of revisions checked");
+            let ((_, highest), (lowest, _)) = (older.1, newer.1);
+            self.wrong.unless(highest < lowest, || format!("revisions fall: {older:?}, {newer:?}"));
+        }
         for (change, (entry_id, answer)) in &self.answers {
             let runs = self.executed.get(change).into_iter().flatten();
             let results: Vec<_> = runs.map(|run| &self.results[run].0).collect();

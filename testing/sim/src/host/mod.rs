@@ -13,7 +13,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClusterId, DiskId, Index, NodeId, ProcessId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::settings::Settings;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Moment, Timestamp};
 use quorate_store::Store;
 
 use crate::address::address;
@@ -23,6 +23,9 @@ use process::Process;
 
 /// One in this many faults that damage a log deletes all of it.
 const LOG_LOST_ONE_IN: usize = 16;
+
+/// The true time of day at which a run begins.
+const BEGIN_MS: u64 = 1_800_000_000_000;
 
 /// A clock with its own rate and offset. It may jump forward, never back.
 #[derive(Clone, Copy, Debug)]
@@ -191,7 +194,10 @@ impl Host {
             rules_known: plan.rules_known,
         };
         let name = ProcessId(u128::from(self.name) << 64 | u128::from(self.life));
-        self.process = Some(Process::new(self.clock.now(now), name, found, log));
+        let local = self.clock.now(now);
+        // Otherwise each machine has its own time of day, so the times of entries step back and forth.
+        let time = if plan.knows_time_of_day { BEGIN_MS + now.0 / 1_000 } else { local.0 / 1_000 };
+        self.process = Some(Process::new((local, Timestamp(time)), name, found, log));
         Ok(started)
     }
 

@@ -91,7 +91,7 @@ pub(crate) struct Process {
 
 impl Process {
     pub(super) fn new(
-        now: Moment,
+        (now, time): (Moment, Timestamp),
         name: ProcessId,
         found: InitialState,
         log: DiskLog<TornFiles>,
@@ -109,8 +109,7 @@ impl Process {
             out: Vec::new(),
             failed: false,
         };
-        // Each machine has its own time of day, so the times of entries step back and forth.
-        process.driver.set_clock(now, Timestamp(now.0 / 1_000));
+        process.driver.set_clock(now, time);
         process.register(0, 0);
         process
     }

@@ -258,6 +258,8 @@ impl World {
             rng,
         };
         world.checks.leases.is_enabled = world.plan.has_steady_clocks();
+        world.checks.applied.checks_revisions =
+            world.plan.has_steady_clocks() && world.plan.knows_time_of_day;
         world.checks.observers.checks_ages = world.plan.has_steady_clocks();
         world.checks.copies.is_enabled = !world.plan.settings.one_copy;
         world.checks.copies.machines.extend(1..=world.plan.founders);
