@@ -205,6 +205,10 @@ pub(crate) struct Delete {
     /// With --prefix or --all: only print the keys that would be deleted
     #[arg(long, conflicts_with = "key")]
     pub(crate) dry_run: bool,
+    /// With --prefix or --all: delete in many requests, and show the progress. This is not atomic. Only root may delete more
+    /// than 20,000 keys in one request
+    #[arg(long, conflicts_with = "key")]
+    pub(crate) batches: bool,
     /// Do not ask. At a terminal, --prefix and --all ask first
     #[arg(long, short)]
     pub(crate) yes: bool,

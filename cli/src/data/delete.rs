@@ -4,7 +4,7 @@ use quorate_cli_common::args::RequestArgs;
 use quorate_cli_common::data::lines::item_lines;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{
-    CommandOutput, confirm_at_terminal, escaped, print_data, print_message,
+    CommandOutput, confirm_at_terminal, escaped, print_data, print_message, progress,
 };
 use quorate_client::router::command::{
     Delete, Get, Item, Operation, OperationResult, Range, Target,
@@ -16,6 +16,9 @@ use serde::Serialize;
 use super::hints;
 use super::keys::{change, compare, prefix_range, reply_to, unfenced};
 use crate::args;
+
+/// How many keys one request of `--batches` deletes. That leaves room below the limit for keys that arrive meanwhile.
+const BATCH_KEYS: u32 = 5_000;
 
 /// How many keys the question shows.
 const SHOWN_MAX: u64 = 10;
@@ -50,17 +53,57 @@ pub(super) async fn delete(
     if may_ask && !args.yes {
         ask_first(client, prefix, request).await?;
     }
+    if args.batches {
+        let outcome = in_batches(client, &args, prefix).await;
+        progress("");
+        return outcome.map(Some);
+    }
     let (first, delete) = (Key::from(prefix), Operation::Delete(Delete::of(prefix_range(prefix))));
     let committed = match change(client, request, (&first, &args.holding), vec![], delete).await? {
         Ok(committed) => committed,
         Err(unmet) => return Ok(Some(unmet)),
     };
-    let deleted = deleted(&committed);
+    Ok(Some(prefix_output(&committed, prefix, deleted(&committed))))
+}
+
+/// Goes through the range once, so it ends even while others keep writing.
+async fn in_batches(
+    client: &Router,
+    args: &args::Delete,
+    prefix: &str,
+) -> Result<CommandOutput, Failure> {
+    let (request, range) = (args.common.request, prefix_range(prefix));
+    let (mut from, mut count) = (range.first().clone(), 0);
+    let options = ReadOptions::default().timeout(request.timeout);
+    loop {
+        let stopped = move |failure: Failure| {
+            failure.hint(format!("{} deleted so far; run it again for the rest", counted(count)))
+        };
+        let rest = Range::Span(from.clone(), range.end());
+        let get = Get { limit: Some(BATCH_KEYS + 1), keys_only: true, ..Get::of(rest) };
+        let keys =
+            Listing::new(client, get, options).all().await.map_err(|it| stopped(it.into()))?;
+        let next = keys.get(BATCH_KEYS as usize).map(|item| item.key.clone());
+        let batch = Delete::of(Range::Span(from.clone(), next.clone().or(range.end())));
+        let sent =
+            change(client, request, (&from, &args.holding), vec![], Operation::Delete(batch));
+        let committed = match sent.await.map_err(stopped)? {
+            Ok(committed) => committed,
+            Err(unmet) => return Ok(unmet),
+        };
+        count += deleted(&committed);
+        progress(&format!("{} deleted", counted(count)));
+        let Some(next) = next else { return Ok(prefix_output(&committed, prefix, count)) };
+        from = next;
+    }
+}
+
+fn prefix_output(last: &Committed, prefix: &str, deleted: u64) -> CommandOutput {
     if deleted == 0 {
         hints::print_wildcard("delete --prefix", prefix);
     }
-    let reply = reply_to(&committed, "", DeletedPrefixJson { prefix, deleted });
-    Ok(Some(CommandOutput { data: Some(deleted.to_string().into()), ..reply }))
+    let reply = reply_to(last, "", DeletedPrefixJson { prefix, deleted });
+    CommandOutput { data: Some(deleted.to_string().into()), ..reply }
 }
 
 async fn delete_key(

@@ -6,7 +6,8 @@
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::access::Forbidden;
+use crate::access::{AccessError, Forbidden};
+use crate::command::CommandError;
 use crate::rpc::kv::Refused;
 use crate::since::wire_version;
 
@@ -38,6 +39,24 @@ impl<'de> Deserialize<'de> for Refused {
             }
             refused => refused,
         })
+    }
+}
+
+impl Serialize for CommandError {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self {
+            // A client of release 1.0 treats this variant as a final error, and shows only its text.
+            Self::Limit(why) if is_spoken() => {
+                Self::serialize(&Self::Access(AccessError::Invalid(why.to_string())), to)
+            }
+            _ => Self::serialize(self, to),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for CommandError {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::deserialize(from)
     }
 }
 
@@ -109,6 +128,13 @@ mod tests {
                 assert_eq!(postcard::from_bytes(&bytes), Ok(refused));
             });
         }
+    }
+
+    #[test]
+    fn release_1_0_gets_a_limit_as_an_error_that_it_knows() {
+        let limit = CommandError::from(crate::command::LimitError::DeletedKeys);
+        let bytes = with_protocol_version(21, || postcard::to_stdvec(&limit).unwrap());
+        assert_eq!(bytes, postcard::to_stdvec(&(8u8, 7u8, limit.to_string())).unwrap());
     }
 
     #[test]

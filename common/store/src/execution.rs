@@ -83,12 +83,17 @@ struct Deleting {
 impl Execution {
     pub(crate) fn of_txn(store: &Store, request: Request, txn: Txn) -> Self {
         let mut execution = Self::new(store, request);
-        let mut nested = Vec::new();
-        match evaluate(store, &txn, &mut nested, &mut execution.budget) {
+        let mut path = Path::default();
+        let checked =
+            evaluate(store, &txn, &mut path, &mut execution.budget).and_then(|succeeded| {
+                store.check_deletes(&execution.request.who, &path.deletes)?;
+                Ok(succeeded)
+            });
+        execution.nested = path.nested.into_iter();
+        match checked {
             Ok(succeeded) => execution.level = Level::of(txn, succeeded),
             Err(failure) => execution.undoing = Some(Answer::Failed(failure)),
         }
-        execution.nested = nested.into_iter();
         execution
     }
 
@@ -209,6 +214,9 @@ impl Execution {
 
     fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, CommandError> {
         let Put { key, value, headers, lease, previous: with_previous } = put;
+        if let Some(lease) = lease {
+            store.check_attach(&self.request.who, &key, lease)?;
+        }
         let Store { records, changes, leases, revision, .. } = store;
         let (mut previous, mut written) = (None, None);
         let before = records.update(&key, |before| {
@@ -271,19 +279,31 @@ impl Level {
     }
 }
 
+/// The branches that a transaction will take.
+#[derive(Default)]
+struct Path<'a> {
+    /// Whether the conditions of each nested transaction hold.
+    nested: Vec<bool>,
+    deletes: Vec<&'a Range>,
+}
+
 /// Evaluates the conditions of a transaction, and of those nested in the branch that it will take.
-fn evaluate(
+fn evaluate<'a>(
     store: &Store,
-    txn: &Txn,
-    nested: &mut Vec<bool>,
+    txn: &'a Txn,
+    path: &mut Path<'a>,
     budget: &mut Budget,
 ) -> Result<bool, CommandError> {
     let succeeded = store.all_hold(&txn.compares, budget)?;
     for operation in if succeeded { &txn.then } else { &txn.otherwise } {
-        if let Operation::Txn(txn) = operation {
-            let at = nested.len();
-            nested.push(false);
-            nested[at] = evaluate(store, txn, nested, budget)?;
+        match operation {
+            Operation::Txn(txn) => {
+                let at = path.nested.len();
+                path.nested.push(false);
+                path.nested[at] = evaluate(store, txn, path, budget)?;
+            }
+            Operation::Delete(delete) => path.deletes.push(&delete.range),
+            _ => {}
         }
     }
     Ok(succeeded)

@@ -68,6 +68,7 @@
 //! * `changes`: the history.
 //! * `sessions`, `leases`: as above.
 //! * `read`: ranges and conditions, now and as of an earlier revision.
+//! * `limits`: how many keys one request of a user may delete.
 //! * `execution`: runs one transaction, in slices.
 //! * `apply`: one entry, from its session to its answer.
 //! * `rights`, `users`: who may do what; changes of users and roles.
@@ -86,6 +87,7 @@ mod changes;
 mod sessions;
 mod leases;
 mod read;
+mod limits;
 mod execution;
 mod apply;
 mod rights;

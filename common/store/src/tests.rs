@@ -28,7 +28,7 @@
 //! many-cursors PREFIX COUNT LEASE         creates COUNT cursors
 //! limits [sessions=] [bytes=]             begins again with a store that remembers less
 //! grants COUNT                            grants COUNT leases, from number 1,000 on
-//! fill COUNT                              writes COUNT keys, one entry each
+//! fill COUNT [prefix=k] [lease=]          writes COUNT keys, one entry each
 //! snapshot NAME                           opens a snapshot
 //! parts NAME COUNT                        reads COUNT of its parts
 //! load NAME                               reads the rest, and replaces the store by the snapshot

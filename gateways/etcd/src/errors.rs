@@ -88,7 +88,9 @@ fn of_failure(failure: &CommandError) -> Status {
         CommandError::NoKey { .. } => key_not_found(),
         CommandError::ChangedTwice { .. } => duplicate_key(),
         CommandError::Cursor(..) => Status::new(Code::Internal, failure.to_string()),
-        CommandError::TooManyLeases => Status::new(Code::ResourceExhausted, failure.to_string()),
+        CommandError::TooManyLeases | CommandError::Limit(_) => {
+            Status::new(Code::ResourceExhausted, failure.to_string())
+        }
         CommandError::Locked => Status::new(Code::Unavailable, failure.to_string()),
         CommandError::Moved(_) | CommandError::Shard(_) => {
             Status::new(Code::FailedPrecondition, failure.to_string())

@@ -24,6 +24,10 @@ pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 /// The most leases of one user. Root has no limit.
 pub const LEASES_OF_USER_MAX: usize = 100_000;
 
+/// The most keys that one request of a user without full permissions deletes, and that such a user attaches to one lease.
+/// Since state machine version 2.
+pub const USER_KEYS_MAX: usize = 20_000;
+
 /// A stored key with its value and metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Item {
@@ -200,6 +204,8 @@ pub struct WatchPosition {
 
 /// Why a command failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+// The derived functions are inherent ones. The module `protocol_21` implements the traits with them.
+#[serde(remote = "Self")]
 pub enum CommandError {
     #[error(
         "a transaction may return {answer} MiB and look at {scanned} MiB; ask for less at once: \
@@ -241,6 +247,27 @@ pub enum CommandError {
     Locked,
     #[error(transparent)]
     Shard(Box<ShardError>),
+    /// Since state machine version 2.
+    #[error(transparent)]
+    Limit(Box<LimitError>),
+}
+
+/// A limit that protects the other users.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum LimitError {
+    #[error(
+        "one request deletes at most {USER_KEYS_MAX} keys, unless it is root's; delete smaller ranges, as \
+         `quorate delete --prefix PREFIX --batches` does"
+    )]
+    DeletedKeys,
+    #[error("lease {0} has {USER_KEYS_MAX} keys, which is the limit; use another lease")]
+    LeaseKeys(LeaseId),
+}
+
+impl From<LimitError> for CommandError {
+    fn from(error: LimitError) -> Self {
+        Self::Limit(Box::new(error))
+    }
 }
 
 /// Why a shard has not done something.

@@ -24,8 +24,8 @@ use serde::{Deserialize, Serialize};
 pub use crate::range::Range;
 pub use answer::{
     ANSWER_BYTES_MAX, Answer, CommandError, GetResult, ITEMS_MAX, Item, KeyChange,
-    LEASES_OF_USER_MAX, OperationResult, SCANNED_BYTES_MAX, ShardAnswer, ShardError, TxnResult,
-    WatchPosition, WatchScope,
+    LEASES_OF_USER_MAX, LimitError, OperationResult, SCANNED_BYTES_MAX, ShardAnswer, ShardError,
+    TxnResult, USER_KEYS_MAX, WatchPosition, WatchScope,
 };
 pub use cursor::{
     CURSORS_MAX, CURSORS_OF_USER_MAX, Cursor, CursorError, CursorInfo, CursorName, SetCursor,

@@ -216,6 +216,11 @@ impl Store {
         }
     }
 
+    /// How many keys the prepared parts may still attach to a lease.
+    pub(crate) fn prepared_attachments(&self, lease: LeaseId) -> usize {
+        self.shard.as_ref().map_or(0, |shard| shard.locks.of_lease(lease))
+    }
+
     /// The user who has prepared a part, if it is somebody's.
     pub(crate) fn owner_of_part(&self, attempt: AttemptId) -> Option<&Name> {
         self.shard.as_ref()?.parts.get(&attempt)?.0.owner.as_ref()

@@ -62,6 +62,11 @@ impl Locks {
         self.leases.contains_key(&lease)
     }
 
+    /// How many prepared writes name a lease.
+    pub(super) fn of_lease(&self, lease: LeaseId) -> usize {
+        self.leases.get(&lease).map_or(0, |count| *count as usize)
+    }
+
     /// Every range that is locked.
     pub(super) fn ranges(&self) -> impl Iterator<Item = Range> + '_ {
         let keys = self.keys.iter().flat_map(BTreeMap::keys).cloned().map(Range::Key);

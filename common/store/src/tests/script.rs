@@ -375,9 +375,13 @@ impl Runner {
         let mut output = String::new();
         match name {
             "fill" => {
-                for at in 0..args.take()? {
-                    let at: usize = at;
-                    let _ = self.apply(Command::Txn(Txn::put(format!("k{at:06}"), "v")));
+                let count: usize = args.take()?;
+                let prefix = args.text("prefix").unwrap_or("k");
+                let lease = Some(args.key("lease")?.unwrap_or(LeaseId::NONE));
+                for at in 0..count {
+                    let put =
+                        Put { lease, ..Put::of(key(&format!("{prefix}{at:06}")), "v".into()) };
+                    let _ = self.apply(Command::Txn(Txn::of([Operation::Put(put)])));
                 }
             }
             "clients" => {

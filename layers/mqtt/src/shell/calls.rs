@@ -76,7 +76,9 @@ fn failure_of(error: Error) -> Failure {
         Error::Refused(Refused::Invalid { why } | Refused::InvalidValue { why, .. }) => {
             Failure::Invalid(why)
         }
-        Error::Refused(Refused::Full { .. }) => Failure::Full,
+        Error::Refused(Refused::Full { .. }) | Error::Failed(CommandError::Limit(_)) => {
+            Failure::Full
+        }
         Error::Failed(CommandError::Compacted { .. }) => Failure::Compacted,
         Error::Failed(moved @ CommandError::Moved(_)) => Failure::Invalid(moved.to_string()),
         Error::Unknown { .. } | Error::Expired { .. } => Failure::Unknown,

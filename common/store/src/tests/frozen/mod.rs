@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use quorate_protocol::access::{AccessChange, AccessError, GRANTS_MAX, ROLES_MAX, SERIALS_MAX};
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
-    CommandError, LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX,
+    CommandError, LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX, USER_KEYS_MAX,
 };
 use quorate_protocol::entry::{Entry, decode_frames};
 use quorate_protocol::ids::ShardId;
@@ -46,13 +46,14 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 /// The limits that a short log cannot reach.
-fn limits() -> String {
+fn limits(version: u32) -> String {
     let SessionLimits { sessions, answer_bytes } = SessionLimits::default();
     let scans = [SCANNED_BYTES_MAX, scan::NEXT_KEY, scan::LINK, scan::RECORD, scan::PAGE];
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
+    let since_2 = if version >= 2 { format!(" keys {USER_KEYS_MAX}") } else { String::new() };
     format!(
         "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
-         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX}"
+         scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX}{since_2}"
     )
 }
 
@@ -85,7 +86,7 @@ fn freeze() {
     let source = std::fs::read_to_string(SOURCE).expect("the script is there");
     goldenscript::generate(&mut runner, &source).expect("the script can be run");
     let mut store = Store::with_limits(LIMITS);
-    let mut text = limits() + "\n";
+    let mut text = limits(RULES) + "\n";
     for entry in runner.shards.remove(&ShardId::FIRST).unwrap().log {
         let mut frame = bytes::BytesMut::new();
         entry.encode(&mut frame);
@@ -147,7 +148,7 @@ fn apply_does_what_it_did_when_its_rules_were_frozen() {
     for version in 1..=RULES {
         let text = std::fs::read_to_string(path(version)).expect("each version has a frozen log");
         let mut lines = text.lines();
-        assert_eq!(lines.next(), Some(&*limits()), "a limit of version {version}\n{RULE}");
+        assert_eq!(lines.next(), Some(&*limits(version)), "a limit of version {version}\n{RULE}");
         let mut store = Store::with_limits(LIMITS);
         for (entry, frozen) in lines.map(decode) {
             seen.extend(kinds(&entry.command));

@@ -1,0 +1,52 @@
+//! Bounds the keys that one request of a user can delete, directly or through a lease. Since state machine version 2.
+//!
+//! Every entry delays all later ones, and a transaction that fails can be repeated for ever. Administrators have no limit.
+//! Neither do machines, so finishing a prepared transaction and expiring a lease never fail here.
+
+use quorate_protocol::access::{Principal, Rights};
+use quorate_protocol::command::{LimitError, Range, USER_KEYS_MAX};
+use quorate_protocol::ids::LeaseId;
+use quorate_protocol::record::Key;
+
+use crate::{Store, cost};
+
+impl Store {
+    fn is_limited(&self, who: &Principal) -> bool {
+        self.rules() >= 2 && self.rights(who) != Ok(Rights::All)
+    }
+
+    /// Counts the keys of all ranges that a request will delete, before anything is changed. Stops at the limit.
+    pub(crate) fn check_deletes(
+        &self,
+        who: &Principal,
+        ranges: &[&Range],
+    ) -> Result<(), LimitError> {
+        // A transaction has far fewer operations than the limit.
+        let has_span = ranges.iter().any(|range| matches!(range, Range::Span(..)));
+        if !has_span || !self.is_limited(who) {
+            return Ok(());
+        }
+        let mut left = USER_KEYS_MAX;
+        for range in ranges.iter().filter(|range| !range.is_layer()) {
+            let count = self.records.range(&range.before_system()).take(left + 1).count();
+            self.spend(count as u64 * cost::scan::NEXT_KEY);
+            left = left.checked_sub(count).ok_or(LimitError::DeletedKeys)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a lease has room for a key. The writes of prepared transactions count as if they were done.
+    pub(crate) fn check_attach(
+        &self,
+        who: &Principal,
+        key: &Key,
+        id: LeaseId,
+    ) -> Result<(), LimitError> {
+        let Some(lease) = self.leases.get(id) else { return Ok(()) };
+        let is_full = lease.keys.len() + self.prepared_attachments(id) >= USER_KEYS_MAX;
+        if is_full && !key.is_system() && !lease.keys.contains(key) && self.is_limited(who) {
+            return Err(LimitError::LeaseKeys(id));
+        }
+        Ok(())
+    }
+}
