@@ -71,8 +71,8 @@ impl Leases {
         self.by_expiry.first().map(|(expires, _)| *expires)
     }
 
-    /// The commands that end the leases whose time is up.
-    pub(super) fn expired(&mut self, now: Moment) -> Vec<Command> {
+    /// The leases whose time is up, each with the command that ends it.
+    pub(super) fn expired(&mut self, now: Moment) -> Vec<(LeaseId, Command)> {
         let mut commands = Vec::new();
         while let Some((expires, id)) = self.by_expiry.first().copied()
             && now >= expires
@@ -81,7 +81,7 @@ impl Leases {
             if let Some(lease) = self.known.get_mut(&id) {
                 lease.is_ending = true;
                 let granted_at = Some(lease.granted_at);
-                commands.push(Command::Revoke { lease: id, granted_at, key: None });
+                commands.push((id, Command::Revoke { lease: id, granted_at, key: None }));
             }
         }
         commands

@@ -431,7 +431,10 @@ impl Core {
         }
         self.repeat_rounds(step, &header);
         let history = self.history.compact(step.now, step.replica, &self.settings);
-        self.orderer.own.extend(self.leases.expired(step.now).into_iter().chain(history));
+        for (lease, revoke) in self.leases.expired(step.now) {
+            self.orderer.expire_lease(lease, revoke, step.replica.store);
+        }
+        self.orderer.own.extend(history);
         if step.now >= self.reported_at + self.settings.update_interval_ms {
             self.report_live(step);
         }

@@ -21,7 +21,7 @@ use quorate_store::{Shares, Store};
 use super::Step;
 use super::effect::Effect;
 use super::event::{CallId, EntryApplied, OwnReplica};
-use super::queue::{Claim, Queue, Waiting};
+use super::queue::{Claim, Queue, Waiting, Work};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
 /// How many entries one batch holds; the rest waits for the next.
@@ -34,8 +34,8 @@ const FRAME_BYTES_ABOUT: usize = 80;
 #[derive(Clone, Debug)]
 struct Ordered {
     entry_id: EntryId,
-    /// The waiting caller.
-    call: Option<(CallId, Claim)>,
+    /// What it counts against a user, and the waiting caller. The expiry of a lease has no caller.
+    claim: Option<(Claim, Option<CallId>)>,
     /// The leases that it grants, ends or moves.
     leases: Vec<LeaseId>,
 }
@@ -62,6 +62,18 @@ impl Orderer {
         let bytes = change.command.bytes();
         if !self.waiting.push(Waiting { call, author, change, bytes, deadline }) {
             effects.push(refuse(call, Refused::Busy));
+        }
+    }
+
+    /// Queues the command that ends a lease. If the lease has an owner, it takes turns with the work of other users.
+    pub(super) fn expire_lease(&mut self, lease: LeaseId, revoke: Command, store: Option<&Store>) {
+        let owner = store.and_then(|store| store.lease(lease)?.owner.clone());
+        match owner.zip(store) {
+            Some((owner, store)) => {
+                let estimate = store.estimate(&revoke);
+                self.waiting.push_expiry(owner, revoke, estimate);
+            }
+            None => self.own.push_back(revoke),
         }
     }
 
@@ -115,8 +127,17 @@ impl Orderer {
         };
         while count(id) < BATCH_ENTRIES_MAX
             && batch.len() < BATCH_BYTES_MAX
-            && let Some((waiting, claim)) = self.waiting.pop(shares, now, &mut admit)
+            && let Some((work, claim)) = self.waiting.pop(shares, now, &mut admit)
         {
+            id.index = id.index.next();
+            let waiting = match work {
+                Work::Change(waiting) => waiting,
+                Work::Expiry(revoke) => {
+                    let entry = Entry { time, ..Entry::of(id, revoke) };
+                    self.add(&mut batch, &entry, Some((claim, None)));
+                    continue;
+                }
+            };
             let Waiting { call, author, change: Change { token, command }, bytes, .. } = waiting;
             if batch.capacity() == 0 {
                 // Growing the buffer would copy all of it.
@@ -124,14 +145,13 @@ impl Orderer {
                     bytes + self.waiting.bytes() + (1 + self.waiting.len()) * FRAME_BYTES_ABOUT;
                 batch.reserve(all.min(BATCH_BYTES_MAX));
             }
-            id.index = id.index.next();
             let entry = Entry { id, time, author, token: Some(token), command };
-            self.add(&mut batch, &entry, Some((call, claim)));
+            self.add(&mut batch, &entry, Some((claim, Some(call))));
         }
         Batch { bytes: batch.freeze(), last: id }
     }
 
-    fn add(&mut self, batch: &mut BytesMut, entry: &Entry, call: Option<(CallId, Claim)>) {
+    fn add(&mut self, batch: &mut BytesMut, entry: &Entry, claim: Option<(Claim, Option<CallId>)>) {
         let leases = match &entry.command {
             Command::Grant { lease, .. } | Command::Revoke { lease, .. } => vec![*lease],
             Command::Shard(command) => match &**command {
@@ -141,7 +161,7 @@ impl Orderer {
             },
             _ => Vec::new(),
         };
-        self.ordered.push_back(Ordered { entry_id: entry.id, call, leases });
+        self.ordered.push_back(Ordered { entry_id: entry.id, claim, leases });
         entry.encode(batch);
     }
 
@@ -158,23 +178,26 @@ impl Orderer {
         let mut leases = Vec::new();
         while let Some(ordered) = self.ordered.pop_front_if(|first| first.entry_id <= through) {
             leases.extend(ordered.leases);
-            let Some((call, claim)) = ordered.call else { continue };
+            let Some((claim, call)) = ordered.claim else { continue };
             while replies.next_if(|it| it.entry_id < ordered.entry_id).is_some() {}
             // If it is missing, our state was copied from another node, without the results.
             let applied = replies.next_if(|it| it.entry_id == ordered.entry_id);
             let (reply, cost) = applied.map_or((ChangeReply::Unknown, 0), |it| (it.reply, it.cost));
             self.waiting.settle(&claim, cost, shares, step.now);
-            step.effects.push(Effect::Reply { call, reply: KvResponse::Change(reply) });
+            let reply = KvResponse::Change(reply);
+            step.effects.extend(call.map(|call| Effect::Reply { call, reply }));
         }
         leases
     }
 
     /// Answers everything that was ordered with `Unknown`: the next coordinator may still commit it.
     pub(super) fn abandon_ordered(&mut self, effects: &mut Vec<Effect>) {
-        let calls = self.ordered.drain(..).filter_map(|ordered| ordered.call);
+        let calls = self.ordered.drain(..).filter_map(|ordered| ordered.claim?.1);
         let unknown = || KvResponse::Change(ChangeReply::Unknown);
-        effects.extend(calls.map(|(call, _)| Effect::Reply { call, reply: unknown() }));
+        effects.extend(calls.map(|call| Effect::Reply { call, reply: unknown() }));
         self.waiting.forget_claims();
+        // Leases get their full time again, so an expiry from before must not end one.
+        self.waiting.forget_expiries();
         self.own.clear();
     }
 

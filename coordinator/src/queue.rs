@@ -7,6 +7,7 @@
 //! * Each user has a limited amount of work ordered and not yet applied.
 //! * The cost of a range is known only after it ran. While others are at work, a user has one such *costly* change ordered
 //!   at a time, and none while in [debt](Shares). The user's other changes pass those that are held back.
+//! * The expiry of a lease counts as its owner's work. It comes before the owner's changes, and is never refused.
 //! * An estimate can be too low, because it does not see values that are ordered and not yet applied. So a change that
 //!   reads is assumed to read all such large values of its user. And while a user is in debt, every change of theirs that
 //!   reads counts as costly.
@@ -44,6 +45,14 @@ pub(super) struct Waiting {
     pub(super) deadline: Moment,
 }
 
+/// What is ordered in a user's turn.
+#[derive(Clone, Debug)]
+pub(super) enum Work {
+    Change(Waiting),
+    /// The command that ends one of the user's leases.
+    Expiry(Command),
+}
+
 /// What an ordered change counts against its user, until it is applied.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
@@ -59,6 +68,8 @@ pub(super) struct Claim {
 /// The changes of one user.
 #[derive(Clone, Debug, Default)]
 struct Lane {
+    /// The commands that end leases, each with its estimate: the cheap ones, and the costly ones.
+    expiries: [VecDeque<(Command, u64)>; 2],
     waiting: VecDeque<Waiting>,
     /// Costly ones that have passed their checks, each with its estimate.
     held_back: VecDeque<(Waiting, u64)>,
@@ -70,7 +81,7 @@ struct Lane {
 
 /// What a user's turn comes to.
 enum Turn {
-    Order(Waiting, u64),
+    Order(Work, u64),
     /// A change was refused or held back. There may be more.
     Again,
     Pass,
@@ -81,8 +92,10 @@ enum Turn {
 pub(super) struct Queue {
     lanes: BTreeMap<Option<Name>, Lane>,
     turns: VecDeque<Option<Name>>,
+    /// The number and the size of the changes.
     len: usize,
     bytes: usize,
+    expiries: usize,
 }
 
 impl Queue {
@@ -94,12 +107,30 @@ impl Queue {
         }
         self.len += 1;
         self.bytes += waiting.bytes;
-        let lane = self.lanes.entry(waiting.author.who.account()).or_insert_with_key(|user| {
+        self.lane(waiting.author.who.account()).waiting.push_back(waiting);
+        true
+    }
+
+    /// Adds the expiry of a lease, with its estimated cost.
+    pub(super) fn push_expiry(&mut self, owner: Name, revoke: Command, estimate: u64) {
+        self.expiries += 1;
+        let lane = self.lane(Some(owner));
+        lane.expiries[usize::from(estimate >= COSTLY)].push_back((revoke, estimate));
+    }
+
+    /// Forgets the expiries that are not ordered yet.
+    pub(super) fn forget_expiries(&mut self) {
+        self.expiries = 0;
+        for lane in self.lanes.values_mut() {
+            lane.expiries = Default::default();
+        }
+    }
+
+    fn lane(&mut self, user: Option<Name>) -> &mut Lane {
+        self.lanes.entry(user).or_insert_with_key(|user| {
             self.turns.push_back(user.clone());
             Lane::default()
-        });
-        lane.waiting.push_back(waiting);
-        true
+        })
     }
 
     /// The next change to order. `admit` checks a change when its turn comes: it returns the estimated cost, or refuses
@@ -109,12 +140,12 @@ impl Queue {
         shares: &mut Shares,
         now: Moment,
         mut admit: impl FnMut(&Waiting) -> Option<u64>,
-    ) -> Option<(Waiting, Claim)> {
+    ) -> Option<(Work, Claim)> {
         let mut passed = 0;
         while passed < self.turns.len() {
             let user = self.turns.pop_front()?;
             let lane = self.lanes.get_mut(&user).expect("each turn has a lane");
-            if lane.waiting.is_empty() && lane.held_back.is_empty() && lane.ordered_cost == 0 {
+            if lane.is_unused() {
                 self.lanes.remove(&user);
                 continue;
             }
@@ -134,12 +165,22 @@ impl Queue {
             match turn {
                 Turn::Pass => passed += 1,
                 Turn::Again => passed = 0,
-                Turn::Order(waiting, estimate) => {
-                    self.len -= 1;
-                    self.bytes -= waiting.bytes;
+                Turn::Order(work, estimate) => {
+                    let (command, bytes) = match &work {
+                        Work::Change(waiting) => {
+                            self.len -= 1;
+                            self.bytes -= waiting.bytes;
+                            (&waiting.change.command, waiting.bytes)
+                        }
+                        Work::Expiry(revoke) => {
+                            self.expiries -= 1;
+                            (revoke, 0)
+                        }
+                    };
                     shares.note(&user, now);
-                    let claim = lane.claim(&waiting, estimate, shares.others_work(&user, now));
-                    return Some((waiting, claim));
+                    let others_work = shares.others_work(&user, now);
+                    let claim = lane.claim(user, (command, bytes), estimate, others_work);
+                    return Some((work, claim));
                 }
             }
         }
@@ -184,8 +225,9 @@ impl Queue {
         calls
     }
 
+    /// The number of changes and expiries.
     pub(super) fn len(&self) -> usize {
-        self.len
+        self.len + self.expiries
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -194,19 +236,30 @@ impl Queue {
 }
 
 impl Lane {
-    /// Counts a change that is ordered.
-    fn claim(&mut self, waiting: &Waiting, estimate: u64, others_work: bool) -> Claim {
-        let large_bytes = if waiting.bytes >= LARGE_BYTES { waiting.bytes as u64 } else { 0 };
+    fn is_unused(&self) -> bool {
+        let has_changes = !self.waiting.is_empty() || !self.held_back.is_empty();
+        !has_changes && self.expiries.iter().all(VecDeque::is_empty) && self.ordered_cost == 0
+    }
+
+    /// Counts a command that is ordered, with the bytes of its keys and values.
+    fn claim(
+        &mut self,
+        user: Option<Name>,
+        (command, bytes): (&Command, usize),
+        estimate: u64,
+        others_work: bool,
+    ) -> Claim {
+        let large_bytes = if bytes >= LARGE_BYTES { bytes as u64 } else { 0 };
         self.ordered_large_bytes += large_bytes;
         let reserve = match self.ordered_large_bytes {
-            bytes if bytes > 0 && others_work => bytes * reads(&waiting.change.command),
+            large if large > 0 && others_work => large * reads(command),
             _ => 0,
         };
-        let cost = 1 + estimate + waiting.bytes as u64;
+        let cost = 1 + estimate + bytes as u64;
         let is_costly = estimate >= COSTLY;
         self.ordered_cost += cost + reserve;
         self.ordered_costly += usize::from(is_costly);
-        Claim { user: waiting.author.who.account(), cost, is_costly, large_bytes, reserve }
+        Claim { user, cost, is_costly, large_bytes, reserve }
     }
 
     fn take_turn(
@@ -217,8 +270,13 @@ impl Lane {
         if self.ordered_cost >= ORDERED_COST_MAX {
             return Turn::Pass;
         }
+        let [cheap, costly] = &mut self.expiries;
+        let expiry = cheap.pop_front().or_else(|| costly.pop_front_if(|_| may_be_costly));
+        if let Some((revoke, estimate)) = expiry {
+            return Turn::Order(Work::Expiry(revoke), estimate);
+        }
         if let Some((waiting, estimate)) = self.held_back.pop_front_if(|_| may_be_costly) {
-            return Turn::Order(waiting, estimate);
+            return Turn::Order(Work::Change(waiting), estimate);
         }
         let Some(waiting) = self.waiting.pop_front() else { return Turn::Pass };
         match admit(&waiting) {
@@ -227,7 +285,7 @@ impl Lane {
                 self.held_back.push_back((waiting, estimate));
                 Turn::Again
             }
-            Some(estimate) => Turn::Order(waiting, estimate),
+            Some(estimate) => Turn::Order(Work::Change(waiting), estimate),
         }
     }
 }
