@@ -4,6 +4,7 @@
 //! * [`health`]: judges a cluster by what its processes report.
 //! * [`membership`]: adds, removes, replaces and drains machines.
 //! * [`users`]: changes users and revokes certificates on all shards.
+//! * [`quotas`]: sets quotas, and reports their usage.
 //! * [`certificates`]: the certificate authority of a cluster.
 //! * [`backup`]: the backup format, and taking a backup; [`restore`]: writing one to a cluster.
 //! * [`shards`]: runs a step on each shard.
@@ -17,6 +18,7 @@ mod access;
 pub mod health;
 pub mod membership;
 pub mod users;
+pub mod quotas;
 pub mod certificates;
 pub mod backup;
 pub mod restore;

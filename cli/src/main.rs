@@ -87,6 +87,9 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Role { command, operator } => {
             client(&operator.connect, users::role(command, &operator))
         }
+        Command::Quota { command, operator } => {
+            client(&operator.connect, admin::quotas::quota(command, &operator))
+        }
         Command::Device { command, output, operator } => {
             client(&operator.connect, quorate_mqtt::device(command, &operator, output.format()))
         }

@@ -1,6 +1,6 @@
 //! Errors, sorted by what the caller must do.
 
-use quorate_protocol::command::{CommandError, ShardError};
+use quorate_protocol::command::{CommandError, LimitError, ShardError};
 use quorate_protocol::ids::Revision;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::Refused;
@@ -84,7 +84,7 @@ pub enum ErrorKind {
     Invalid,
     /// The login is wrong, or the user lacks a permission.
     PermissionDenied,
-    /// The store has reached its memory limit. Deletes still work.
+    /// The store has reached its memory limit, or the keys their quota. Deletes still work.
     StoreFull,
     /// The condition of a write or a delete does not hold. Read the key again.
     Conflict,
@@ -125,6 +125,9 @@ impl Error {
                 if matches!(**why, ShardError::Suspended(_) | ShardError::TooLate) =>
             {
                 ErrorKind::Unavailable
+            }
+            Self::Failed(CommandError::Limit(why)) if matches!(**why, LimitError::Quota { .. }) => {
+                ErrorKind::StoreFull
             }
             Self::Failed(_) => ErrorKind::Invalid,
             Self::Unknown { .. } | Self::Expired { .. } => ErrorKind::OutcomeUnknown,

@@ -247,6 +247,12 @@ fn check(
             patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
         }
         Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
+        Command::Access(changes) if changes.iter().any(|it| it.since_version() > store.rules()) => {
+            return Err(invalid(
+                "this needs a newer state machine version; once every machine runs the new release, \
+                 run `quorate upgrade finish`",
+            ));
+        }
         Command::RaiseRules { to } if *to > replica.rules_known => {
             let known = replica.rules_known;
             return Err(invalid(format!(

@@ -11,4 +11,5 @@ pub(crate) mod machine;
 pub(crate) mod upgrade;
 pub(crate) mod recovery;
 pub(crate) mod users;
+pub(crate) mod quotas;
 pub(crate) mod certs;

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_admin::health::{CHECK_NETWORK, Health, ShardsHealth};
 use quorate_admin::json::to_json;
+use quorate_admin::quotas::Quota;
 use quorate_admin::{NoServer, Operator};
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
@@ -62,11 +63,11 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
 async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
     let health = Health::diagnose(client, args.timeout).await;
-    let costliest = costliest(client, &health, args.timeout).await;
+    let usage = usage(client, &health, args.timeout).await;
     let shards = ShardsHealth::take(client, &health, args.timeout).await;
-    print(&health, shards.as_ref(), &costliest, format)?;
+    print(&health, shards.as_ref(), &usage, format)?;
     if args.verbose && format == Format::Text && health.reached() {
-        let (cluster, state) = (cluster_details(&health), state_details(&health, &costliest));
+        let (cluster, state) = (cluster_details(&health), state_details(&health, &usage.costliest));
         print_data(format!("\n{cluster}{state}\n{}", node_details(&health)))?;
     }
     judge(&health, shards.as_ref()).map_err(|failure| match health.reached() {
@@ -75,25 +76,43 @@ async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Fai
     })
 }
 
-/// The users who cost most, each at the node where it does. Nodes tell that only to administrators.
-pub(crate) async fn costliest(
-    client: &Router,
-    health: &Health,
-    timeout: Duration,
-) -> Vec<UserCost> {
-    if !health.newest_state().is_some_and(|state| state.access_is_on) {
-        return Vec::new();
-    }
+/// Who uses the cluster. Nodes tell that only to administrators.
+#[derive(Default)]
+pub(crate) struct Usage {
+    /// The users who cost most, each at the node where it does.
+    costliest: Vec<UserCost>,
+    quotas: Vec<Quota>,
+}
+
+pub(crate) async fn usage(client: &Router, health: &Health, timeout: Duration) -> Usage {
+    let Some(newest) = health.newest_state() else { return Usage::default() };
     let mut calls = JoinSet::new();
-    for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
-        let (client, address) = (client.clone(), node.address.clone());
-        calls.spawn(async move { Operator::new(&client).metrics_of(&address, timeout).await });
+    for node in &health.found.nodes {
+        let is_newest = node.status.as_ref().is_ok_and(|status| status.node == newest.node);
+        if is_newest || (newest.access_is_on && node.status.is_ok()) {
+            let (client, address) = (client.clone(), node.address.clone());
+            calls.spawn(async move {
+                (is_newest, Operator::new(&client).metrics_of(&address, timeout).await)
+            });
+        }
     }
-    let mut all: Vec<_> =
-        calls.join_all().await.into_iter().flatten().flat_map(|it| it.costliest).collect();
+    let (mut all, mut quotas) = (Vec::new(), Vec::new());
+    for (is_newest, metrics) in calls.join_all().await {
+        let Ok(metrics) = metrics else { continue };
+        all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));
+        if is_newest {
+            quotas = metrics
+                .quotas
+                .into_iter()
+                .map(|usage| Quota { shard: newest.shard, usage })
+                .collect();
+        }
+    }
     all.sort_by_key(|cost| Reverse((cost.work, cost.bytes)));
     let mut seen = BTreeSet::new();
-    all.into_iter().filter(|cost| seen.insert(cost.user.clone())).take(COSTLIEST_MAX).collect()
+    all.retain(|cost| seen.insert(cost.user.clone()));
+    all.truncate(COSTLIEST_MAX);
+    Usage { costliest: all, quotas }
 }
 
 #[derive(Serialize)]
@@ -107,7 +126,7 @@ struct CostJson<'a> {
 pub(crate) fn print(
     health: &Health,
     shards: Option<&ShardsHealth>,
-    costliest: &[UserCost],
+    usage: &Usage,
     format: Format,
 ) -> Result<(), Failure> {
     print_data(match format {
@@ -116,7 +135,8 @@ pub(crate) fn print(
                 to_json(CostJson { user: it.user.as_str(), work: it.work, bytes: it.bytes })
             };
             let mut all = health.json();
-            all["costliest"] = costliest.iter().map(cost).collect();
+            all["costliest"] = usage.costliest.iter().map(cost).collect();
+            all["quotas"] = usage.quotas.iter().map(Quota::json).collect();
             if let Some(shards) = shards {
                 shards.put(&mut all);
             }
@@ -134,7 +154,9 @@ pub(crate) fn print(
             let summary: String =
                 [summary].into_iter().chain(of_shards.map(|it| it + "\n")).collect();
             let shards = shards.map(shard_table::text).unwrap_or_default();
-            format!("{summary}\n{table}{}{shards}", observers::text(health))
+            let quotas = super::quotas::text(&usage.quotas);
+            let gap = if quotas.is_empty() { "" } else { "\n" };
+            format!("{summary}\n{table}{}{shards}{gap}{quotas}", observers::text(health))
         }
     })
 }

@@ -1,9 +1,10 @@
-//! Arguments of the commands on certificates, users and roles.
+//! Arguments of the commands on certificates, users, roles and quotas.
 
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand, value_parser};
 use quorate_protocol::access::Name;
+use quorate_protocol::units::{self, SIZES};
 
 use quorate_cli_common::args::{OperatorArgs, OutputArgs};
 
@@ -152,4 +153,27 @@ pub(crate) enum AuthCommand {
     Disable,
     /// Print `on` or `off`
     Status,
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// Limit the size of the keys with a prefix. Writes that would exceed it are refused, also those of root
+    Set {
+        /// The prefix, such as team-a/. The prefixes of quotas must not overlap
+        prefix: String,
+        /// The limit, such as 64MiB. Each key counts its name, its value and 200 bytes. With shards, it applies to each shard
+        #[arg(value_parser = parse_size)]
+        size: u64,
+    },
+    /// Show all quotas, and how much of each is used
+    List(OutputArgs),
+    /// Remove the quota of a prefix
+    Remove {
+        /// The prefix
+        prefix: String,
+    },
+}
+
+fn parse_size(text: &str) -> Result<u64, &'static str> {
+    units::parse(text, SIZES).ok_or("write a size such as 500KiB, 64MiB or 1GiB")
 }

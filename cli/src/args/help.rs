@@ -18,7 +18,7 @@ const GROUPS: [(&str, &str); 9] = [
     ("Run a cluster", "serve server node observe status doctor settings machine shard upgrade"),
     ("Recover from a disaster", "rebuild abandon-data"),
     ("Machines that may lie", "ledger"),
-    ("Access", "context certs auth user role device"),
+    ("Access", "context certs auth user role quota device"),
     ("Tools", "run sleep trace bench completions manual help"),
 ];
 

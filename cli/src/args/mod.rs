@@ -32,7 +32,8 @@ use quorate_sink::SinkCommand;
 use quorate_spool::Spool;
 
 pub(crate) use access::{
-    AuthCommand, Certs, Issue, Renew, Revoke, RoleCommand, UserCommand, UserLogin, UserRole,
+    AuthCommand, Certs, Issue, QuotaCommand, Renew, Revoke, RoleCommand, UserCommand, UserLogin,
+    UserRole,
 };
 pub(crate) use at::At;
 pub(crate) use backup::{Backup, FromEtcd, Restore};
@@ -189,6 +190,13 @@ pub(crate) enum Command {
     Role {
         #[command(subcommand)]
         command: RoleCommand,
+        #[command(flatten)]
+        operator: OperatorArgs,
+    },
+    /// Limit how much may be stored under a prefix
+    Quota {
+        #[command(subcommand)]
+        command: QuotaCommand,
         #[command(flatten)]
         operator: OperatorArgs,
     },

@@ -81,9 +81,9 @@ impl Session {
             Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
             Step::Status => {
                 let health = Health::diagnose(&self.client, STATUS_TIMEOUT).await;
-                let costliest = status::costliest(&self.client, &health, STATUS_TIMEOUT).await;
+                let usage = status::usage(&self.client, &health, STATUS_TIMEOUT).await;
                 let shards = ShardsHealth::take(&self.client, &health, STATUS_TIMEOUT).await;
-                status::print(&health, shards.as_ref(), &costliest, self.request.format())?;
+                status::print(&health, shards.as_ref(), &usage, self.request.format())?;
                 status::judge(&health, shards.as_ref())?;
             }
             Step::Doctor => match doctor::examine(&self.target, self.request.timeout).await? {

@@ -91,6 +91,18 @@ pub struct Metrics {
     /// The users who have cost this node most, the costliest first.
     #[serde(deserialize_with = "list::at_most::<_, _, COSTLIEST_MAX>")]
     pub costliest: Vec<UserCost>,
+    #[serde(with = "crate::since::Since::<22>")]
+    pub quotas: Vec<QuotaUsage>,
+}
+
+/// A quota, and how much of it is used in one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct QuotaUsage {
+    pub prefix: String,
+    pub bytes_max: u64,
+    /// The bytes of keys, values and headers, and a constant for each key.
+    pub bytes: u64,
+    pub keys: u64,
 }
 
 /// What one user has cost a node since it started.

@@ -48,6 +48,8 @@ pub(crate) struct Execution {
     budget: Budget,
     /// The first change it makes.
     first: ChangeSeq,
+    /// Only then can it exceed a quota.
+    has_put: bool,
     /// Its answer, if it has failed or is only prepared. Its changes are being undone.
     undoing: Option<Answer>,
 }
@@ -120,6 +122,7 @@ impl Execution {
             ending: Ending::Nothing,
             budget: Budget::default(),
             first: store.changes.next_seq(),
+            has_put: false,
             undoing: None,
         }
     }
@@ -149,11 +152,15 @@ impl Execution {
                                 results: level.results,
                             }))
                         }
-                        None if matches!(&self.ending, Ending::Hook(hook) if hook.is_dry_run()) => {
-                            self.undoing = Some(self.answer(store));
-                            continue;
-                        }
-                        None => return Some(self.end(store)),
+                        None => match self.check_quotas(store) {
+                            Err(failure) => Err(failure),
+                            Ok(()) if matches!(&self.ending, Ending::Hook(hook) if hook.is_dry_run()) =>
+                            {
+                                self.undoing = Some(self.answer(store));
+                                continue;
+                            }
+                            Ok(()) => return Some(self.end(store)),
+                        },
                     },
                 },
             };
@@ -167,6 +174,11 @@ impl Execution {
             }
         }
         None
+    }
+
+    fn check_quotas(&self, store: &Store) -> Result<(), CommandError> {
+        let is_promised = matches!(&self.ending, Ending::Hook(hook) if hook.is_promised());
+        if is_promised || !self.has_put { Ok(()) } else { Ok(store.check_quotas(self.first)?) }
     }
 
     /// Starts an operation. Returns `None` if it takes further steps.
@@ -214,6 +226,7 @@ impl Execution {
 
     fn put(&mut self, store: &mut Store, put: Put) -> Result<OperationResult, CommandError> {
         let Put { key, value, headers, lease, previous: with_previous } = put;
+        self.has_put = true;
         if let Some(lease) = lease {
             store.check_attach(&self.request.who, &key, lease)?;
         }

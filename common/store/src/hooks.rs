@@ -78,6 +78,11 @@ impl TxnHook {
         matches!(self, Self::Prepare(_))
     }
 
+    /// Whether the transaction was accepted earlier, and so must not fail.
+    pub(crate) fn is_promised(&self) -> bool {
+        matches!(self, Self::Unlock(_))
+    }
+
     /// After all operations have run, and their changes stay. `succeeded`: the conditions held.
     pub(crate) fn after_commit(self, store: &mut Store, succeeded: bool) {
         let Some(shard) = &mut store.shard else { return };

@@ -69,6 +69,7 @@
 //! * `sessions`, `leases`: as above.
 //! * `read`: ranges and conditions, now and as of an earlier revision.
 //! * `limits`: how many keys one request of a user may delete.
+//! * `usage`, `quotas`: how much of each quota is used, and which writes it refuses.
 //! * `execution`: runs one transaction, in slices.
 //! * `apply`: one entry, from its session to its answer.
 //! * `rights`, `users`: who may do what; changes of users and roles.
@@ -82,12 +83,14 @@
 
 mod cost;
 mod record;
+mod usage;
 mod records;
 mod changes;
 mod sessions;
 mod leases;
 mod read;
 mod limits;
+mod quotas;
 mod execution;
 mod apply;
 mod rights;

@@ -5,14 +5,19 @@ use std::collections::btree_map::Entry;
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::Range;
+use quorate_protocol::exact;
 use quorate_protocol::ids::Fingerprint;
+use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::record::Key;
 
 use crate::record::Record;
+use crate::usage::Usage;
 
-/// About how much memory a record takes, without its key and value.
-const RECORD_BYTES: usize = 200;
+/// About how much memory a record takes, without its key and value. Quotas count it, so changing it takes a new state
+/// machine version.
+pub(crate) const RECORD_BYTES: usize = 200;
 
 /// The live records. `fingerprint` is the sum of their hashes, `bytes` about how much memory they take.
 #[derive(Debug, Default)]
@@ -22,6 +27,7 @@ pub(crate) struct Records {
     bytes: usize,
     /// How many of them have system keys.
     system_keys: usize,
+    usage: Usage,
 }
 
 impl Records {
@@ -46,6 +52,7 @@ impl Records {
             Entry::Occupied(place) => change(Some(place.get()))?,
             Entry::Vacant(_) => change(None)?,
         };
+        let after_bytes = size_of_key(key, after.as_ref());
         if let Some(after) = &after {
             self.fingerprint = self.fingerprint.wrapping_add(after.hash());
             self.bytes += bytes_of(key, after);
@@ -65,7 +72,32 @@ impl Records {
             self.bytes -= bytes_of(key, before);
             self.system_keys -= usize::from(key.is_system());
         }
+        if key.is_system() {
+            self.measure_quota(key);
+        } else if !self.usage.is_empty() {
+            self.usage.count(key, size_of_key(key, before.as_ref()), after_bytes);
+        }
         Ok(before)
+    }
+
+    /// If this system key is that of a quota, counts the keys with its prefix.
+    fn measure_quota(&mut self, key: &Key) {
+        let Some(SystemKey::Quota(prefix)) = SystemKey::of(key) else { return };
+        let start = Key::from(prefix.as_str());
+        let bytes_max = self.get(key).and_then(|record| exact::decode(record.value.as_bytes()));
+        let quota = bytes_max.map(|bytes_max| {
+            let mut quota = QuotaUsage { prefix, bytes_max, bytes: 0, keys: 0 };
+            for (key, record) in self.range(&Range::prefix(&start).before_system()) {
+                quota.bytes += bytes_of(key, record) as u64;
+                quota.keys += 1;
+            }
+            quota
+        });
+        self.usage.set(start, quota);
+    }
+
+    pub(crate) fn usage(&self) -> &Usage {
+        &self.usage
     }
 
     /// The records of a range, in key order.
@@ -98,6 +130,11 @@ pub(crate) fn bytes_of(key: &Key, record: &Record) -> usize {
     key.len() + record.bytes() + RECORD_BYTES
 }
 
+/// The same for a key that may be missing.
+pub(crate) fn size_of_key(key: &Key, record: Option<&Arc<Record>>) -> u64 {
+    record.map_or(0, |record| bytes_of(key, record) as u64)
+}
+
 /// Builds the whole tree from sorted records: faster than single inserts, and its nodes are full.
 impl FromIterator<(Key, Arc<Record>)> for Records {
     fn from_iter<I: IntoIterator<Item = (Key, Arc<Record>)>>(records: I) -> Self {
@@ -108,6 +145,13 @@ impl FromIterator<(Key, Arc<Record>)> for Records {
         });
         let live: BTreeMap<Key, _> = records.collect();
         let system_keys = live.keys().rev().take_while(|key| key.is_system()).count();
-        Self { live, fingerprint, bytes: all_bytes, system_keys }
+        let usage = Usage::default();
+        let mut records = Self { live, fingerprint, bytes: all_bytes, system_keys, usage };
+        let quotas: Vec<_> =
+            records.range(&SystemKey::quotas()).map(|(key, _)| key.clone()).collect();
+        for key in &quotas {
+            records.measure_quota(key);
+        }
+        records
     }
 }

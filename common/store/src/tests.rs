@@ -24,6 +24,7 @@
 //! may inquire | administer | watch KEYS | renew LEASE      whether the author has that right
 //! when KEY, revision-at MS                the time of a key's last change; the revision at a time
 //! leases USER, memory                     the leases of a user; what takes the memory
+//! quotas                                  all quotas, with their usage
 //! cursors                                 all cursors, as a node lists them
 //! many-cursors PREFIX COUNT LEASE         creates COUNT cursors
 //! limits [sessions=] [bytes=]             begins again with a store that remembers less

@@ -1,4 +1,4 @@
-//! Changes of system keys: users, roles, the switch of access control, and the version of the rules.
+//! Changes of system keys: users, roles, quotas, the switch of access control, and the version of the rules.
 //!
 //! All changes of a command are first made to a draft. Only if each is valid is the draft written, in one revision.
 
@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_protocol::access::{
-    AccessChange, AccessError, GRANTS_MAX, Grant, Name, Password, ROLES_MAX, ROOT, Role,
-    SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER, User, encode,
+    AccessChange, AccessError, GRANTS_MAX, Grant, Name, Password, QUOTAS_MAX, ROLES_MAX, ROOT,
+    Role, SERIALS_MAX, Serial, SystemKey, USER_PLACEHOLDER, User, encode,
 };
 use quorate_protocol::command::{Answer, CommandError, Range, TxnResult};
 use quorate_protocol::exact;
@@ -142,6 +142,7 @@ impl Draft<'_> {
                 self.put_user(name, &user);
             }
             AccessChange::Restore { key, value } => self.restore(&key, &value)?,
+            AccessChange::SetQuota { prefix, bytes_max } => self.set_quota(prefix, bytes_max)?,
         }
         Ok(())
     }
@@ -226,11 +227,54 @@ impl Draft<'_> {
         Ok(())
     }
 
+    fn set_quota(&mut self, prefix: String, bytes_max: Option<u64>) -> Result<(), AccessError> {
+        if self.store.rules() < 2 {
+            return Err(invalid("quotas need version 2; run `quorate upgrade finish`"));
+        }
+        let range = SystemKey::quotas();
+        let stored = self.store.records.range(&range).map(|(key, _)| key);
+        let drafted = self.writes.range::<Key, _>(range.bounds());
+        let all = stored.filter(|key| !self.writes.contains_key(key));
+        let all = all.chain(drafted.filter(|(_, value)| value.is_some()).map(|(key, _)| key));
+        let (mut others, mut exists) = (0, false);
+        for key in all {
+            let Some(SystemKey::Quota(other)) = SystemKey::of(key) else { continue };
+            if other == prefix {
+                exists = true;
+            } else if bytes_max.is_some()
+                && (other.starts_with(&prefix) || prefix.starts_with(&other))
+            {
+                return Err(invalid(format!(
+                    "quotas must not overlap, and '{other}' has one; remove that, or choose another prefix"
+                )));
+            } else {
+                others += 1;
+            }
+        }
+        match bytes_max {
+            None if !exists => {
+                return Err(invalid(format!("'{prefix}' has no quota; see `quorate quota list`")));
+            }
+            Some(_) if others >= QUOTAS_MAX || prefix.len() > GRANT_BYTES_MAX => {
+                return Err(invalid(format!(
+                    "there are at most {QUOTAS_MAX} quotas, with prefixes of up to {GRANT_BYTES_MAX} bytes"
+                )));
+            }
+            _ => self.writes.insert(SystemKey::Quota(prefix).key(), bytes_max.as_ref().map(encode)),
+        };
+        Ok(())
+    }
+
     fn restore(&mut self, key: &Key, value: &Value) -> Result<(), AccessError> {
         let damaged = || invalid(format!("the backup has an invalid record for {key}"));
-        match SystemKey::of(key).ok_or_else(damaged)? {
+        let known = SystemKey::of(key).filter(|key| key.since_version() <= self.store.rules());
+        match known.ok_or_else(damaged)? {
             SystemKey::Switch => return self.change(AccessChange::Switch { on: true }),
             SystemKey::Rules => return Err(damaged()),
+            SystemKey::Quota(prefix) => {
+                let bytes_max = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
+                self.set_quota(prefix, Some(bytes_max))?;
+            }
             SystemKey::Role(name) => {
                 let role: Role = exact::decode(value.as_bytes()).ok_or_else(damaged)?;
                 role.grants.iter().try_for_each(check_grant)?;

@@ -15,6 +15,7 @@ use quorate_admin::ClusterStatus;
 use quorate_admin::health::Health;
 use quorate_admin::json::to_json;
 use quorate_metrics::{Buckets, Labels, Scrape};
+use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
 use serde::Serialize;
@@ -121,6 +122,12 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
         "About how much memory each part of the state takes.",
         parts.map(|(part, bytes)| (vec![("part", part.to_owned())], bytes)),
     );
+    let of_quotas = |number: fn(&QuotaUsage) -> u64| {
+        metrics.quotas.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
+    };
+    let help = "How much of its quota each prefix uses.";
+    scrape.gauges("quorate_quota_used_bytes", help, of_quotas(|it| it.bytes));
+    scrape.gauges("quorate_quota_bytes", "The quota of each prefix.", of_quotas(|it| it.bytes_max));
     let labels = |cost: &UserCost| vec![("user", cost.user.to_string())];
     scrape.counters(
         "quorate_user_work_total",

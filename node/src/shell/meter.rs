@@ -136,6 +136,7 @@ impl Meter {
         Metrics {
             counts,
             costliest: store.map(Store::costliest).unwrap_or_default(),
+            quotas: store.map(Store::quotas).unwrap_or_default(),
             now_ms: now_ms(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             disk_free_bytes: disk.map_or(0, |disk| disk.f_bavail.saturating_mul(disk.f_frsize)),

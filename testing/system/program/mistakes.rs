@@ -1,7 +1,7 @@
 //! Everyday mistakes change no data unexpectedly, or can be undone.
 
 use quorate_harness::{Fleet, Process, run_script, stderr, succeeds, wait_until};
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 #[test]
 fn values_are_stored_as_typed_in_transactions_and_scripts() {
@@ -104,4 +104,51 @@ fn a_second_restore_of_one_file_repeats_no_revision() {
         read["revision"].as_u64().unwrap()
     });
     assert!(revisions[0] + 1_000 < revisions[1], "{revisions:?}");
+}
+
+#[test]
+fn a_quota_limits_one_prefix_and_survives_a_restore() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["quota", "set", "a/", "1KiB"]);
+    fleet.run_ok(&["write", "a/1", &"v".repeat(700)]);
+    let refused = fleet.run(&["write", "a/2", "v"]);
+    assert_eq!(refused.status.code(), Some(3));
+    assert!(stderr(&refused).contains("'a/' would exceed their quota of 1KiB"), "{refused:?}");
+    fleet.run_ok(&["write", "b/1", &"v".repeat(2_000)]);
+    let usage = json!({ "prefix": "a/", "bytes": 903, "bytes_max": 1024, "keys": 1 });
+    assert_eq!(fleet.status()["quotas"], json!([usage]));
+    assert!(fleet.run_ok(&["status"]).contains("88%"));
+
+    fleet.run_ok(&["backup", "file"]);
+    let restored = Fleet::founded(1);
+    restored.run_ok(&["restore", fleet.dir().join("file").to_str().unwrap()]);
+    let listed = restored.run_ok(&["quota", "list", "--json"]);
+    assert_eq!(serde_json::from_str::<Json>(&listed).unwrap(), usage);
+    restored.run_ok(&["quota", "remove", "a/"]);
+    restored.run_ok(&["write", "a/2", "v"]);
+}
+
+#[test]
+fn a_user_deletes_a_large_prefix_in_batches() {
+    let fleet = Fleet::founded(1);
+    let line = |number| format!("{}\n", json!({ "key": format!("a/{number}"), "value": "" }));
+    std::fs::write(fleet.dir().join("keys"), (0..20_001).map(line).collect::<String>()).unwrap();
+    fleet.run_ok(&["import", "keys", "--timeout", "60s"]);
+    fleet.run_ok(&["write", "a0", "stays"]);
+    let run = |line: &str| {
+        let mut command = fleet.command(&line.split(' ').collect::<Vec<_>>());
+        command.envs([
+            ("QUORATE_NEW_PASSWORD", "p"),
+            ("QUORATE_PASSWORD", "p"),
+            ("QUORATE_TIMEOUT", "60s"),
+        ]);
+        command
+    };
+    for line in ["user add ann", "role allow app a", "user grant ann app", "user add root"] {
+        succeeds(&mut run(line));
+    }
+    let refused = run("delete --prefix a/ --user ann").output().unwrap();
+    assert!(stderr(&refused).contains("--batches"), "{refused:?}");
+    assert_eq!(succeeds(&mut run("delete --prefix a/ --user ann --batches")), "20001\n");
+    assert_eq!(succeeds(&mut run("list a --keys --user ann")), "a0\n");
 }

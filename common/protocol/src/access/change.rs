@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::principal::{Name, ROOT, Serial};
-use super::records::{Grant, Password};
+use super::records::{Grant, Password, SystemKey};
 use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
@@ -73,6 +73,23 @@ pub enum AccessChange {
         key: Key,
         value: Value,
     },
+    /// Limits the size of the keys with a prefix. `None` removes the quota. Since state machine version 2.
+    SetQuota {
+        prefix: String,
+        bytes_max: Option<u64>,
+    },
+}
+
+impl AccessChange {
+    /// The first state machine version that has this change. Nodes of an older release could not even decode it.
+    #[must_use]
+    pub fn since_version(&self) -> u32 {
+        match self {
+            Self::SetQuota { .. } => 2,
+            Self::Restore { key, .. } => SystemKey::of(key).map_or(1, |key| key.since_version()),
+            _ => 1,
+        }
+    }
 }
 
 /// For the audit log.
@@ -97,6 +114,12 @@ impl fmt::Display for AccessChange {
             Self::Revoke { user, serial } => write!(f, "revoke certificate {serial} of {user}"),
             Self::RevokeAll { user, .. } => write!(f, "revoke all certificates of {user}"),
             Self::Restore { key, .. } => write!(f, "restore {key}"),
+            Self::SetQuota { prefix, bytes_max: Some(bytes) } => {
+                write!(f, "limit {prefix:?} to {bytes} bytes")
+            }
+            Self::SetQuota { prefix, bytes_max: None } => {
+                write!(f, "remove the quota of {prefix:?}")
+            }
         }
     }
 }

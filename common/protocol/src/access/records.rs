@@ -16,6 +16,9 @@ pub const ROLES_MAX: usize = 64;
 pub const GRANTS_MAX: usize = 64;
 pub const SERIALS_MAX: usize = 256;
 
+/// The most quotas of a cluster.
+pub const QUOTAS_MAX: usize = 1_024;
+
 /// In the prefix of a role, this stands for the name of the user who has the role.
 pub const USER_PLACEHOLDER: &str = "{user}";
 
@@ -30,6 +33,8 @@ pub enum SystemKey {
     Role(Name),
     /// A [`User`].
     User(Name),
+    /// The most bytes that the keys with this prefix may take, as a `u64`. Since state machine version 2.
+    Quota(String),
 }
 
 impl SystemKey {
@@ -40,6 +45,7 @@ impl SystemKey {
             Self::Rules => Key::system(&["rules"]),
             Self::Role(name) => Key::system(&["role/", name.as_str()]),
             Self::User(name) => Key::system(&["user/", name.as_str()]),
+            Self::Quota(prefix) => Key::system(&["quota/", prefix]),
         }
     }
 
@@ -50,10 +56,23 @@ impl SystemKey {
         match path.split_once('/') {
             Some(("role", name)) => name.parse().ok().map(Self::Role),
             Some(("user", name)) => name.parse().ok().map(Self::User),
+            Some(("quota", prefix)) => Some(Self::Quota(prefix.to_owned())),
             None if path == "access" => Some(Self::Switch),
             None if path == "rules" => Some(Self::Rules),
             _ => None,
         }
+    }
+
+    /// The first state machine version that has this key.
+    #[must_use]
+    pub fn since_version(&self) -> u32 {
+        if matches!(self, Self::Quota(_)) { 2 } else { 1 }
+    }
+
+    /// The keys of all quotas.
+    #[must_use]
+    pub fn quotas() -> Range {
+        Range::prefix(&Key::system(&["quota/"]))
     }
 
     /// The keys of all users.
@@ -199,6 +218,7 @@ mod tests {
             SystemKey::Rules,
             SystemKey::Role(ann.clone()),
             SystemKey::User(ann),
+            SystemKey::Quota("app/a/".to_owned()),
         ];
         for system in all {
             let key = system.key();

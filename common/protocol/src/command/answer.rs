@@ -12,6 +12,7 @@ use crate::range::Range;
 use crate::record::{Headers, Key, Value};
 use crate::shard::Moved;
 use crate::time::Timestamp;
+use crate::units::{self, SIZES};
 
 /// The approximate size limit of an answer. A transaction whose answer is longer fails and changes
 /// nothing.
@@ -262,6 +263,12 @@ pub enum LimitError {
     DeletedKeys,
     #[error("lease {0} has {USER_KEYS_MAX} keys, which is the limit; use another lease")]
     LeaseKeys(LeaseId),
+    #[error(
+        "the keys that begin with '{prefix}' would exceed their quota of {}; delete some, or ask root \
+         to raise it with `quorate quota set`",
+        units::format(*bytes_max, SIZES)
+    )]
+    Quota { prefix: Key, bytes_max: u64 },
 }
 
 impl From<LimitError> for CommandError {

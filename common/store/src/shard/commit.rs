@@ -216,6 +216,16 @@ impl Store {
         }
     }
 
+    /// The writes of the prepared parts, or none if no part writes in this range.
+    pub(crate) fn prepared_puts(&self, range: &Range) -> impl Iterator<Item = &Put> {
+        let shard = self.shard.as_deref().filter(|shard| shard.locks.blocks(range, Mode::Shared));
+        let parts = shard.into_iter().flat_map(|shard| shard.parts.values());
+        parts.flat_map(|(part, _)| &part.writes.then).filter_map(|operation| match operation {
+            Operation::Put(put) => Some(put),
+            _ => None,
+        })
+    }
+
     /// How many keys the prepared parts may still attach to a lease.
     pub(crate) fn prepared_attachments(&self, lease: LeaseId) -> usize {
         self.shard.as_ref().map_or(0, |shard| shard.locks.of_lease(lease))

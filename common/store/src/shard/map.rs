@@ -152,7 +152,10 @@ impl Store {
             let replaced = self.records.range(&all).filter(|_| after.is_none());
             let mut writes: BTreeMap<_, _> = replaced.map(|(key, _)| (key.clone(), None)).collect();
             writes.extend(records);
-            writes.retain(|key, _| is_copied(key));
+            let rules = self.rules();
+            let is_known =
+                |key: &Key| SystemKey::of(key).is_some_and(|it| it.since_version() <= rules);
+            writes.retain(|key, _| is_copied(key) && is_known(key));
             self.write_system(writes, origin);
         }
         let map = self.shard_mut()?.edit(|head| {

@@ -334,6 +334,11 @@ impl Store {
             return Err(ShardError::Outdated.into());
         }
         self.check_cursors(&plan.range)?;
+        let beside_keys = SLACK_BYTES + plan.leases.len() as u64 * LEASE_BYTES;
+        self.check_quotas_of_move(
+            &plan.range,
+            plan.bytes_max.min(SLICE_BYTES_MAX).saturating_sub(beside_keys),
+        )?;
         let of_others = |id: &LeaseId| !known.leases.contains(id) && self.is_reserved(*id);
         if let Some(id) =
             plan.leases.iter().find(|id| self.leases.get(**id).is_some() || of_others(id))

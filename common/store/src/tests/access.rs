@@ -79,6 +79,10 @@ pub(super) fn change(args: &mut Args<'_>, now: Timestamp) -> ScriptResult<Access
         "disallow" => AccessChange::Disallow { role: name(args)?, keys: prefix(args)? },
         "revoke" => AccessChange::Revoke { user: name(args)?, serial: serial(args.take()?) },
         "revoke-all" => AccessChange::RevokeAll { user: name(args)?, now },
+        "quota" => AccessChange::SetQuota {
+            prefix: args.word().ok_or("no prefix")?.to_owned(),
+            bytes_max: args.key("bytes")?,
+        },
         "restore" => AccessChange::Restore {
             key: SystemKey::User(name(args)?).key(),
             value: encode(&User { password, ..User::default() }),

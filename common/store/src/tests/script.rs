@@ -13,6 +13,7 @@ use quorate_protocol::command::{
 use quorate_protocol::entry::{Entry, Token};
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::{ClientId, Epoch, Incarnation, Index, LeaseId, RequestNumber};
+use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::record::{Headers, Key, Value};
 use quorate_protocol::rpc::kv::StateMemory;
 use quorate_protocol::time::{Millis, Timestamp};
@@ -374,6 +375,12 @@ impl Runner {
     fn prepare(&mut self, name: &str, args: &mut Args<'_>) -> ScriptResult<String> {
         let mut output = String::new();
         match name {
+            "quotas" => {
+                for it in self.store.quotas() {
+                    let QuotaUsage { prefix, bytes_max, bytes, keys } = it;
+                    writeln!(output, "{prefix}: {bytes} of {bytes_max} bytes in {keys} keys")?;
+                }
+            }
             "fill" => {
                 let count: usize = args.take()?;
                 let prefix = args.text("prefix").unwrap_or("k");

@@ -1,6 +1,7 @@
 //! Users, roles and settings. The page only shows them.
 
 use quorate_admin::json::to_json;
+use quorate_admin::quotas::{self, Quota};
 use quorate_admin::{Access, Operator};
 use quorate_client::Error;
 use quorate_client::router::Router;
@@ -36,9 +37,11 @@ struct RoleJson<'a> {
 struct UsersJson {
     users: Vec<Json>,
     roles: Vec<Json>,
+    /// `None` while a shard is unavailable.
+    quotas: Option<Vec<Json>>,
 }
 
-/// Users and roles. The store shows them to administrators only.
+/// Users, roles and quotas. The store shows them to administrators only.
 pub(super) async fn users(client: &Router) -> Result<Json, Error> {
     let users = Access::new(client).users(options()).await?.into_iter().map(|(name, user)| {
         let roles = user.roles.iter().map(Name::as_str).collect();
@@ -49,7 +52,9 @@ pub(super) async fn users(client: &Router) -> Result<Json, Error> {
         let grants = grants.map(|it| GrantJson { rights: it.rights(), keys: describe(&it.keys) });
         to_json(RoleJson { name: name.as_str(), grants: grants.collect() })
     });
-    Ok(to_json(UsersJson { users: users.collect(), roles: roles.collect() }))
+    let quotas = quotas::list(client, CLUSTER_TIMEOUT).await.ok();
+    let quotas = quotas.map(|all| all.iter().map(Quota::json).collect());
+    Ok(to_json(UsersJson { users: users.collect(), roles: roles.collect(), quotas }))
 }
 
 pub(super) fn describe(keys: &Range) -> String {

@@ -98,6 +98,13 @@ pub async fn enter(
     let candidate = Shard::new(id, &other.addresses, client.pinned(), timeout);
     let node = coordinator_status(&candidate).await?;
     check_empty(&node)?;
+    if node.rules < first.node.rules {
+        // It would ignore the quotas, for example.
+        let why = "that cluster has an older state machine version than the first shard";
+        return Err(
+            Failure::refused(why).hint("upgrade it, and run `quorate upgrade finish` there")
+        );
+    }
     // Each registry has its own list, and a shard trusts every machine that is not on it.
     for serial in first.node.revoked {
         Operator::new(&client).admin(AdminCommand::Revoke { serial }, timeout).await?;

@@ -10,7 +10,9 @@
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-use quorate_protocol::access::{AccessChange, AccessError, GRANTS_MAX, ROLES_MAX, SERIALS_MAX};
+use quorate_protocol::access::{
+    AccessChange, AccessError, GRANTS_MAX, QUOTAS_MAX, ROLES_MAX, SERIALS_MAX,
+};
 use quorate_protocol::command::{
     ANSWER_BYTES_MAX, ATTEMPTS_MAX, Answer, CURSORS_MAX, CURSORS_OF_USER_MAX, Command,
     CommandError, LEASES_OF_USER_MAX, Operation, RULES, SCANNED_BYTES_MAX, USER_KEYS_MAX,
@@ -50,7 +52,11 @@ fn limits(version: u32) -> String {
     let SessionLimits { sessions, answer_bytes } = SessionLimits::default();
     let scans = [SCANNED_BYTES_MAX, scan::NEXT_KEY, scan::LINK, scan::RECORD, scan::PAGE];
     let access = [ROLES_MAX, GRANTS_MAX, SERIALS_MAX];
-    let since_2 = if version >= 2 { format!(" keys {USER_KEYS_MAX}") } else { String::new() };
+    let since_2 = if version >= 2 {
+        format!(" keys {USER_KEYS_MAX} quotas {QUOTAS_MAX}")
+    } else {
+        String::new()
+    };
     format!(
         "sessions {sessions} stored {answer_bytes} answer {ANSWER_BYTES_MAX} leases {LEASES_OF_USER_MAX} \
          scans {scans:?} access {access:?} cursors {CURSORS_MAX} {CURSORS_OF_USER_MAX} attempts {ATTEMPTS_MAX}{since_2}"
@@ -96,7 +102,7 @@ fn freeze() {
 }
 
 /// How many kinds [`kinds`] tells apart.
-const KINDS: usize = 43;
+const KINDS: usize = 44;
 
 /// Numbers the kinds of commands. Whoever adds one here must add it to the log as well.
 fn kinds(command: &Command) -> Vec<usize> {
@@ -113,6 +119,7 @@ fn kinds(command: &Command) -> Vec<usize> {
         AccessChange::Revoke { .. } => 15,
         AccessChange::RevokeAll { .. } => 16,
         AccessChange::Restore { .. } => 17,
+        AccessChange::SetQuota { .. } => 43,
     };
     let of_operation = |operation: &Operation| match operation {
         Operation::Get(_) => 1,

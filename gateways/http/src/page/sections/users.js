@@ -1,11 +1,17 @@
-// Users, and what their roles allow. For administrators.
+// Users, what their roles allow, and quotas. For administrators.
 
-import { ask, card, empty, fill, h, pill, table } from '../ui.js'
+import { ask, bytes, card, empty, fill, h, pill, table } from '../ui.js'
+
+function quotaRow(quota) {
+  const percent = Math.floor(100 * quota.bytes / Math.max(quota.bytes_max, 1))
+  const prefix = h('span', h('code', quota.prefix + '*'), quota.shard ? ` in shard ${quota.shard}` : '')
+  return [prefix, String(quota.keys), bytes(quota.bytes), bytes(quota.bytes_max), pill(percent >= 90 ? 'warn' : 'info', percent + '%')]
+}
 
 function open(root) {
-  const users = h('div'), roles = h('div')
+  const users = h('div'), roles = h('div'), quotas = h('div')
   let denied = null
-  root.append(card('Users', users), card('Roles', roles))
+  root.append(card('Users', users), card('Roles', roles), card('Quotas', quotas))
   return async cluster => {
     // Each refusal is a line in the audit log, so ask only once.
     if (denied) throw denied
@@ -26,6 +32,10 @@ function open(root) {
     fill(roles, found.roles.length
       ? table(['Role', 'Rights'], found.roles.map(role => [h('b', role.name), rightsOf(role)]))
       : empty('There are no roles.'))
+    fill(quotas, found.quotas?.length
+      ? table(['Prefix', 'Keys', 'Used', 'Limit', 'Full'], found.quotas.map(quotaRow))
+      : found.quotas ? empty('There are no quotas. ', h('code', 'quorate quota set PREFIX SIZE'), ' sets one.')
+        : empty('The usage is unknown while a part of the cluster is unavailable.'))
   }
 }
 

@@ -1,0 +1,69 @@
+//! Enforces quotas: a transaction that makes the keys of a prefix grow must leave them within their quota.
+//!
+//! Only the net growth of a whole transaction counts, so deletes and writes that shrink always pass. A prepared
+//! transaction keeps room for its writes, and is not checked again when it is finished.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::command::{LimitError, Put, Range};
+use quorate_protocol::metrics::QuotaUsage;
+use quorate_protocol::record::Key;
+
+use crate::record::ChangeSeq;
+use crate::records::{RECORD_BYTES, size_of_key};
+use crate::{Store, cost};
+
+impl Store {
+    /// All quotas, by prefix.
+    #[must_use]
+    pub fn quotas(&self) -> Vec<QuotaUsage> {
+        self.records.usage().iter().map(|(_, quota)| quota.clone()).collect()
+    }
+
+    /// Checks the changes from `first` on, which are in the state already.
+    pub(crate) fn check_quotas(&self, first: ChangeSeq) -> Result<(), LimitError> {
+        let usage = self.records.usage();
+        if usage.is_empty() {
+            return Ok(());
+        }
+        let mut growths = BTreeMap::<&Key, (i64, &QuotaUsage)>::new();
+        let changes = (first.0..).map_while(|seq| self.changes.get(ChangeSeq(seq)));
+        for change in changes.filter(|change| !change.is_event) {
+            let Some((prefix, quota)) = usage.of(&change.key) else { continue };
+            let [before, after] = [&change.before, &change.after]
+                .map(|record| size_of_key(&change.key, record.as_ref()).cast_signed());
+            growths.entry(prefix).or_insert((0, quota)).0 += after - before;
+        }
+        let mut grown = growths.into_iter().filter(|(_, (growth, _))| *growth > 0);
+        grown.try_for_each(|(prefix, (_, quota))| self.check_room(prefix, quota, 0))
+    }
+
+    /// Checks a range of about so many bytes that will come from another shard. If the range has other keys too, the share
+    /// of a prefix is unknown. Then its quota must only not be exceeded yet.
+    pub(crate) fn check_quotas_of_move(&self, range: &Range, bytes: u64) -> Result<(), LimitError> {
+        for (prefix, quota) in self.records.usage().iter() {
+            let keys = Range::prefix(prefix);
+            if keys.overlaps(range) {
+                self.check_room(prefix, quota, if keys.covers(range) { bytes } else { 0 })?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_room(&self, prefix: &Key, quota: &QuotaUsage, more: u64) -> Result<(), LimitError> {
+        let keys = Range::prefix(prefix);
+        let prepared = self.prepared_puts(&keys).inspect(|_| self.spend(cost::scan::NEXT_KEY));
+        let prepared = prepared.filter(|put| keys.contains(&put.key));
+        let reserved: u64 = prepared.map(|put| self.growth_by(put)).sum();
+        if quota.bytes + reserved + more > quota.bytes_max {
+            return Err(LimitError::Quota { prefix: prefix.clone(), bytes_max: quota.bytes_max });
+        }
+        Ok(())
+    }
+
+    fn growth_by(&self, Put { key, value, headers, .. }: &Put) -> u64 {
+        let Some(value) = value else { return 0 };
+        let after = (key.len() + value.len() + headers.len() + RECORD_BYTES) as u64;
+        after.saturating_sub(size_of_key(key, self.records.get(key)))
+    }
+}
