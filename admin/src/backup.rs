@@ -344,7 +344,13 @@ impl BackupWriter {
     /// The settings, with the revoked certificates.
     pub fn settings(&mut self, settings: &Settings) {
         let revoked: Vec<_> = settings.revoked.iter().map(ToString::to_string).collect();
-        self.line(&to_json(SettingsLine { settings: settings.iter().collect(), revoked }));
+        // Release 1.0 cannot restore a setting that it does not know.
+        let defaults = Settings::default();
+        let is_needed = |(name, value): &(&str, String)| {
+            Settings::is_in_release_1_0(name) || defaults.get(name).as_ref() != Ok(value)
+        };
+        let settings = settings.iter().filter(is_needed).collect();
+        self.line(&to_json(SettingsLine { settings, revoked }));
     }
 
     /// The last line.

@@ -45,10 +45,11 @@ impl History {
         // Changes since the last sample stay, however large they are, so that watchers have time to fetch them.
         let for_size = last.map_or(Revision(0), |(_, sampled)| sampled.min(fitting));
         let is_old = |(at, _): &mut (Moment, Revision)| now >= *at + settings.history_keep_ms;
-        let mut revision = for_size;
+        let mut for_age = Revision(0);
         while let Some((_, sampled)) = self.samples.pop_front_if(is_old) {
-            revision = revision.max(sampled);
+            for_age = sampled;
         }
+        let revision = for_size.max(for_age.min(store.oldest_within(settings.history_bytes_min)));
         if revision <= store.oldest() {
             return None;
         }

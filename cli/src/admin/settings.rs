@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use quorate_admin::Operator;
+use quorate_admin::health::Health;
 use quorate_client::router::{ReadOptions, Router};
 use quorate_mqtt::devices::fixed_prefix;
+use quorate_protocol::settings::Settings;
 
+use super::upgrade;
 use crate::args::{self, SettingsCommand};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::connect::Target;
@@ -30,6 +33,9 @@ pub(crate) async fn perform(
         Some(SettingsCommand::Set { name, value }) => {
             if name == "mqtt_prefix" {
                 check_prefix(client, value, timeout).await?;
+            }
+            if !Settings::is_in_release_1_0(name) {
+                check_upgraded(client, name, timeout).await?;
             }
             Operator::new(client).set_setting(name, value, timeout).await?
         }
@@ -63,4 +69,12 @@ async fn check_prefix(client: &Router, wanted: &str, timeout: Duration) -> Resul
         ))),
         _ => Ok(()),
     }
+}
+
+/// A new setting changes the format of the servers' files, so that release 1.0 can no longer start from them.
+async fn check_upgraded(client: &Router, name: &str, timeout: Duration) -> Result<(), Failure> {
+    if Health::take(client, timeout).await.newest_state().is_some_and(|state| state.rules >= 2) {
+        return Ok(());
+    }
+    Err(Failure::refused(format!("{name} needs state machine version 2; {}", upgrade::FINISH)))
 }

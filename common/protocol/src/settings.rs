@@ -11,7 +11,7 @@
 mod patterns;
 mod table;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
 
 pub use self::patterns::Patterns;
 pub use self::table::docs_table;
@@ -19,6 +19,7 @@ use self::table::{Kind, Row};
 use crate::access::Serial;
 use crate::entry::FRAME_BODY_BYTES_MAX;
 use crate::list;
+use crate::since::wire_version;
 use crate::time::Millis;
 
 /// The most revoked certificates of machines and of root.
@@ -116,7 +117,7 @@ settings! {
     /// The longest value.
     value_bytes_max: u64 = 3 << 19, Size(1, VALUE_BYTES_LIMIT);
 
-    /// How long old values can be read and watched.
+    /// How long old values can at least be read and watched. See also `history_bytes_min`.
     // A watcher that lost its node reconnects well within this.
     history_keep_ms: Millis = Millis(600 * SECOND), Time(0, 24 * HOUR);
 
@@ -151,6 +152,18 @@ settings! {
 
     /// How long an MQTT message waits for a device. Then it is lost.
     mqtt_log_keep_ms: Millis = Millis(7 * 24 * HOUR), Time(SECOND, 3_650 * 24 * HOUR);
+
+    /// How much of the newest history stays even when `history_keep` is over, so that old changes can be undone.
+    /// `history_bytes` and an explicit compaction still drop it.
+    #[serde(serialize_with = "crate::since::Since::<22>::serialize", deserialize_with = "history_bytes_min")]
+    history_bytes_min: u64 = HISTORY_BYTES_MIN, Size(0, 1 << 40);
+}
+
+const HISTORY_BYTES_MIN: u64 = 16 * MIB;
+
+/// Protocol 21 lacks this setting, which then has its default.
+fn history_bytes_min<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
+    if wire_version() < 22 { Ok(HISTORY_BYTES_MIN) } else { u64::deserialize(from) }
 }
 
 const SECOND: u64 = 1_000;
@@ -188,6 +201,12 @@ impl Settings {
             value_pattern: ALPHANUMERIC.to_owned(),
             ..Self::default()
         }
+    }
+
+    /// Whether release 1.0 has a setting of this name.
+    #[must_use]
+    pub fn is_in_release_1_0(name: &str) -> bool {
+        name != "history_bytes_min"
     }
 
     /// How large the history may be in a state with this limit, of which keys and leases take `live_bytes`.

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_disk::{DirError, Owner};
 use quorate_protocol::exact;
-use quorate_protocol::since::{PROTOCOL_VERSION_OF_FILES, with_protocol_version};
+use quorate_protocol::since::{PROTOCOL_VERSION, PROTOCOL_VERSION_OF_FILES, with_protocol_version};
 
 use crate::seat::record::Record;
 
@@ -26,8 +26,8 @@ const OWNER: Owner = Owner { role: "server", file: "server.state", lock: "server
 const MAGIC: &[u8; 8] = b"QUORREG\n";
 const HEADER_BYTES: usize = 20;
 
-/// The protocol version that encodes the state.
-pub const FORMAT_VERSION: u32 = PROTOCOL_VERSION_OF_FILES as u32;
+/// The protocol versions that encode the state, the older first.
+const FORMATS: [u16; 2] = [PROTOCOL_VERSION_OF_FILES, PROTOCOL_VERSION];
 
 /// The longest state: far more than the maximum number of registrations takes.
 pub const STATE_BYTES_MAX: usize = 16 << 20;
@@ -51,7 +51,7 @@ pub enum StateFileError {
     },
     /// The state file has a format that this program does not know.
     #[error(
-        "{} is of format {found}, this program knows {FORMAT_VERSION}; run the release that wrote it. To move the data to this one, make a backup with that release, and restore it into a new cluster",
+        "{} is of format {found}, this program knows up to {PROTOCOL_VERSION}; run the release that wrote it. To move the data to this one, make a backup with that release, and restore it into a new cluster",
         .file.display()
     )]
     OtherVersion {
@@ -109,21 +109,28 @@ pub fn read(dir: &Path) -> Result<Option<Record>, StateFileError> {
     }
 }
 
-/// Encodes a state as the contents of its file.
+/// Encodes a state as the contents of its file. The format is that of release 1.0, unless the state has a value that does not
+/// fit into it. An operator can set such values only after the upgrade is finished.
 ///
 /// # Panics
 /// When it is longer than [`STATE_BYTES_MAX`]: registrations are bounded.
 #[must_use]
 pub fn encode(state: &Record) -> Vec<u8> {
-    let body = with_protocol_version(PROTOCOL_VERSION_OF_FILES, || postcard::to_stdvec(state))
-        .expect("encoding into memory cannot fail");
+    let encode_in = |format| {
+        with_protocol_version(format, || {
+            let body = postcard::to_stdvec(state).expect("encoding into memory cannot fail");
+            let fits = format == PROTOCOL_VERSION || exact::decode(&body).as_ref() == Some(state);
+            fits.then_some((u32::from(format), body))
+        })
+    };
+    let (format, body) = FORMATS.into_iter().find_map(encode_in).expect("the newest format fits");
     assert!(body.len() <= STATE_BYTES_MAX, "registrations are bounded");
     let length = u32::try_from(body.len()).expect("bounded above");
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.extend_from_slice(MAGIC);
-    bytes.extend_from_slice(&FORMAT_VERSION.to_le_bytes());
+    bytes.extend_from_slice(&format.to_le_bytes());
     bytes.extend_from_slice(&length.to_le_bytes());
-    bytes.extend_from_slice(&checksum(FORMAT_VERSION, &body).to_le_bytes());
+    bytes.extend_from_slice(&checksum(format, &body).to_le_bytes());
     bytes.extend_from_slice(&body);
     bytes
 }
@@ -153,16 +160,16 @@ pub fn decode(path: &Path, bytes: &[u8]) -> Result<Record, StateFileError> {
         u32::from_le_bytes(bytes)
     };
     let (version, length, expected) = (number(0), number(1), number(2));
-    if version != FORMAT_VERSION {
+    let Some(format) = FORMATS.into_iter().find(|format| u32::from(*format) == version) else {
         return Err(StateFileError::OtherVersion { file: path.to_owned(), found: version });
-    }
+    };
     if body.len() != length as usize {
         return Err(damaged("its length does not match its header"));
     }
     if checksum(version, body) != expected {
         return Err(damaged("its checksum does not match"));
     }
-    with_protocol_version(PROTOCOL_VERSION_OF_FILES, || exact::decode(body))
+    with_protocol_version(format, || exact::decode(body))
         .ok_or_else(|| damaged("its contents cannot be decoded"))
 }
 

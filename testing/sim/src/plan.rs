@@ -133,6 +133,7 @@ fn settings(rng: &mut SeededRng, segment_bytes: u64) -> Settings {
     Settings {
         key_pattern: String::new(),
         history_keep_ms: Millis(rng.one_of(&[0, 100, 2_000])),
+        history_bytes_min: rng.one_of(&[0, 0, 0, 4 << 10]),
         log_tail_bytes,
         log_bytes_max: (log_tail_bytes * 4).max(rng.one_of(&[96 << 10, 256 << 10])),
         stop_grace_ms: Millis(4_000),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_client::DEFAULT_TIMEOUT;
 use quorate_harness::{SmallDisk, assert_exit, exit_of};
-use quorate_protocol::since::PROTOCOL_VERSION_OF_FILES;
+use quorate_protocol::since::PROTOCOL_VERSION;
 use rustix::process::Signal;
 
 use crate::alone;
@@ -203,9 +203,9 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         copy(&dir, &newer);
         let path = newer.join("server.state");
         let mut state = fs::read(&path).unwrap();
-        state[8] += 1;
+        state[8] = PROTOCOL_VERSION as u8 + 1;
         fs::write(&path, state).unwrap();
-        let format = format!("of format {}", PROTOCOL_VERSION_OF_FILES + 1);
+        let format = format!("of format {}", PROTOCOL_VERSION + 1);
         leaves_alone(&newer, server(&newer), 2, &[&format, "run the release"]).await;
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
             let (protected, empty) = (disk.path().join("protected"), disk.path().join("empty"));

@@ -39,9 +39,11 @@ pub(crate) async fn devices_lose_nothing_through_fifty_faults(
 
 async fn run(scene: &mut Scene, faults: usize) {
     let (hosts, client) = (scene.cluster.nodes(), scene.cluster.client().await);
-    let set = ["settings", "set", "history_keep", "1s", "--server", &hosts[0].address()];
-    let output = quorate_command(set).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    for (name, value) in [("history_keep", "1s"), ("history_bytes_min", "0B")] {
+        let set = ["settings", "set", name, value, "--server", &hosts[0].address()];
+        let output = quorate_command(set).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
 
     let devices = Devices::start(&hosts);
     devices.go_home().await;

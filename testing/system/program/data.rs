@@ -197,6 +197,7 @@ fn history_shows_the_last_change_even_if_it_was_dropped() {
     let whole = run_ok(dir, &["history", "lamp"]);
     assert_eq!(changes(&whole), ["write\tlamp\ton", "write\tlamp\toff"]);
     let revision = json(&cluster, &["read", "lamp"])[0]["revision"].as_u64().unwrap();
+    run_ok(dir, &["settings", "set", "history_bytes_min", "0B"]);
     run_ok(dir, &["settings", "set", "history_keep", "0ms"]);
     let gone = format!("revision {revision} is the oldest that is kept");
     wait_until("it was dropped", || run(&cluster, &["history", "lamp"]).2.starts_with(&gone));
@@ -332,19 +333,13 @@ fn a_backup_is_verified_and_restored() {
     run_ok(dir, &["backup", "all"]);
     let mode = dir.join("all").metadata().unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "it has all values");
-    assert!(run_ok(dir, &["verify", "all"]).starts_with("complete: 701 keys"));
+    assert!(run_ok(dir, &["verify", "all"]).starts_with("complete: 702 keys"));
 
     let other = Detached::start(&["--temporary", "--nodes", "1"]);
     let file = dir.join("all").display().to_string();
     let (code, _, said) = run(&other, &["restore", &file]);
-    assert!(code == 0 && said.starts_with("701 keys as of revision"), "{said}");
-    assert_eq!(run_ok(other.dir(), &["list"]), {
-        let all = run_ok(dir, &["list"]);
-        all.lines()
-            .filter(|line| !line.starts_with("gone"))
-            .map(|it| format!("{it}\n"))
-            .collect::<String>()
-    });
+    assert!(code == 0 && said.starts_with("702 keys as of revision"), "{said}");
+    assert_eq!(run_ok(other.dir(), &["list"]), run_ok(dir, &["list"]));
     let (code, _, said) = run(&other, &["restore", &file]);
     assert!(code == 3 && said.contains("--merge"), "{said}");
     run_ok(other.dir(), &["restore", &file, "--merge"]);
@@ -386,7 +381,7 @@ fn a_list_as_json_is_imported_and_one_bad_line_writes_nothing() {
     let (code, _, said) = import(&lines, &["--merge"]);
     assert_eq!((code, run_ok(dir, &["list"])), (0, all.clone()), "{said}");
     let (code, _, said) = import(&lines, &["--merge", "--skip", "9"]);
-    assert!(code == 0 && said.starts_with("2 keys are imported"), "{said}");
+    assert!(code == 0 && said.starts_with("0 keys are imported"), "{said}");
 
     let (code, _, said) = run(&cluster, &["verify", "lines"]);
     assert!(code == 2 && said.contains("is not a backup"), "{said}");
@@ -434,10 +429,11 @@ fn changes_have_a_time_and_keys_are_read_as_of_one() {
     }
 
     let revision = history[0]["revision"].to_string();
-    for (at, value) in [(revision.as_str(), "on"), (times[1], "off")] {
-        run_ok(dir, &["backup", "old", "--at", at, "--force"]);
+    run_ok(dir, &["backup", "on", "--at", &revision]);
+    run_ok(dir, &["backup", "off", "--at", times[1]]);
+    for value in ["on", "off"] {
         run_ok(dir, &["delete", "--all"]);
-        run_ok(dir, &["restore", "old"]);
+        run_ok(dir, &["restore", value]);
         assert_eq!(run_ok(dir, &["list"]), format!("lamp\t{value}\n"));
     }
 }

@@ -152,3 +152,14 @@ fn a_user_deletes_a_large_prefix_in_batches() {
     assert_eq!(succeeds(&mut run("delete --prefix a/ --user ann --batches")), "20001\n");
     assert_eq!(succeeds(&mut run("list a --keys --user ann")), "a0\n");
 }
+
+#[test]
+fn the_setting_for_the_newest_history_survives_a_restart() {
+    let mut fleet = Fleet::founded(1);
+    assert_eq!(fleet.run_ok(&["settings", "get", "history_bytes_min"]), "16MiB\n");
+    fleet.run_ok(&["settings", "set", "history_bytes_min", "1MiB"]);
+    fleet.kill(0);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    assert_eq!(fleet.run_ok(&["settings", "get", "history_bytes_min"]), "1MiB\n");
+}

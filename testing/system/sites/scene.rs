@@ -103,6 +103,7 @@ impl Scene {
         scene.write_some();
         scene.settle();
         // From here on, only the sinks' cursors keep the history.
+        scene.fleet.run_ok(&["settings", "set", "history_bytes_min", "0B"]);
         scene.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);
         scene.fleet.run_ok(&["settings", "set", "history_bytes", &format!("{HISTORY_BYTES}B")]);
         Some(scene)

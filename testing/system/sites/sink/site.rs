@@ -88,6 +88,7 @@ impl Site {
 
     /// Waits until the cluster has dropped the history before a revision. No cursor may hold it.
     pub(super) fn drop_history(&self, before: u64) {
+        self.fleet.run_ok(&["settings", "set", "history_bytes_min", "0B"]);
         self.fleet.run_ok(&["settings", "set", "history_keep", "0ms"]);
         let at = (before - 1).to_string();
         wait_until("the history is dropped", || {
