@@ -296,6 +296,11 @@ fn the_dashboard_browses_and_edits_keys() {
     press(browser, "button", "Delete");
     press(browser, "form button", "Delete");
     see(browser, "#history", "Deleted");
+    press(browser, "button", "Restore this version");
+    press(browser, "form button", "Restore");
+    until(browser, "document.querySelector('#history li b').innerText === 'Created'");
+    assert_eq!(run(&["read", "app/db/main"]).trim(), "mine");
+    run(&["delete", "app/db/main"]);
     until(browser, &format!("!{}", element(".folder", "db/")));
     press(browser, "button", "New key");
     enter(browser, "form input", "new/key");

@@ -30,7 +30,7 @@ export function keyPane(select) {
       if (turn !== reads) return
       item = now
       failed = false
-      fill(past, drawHistory(history))
+      fill(past, drawHistory(history, now, restore))
       if (!editing) view()
     } catch (error) {
       if (turn !== reads) return
@@ -97,6 +97,16 @@ export function keyPane(select) {
     })
   }
 
+  function restore(old) {
+    const revision = item?.revision ?? 0
+    head.replaceChildren(h('h2.path', title))
+    form({
+      fields: differences(item, old), action: 'Restore', revision, done: reload,
+      note: item ? `Only if the key is still at revision ${revision}.` : 'Only if the key still does not exist.',
+      change: () => ({ ...key, value: old.value, value_base64: old.value_base64 }),
+    })
+  }
+
   function create(prefix) {
     const name = h('input', { value: prefix, required: true, 'aria-label': 'Key', placeholder: 'Key, such as app/config' })
     const text = textArea('')
@@ -125,12 +135,15 @@ function explain(error, revision) {
   return 'Not applied: the key has changed in the meantime. The history below shows how. Cancel to start from the new value.'
 }
 
-function drawHistory({ changes, more }) {
+function drawHistory({ changes, more }, now, restore) {
+  // The page has only a part of a long value, and a value that was meant to expire must not come back permanently.
+  const isRestorable = old => old && old.revision !== now?.revision && !old.cut && !old.expires
   const drawChange = ({ revision, at_ms, user, item }, at) => {
     const before = changes[at + 1]?.item, isNew = item?.changes === 1
     return h('li', h('p.facts', h('b', !item ? 'Deleted' : isNew ? 'Created' : 'Changed'),
       user && h('span', 'by ', h('b', user)), h('span', `revision ${revision}`), time(at_ms),
-      (item?.cut || before?.cut) && h('span', 'compared in part')),
+      (item?.cut || before?.cut) && h('span', 'compared in part'),
+      isRestorable(item) && h('button.restore', { onclick: () => restore(item) }, 'Restore this version')),
     before || isNew ? differences(before, item) : item && value(item))
   }
   return changes.length > 0 && [h('h3', 'History'), h('ol.history', changes.map(drawChange)),
