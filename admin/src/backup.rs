@@ -10,7 +10,8 @@
 //!
 //! A backup of several shards is one moment of all of them. Its first line has `"revisions":{"1":R,"2":R}` instead.
 //!
-//! A key with headers has the field `headers_base64`. Keys with a lease are left out: their owners write them again.
+//! A key with headers has the field `headers_base64`. A key with a lease has `lease` and `ttl_ms`; it is left out if the
+//! time to live of its lease is unknown. If there are leases or quotas, the format is 2, which release 1.0 refuses.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,24 +20,32 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_protocol::access::{AccessChange, Denial, Serial, SystemKey};
 use quorate_protocol::command::{Get, Item, Put, Range};
 use quorate_protocol::ids::{LeaseId, Revision, ShardId};
 use quorate_protocol::record::Key;
-use quorate_protocol::rpc::kv::Refused;
+use quorate_protocol::rpc::kv::{LEASES_MAX, Refused};
 use quorate_protocol::settings::Settings;
+use quorate_protocol::time::Millis;
 use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
 use quorate_client::Error;
-use quorate_client::router::{Listing, ReadOptions, Router};
+use quorate_client::router::{Leases, Listing, ReadOptions, Router};
 
 use crate::Operator;
 use crate::json::{item_json, put_from_json, take_bytes, to_json};
 
 /// How long a backup waits for the settings. The servers may have no majority.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a backup waits for a coordinator to name leases.
+const LEASES_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How many leases are looked up at once.
+const LEASE_CALLS_MAX: usize = 16;
 
 /// The moment of a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +137,11 @@ pub struct BackupWriter {
     keys: u64,
     expiring: u64,
     checksum: u32,
+    ttls: Ttls,
 }
+
+/// The time to live of each lease.
+pub type Ttls = BTreeMap<LeaseId, Millis>;
 
 /// What a backup is reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -219,10 +232,64 @@ impl Backup {
             return Ok(());
         };
         if is_first && !self.is_plain {
-            self.writer.begin(&self.as_of());
+            let (ttls, has_quotas) = (self.read_leases().await?, self.has_quotas().await?);
+            self.writer.begin(&self.as_of(), ttls, has_quotas);
         }
+        self.read_other_leases(&items).await?;
         self.writer.keys(&items);
         Ok(())
+    }
+
+    /// Call it once the revision is fixed: a lease that is missing then has ended since, or is another user's.
+    async fn read_leases(&self) -> Result<Ttls, Error> {
+        let shards = self.revisions.keys().map(|id| self.client.shard(*id));
+        let mut shards = shards.collect::<Result<Vec<_>, _>>()?;
+        if shards.is_empty() {
+            shards.push(self.client.clone());
+        }
+        // Only a coordinator lists leases, and a weak backup must work without one.
+        let is_weak = self.age_ms.is_some();
+        let timeout = if is_weak { SETTINGS_TIMEOUT } else { LEASES_TIMEOUT };
+        let mut ttls = Ttls::new();
+        for shard in &shards {
+            match Leases::new(shard).list(None, timeout).await {
+                Ok(all) => ttls.extend(all.into_iter().map(|it| (it.lease, it.ttl))),
+                Err(Error::Refused(Refused::Denied(_))) => {}
+                Err(_) if is_weak => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(ttls)
+    }
+
+    /// Looks up the leases of these keys one by one, if there may be more leases than a list holds.
+    async fn read_other_leases(&mut self, items: &[Item]) -> Result<(), Error> {
+        let known = &self.writer.ttls;
+        if known.len() < LEASES_MAX {
+            return Ok(());
+        }
+        let is_unknown =
+            |item: &&Item| item.lease != LeaseId::NONE && !known.contains_key(&item.lease);
+        let unknown: BTreeMap<_, _> =
+            items.iter().filter(is_unknown).map(|it| (it.lease, it.key.clone())).collect();
+        let client = &self.client;
+        let calls = unknown.into_iter().map(|(lease, key)| async move {
+            Leases::of_key(client, &key).list(Some(lease), LEASES_TIMEOUT).await
+        });
+        let found = stream::iter(calls).buffer_unordered(LEASE_CALLS_MAX).try_concat().await?;
+        self.writer.ttls.extend(found.into_iter().map(|it| (it.lease, it.ttl)));
+        Ok(())
+    }
+
+    async fn has_quotas(&self) -> Result<bool, Error> {
+        if !self.has_all_keys {
+            return Ok(false);
+        }
+        let first = Get { limit: Some(1), ..Get::system(SystemKey::quotas()) };
+        match self.client.get(first, self.options).await {
+            Err(Error::Refused(Refused::Denied(_))) => Ok(false),
+            found => Ok(!found?.0.items.is_empty()),
+        }
     }
 
     async fn next_users(&mut self) -> Result<(), Error> {
@@ -315,19 +382,26 @@ struct LastLine {
 
 impl BackupWriter {
     /// The first line.
-    pub fn begin(&mut self, as_of: &AsOf) {
-        self.line(&to_json(FirstLine { quorate_backup: 1, as_of: as_of.json() }));
+    pub fn begin(&mut self, as_of: &AsOf, ttls: Ttls, has_quotas: bool) {
+        let format = if ttls.is_empty() && !has_quotas { 1 } else { 2 };
+        self.ttls = ttls;
+        self.line(&to_json(FirstLine { quorate_backup: format, as_of: as_of.json() }));
     }
 
-    /// The next keys. Leaves out those with a lease.
+    /// The next keys. Leaves out those whose lease was not given to [`begin`](Self::begin).
     pub fn keys(&mut self, items: &[Item]) {
         for item in items {
-            if item.lease == LeaseId::NONE {
-                self.keys += 1;
-                self.line(&item_json(item, Some(&item.value)));
-            } else {
-                self.expiring += 1;
+            let mut fields = item_json(item, Some(&item.value));
+            match self.ttls.get(&item.lease) {
+                Some(ttl) => fields["ttl_ms"] = ttl.0.into(),
+                None if item.lease == LeaseId::NONE => {}
+                None => {
+                    self.expiring += 1;
+                    continue;
+                }
             }
+            self.keys += 1;
+            self.line(&fields);
         }
     }
 
@@ -391,6 +465,7 @@ pub struct BackupReader<R> {
     as_of: Option<AsOf>,
     keys: u64,
     setup: BackupSetup,
+    ttls: Ttls,
 }
 
 /// Why a backup cannot be used.
@@ -418,7 +493,8 @@ pub enum BadBackup {
 impl<R: BufRead> BackupReader<R> {
     /// Reads a backup from here.
     pub fn new(from: R) -> Self {
-        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup: BackupSetup::default() }
+        let (setup, ttls) = Default::default();
+        Self { from, line: 0, checksum: 0, as_of: None, keys: 0, setup, ttls }
     }
 
     /// The write that restores the next key; `None` at the end of a complete backup.
@@ -440,7 +516,8 @@ impl<R: BufRead> BackupReader<R> {
                 _ => damaged("is not valid JSON"),
             })?;
             if self.as_of.is_none() {
-                let found = AsOf::take(&fields).filter(|_| fields["quorate_backup"] == 1);
+                let found = AsOf::take(&fields)
+                    .filter(|_| matches!(fields["quorate_backup"].as_u64(), Some(1 | 2)));
                 self.as_of = Some(found.ok_or(BadBackup::Foreign)?);
                 self.checksum = crc32c::crc32c(&text);
                 continue;
@@ -464,8 +541,18 @@ impl<R: BufRead> BackupReader<R> {
             }
             self.keys += 1;
             let put = put_from_json(&fields).ok_or_else(|| damaged("has no key or no value"))?;
-            return Ok(Some(put));
+            let Some(lease) = fields["lease"].as_str() else { return Ok(Some(put)) };
+            let lease = lease.parse().ok().zip(fields["ttl_ms"].as_u64());
+            let (lease, ttl) = lease.ok_or_else(|| damaged("has an invalid lease"))?;
+            self.ttls.insert(lease, Millis(ttl));
+            return Ok(Some(Put { lease: Some(lease), ..put }));
         }
+    }
+
+    /// The leases of the keys that were read.
+    #[must_use]
+    pub fn ttls(&self) -> &Ttls {
+        &self.ttls
     }
 
     /// The moment of the backup, once the first key was read.
@@ -514,7 +601,7 @@ mod tests {
     fn a_backup_of_several_shards_names_no_single_revision() {
         let as_of = AsOf::Shards([(ShardId(1), Revision(9)), (ShardId(3), Revision(4))].into());
         let mut writer = BackupWriter::default();
-        writer.begin(&as_of);
+        writer.begin(&as_of, Ttls::new(), false);
         writer.end();
         let lines = writer.take_lines();
         assert!(lines.starts_with(br#"{"quorate_backup":1,"revisions":{"1":9,"3":4}}"#));

@@ -1,32 +1,42 @@
 //! Writes a backup or an export to a cluster.
 //!
 //! * `source`: reads the keys of a file.
+//! * `leases`: grants the leases of the keys.
 //! * `setup`: restores settings, revoked certificates, users and roles.
 
 mod source;
+mod leases;
 mod setup;
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use quorate_client::router::command::{Command, Compare, Get, Operation, Put, Range, Txn};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::router::command::{
+    Command, Compare, Get, Item, Operation, Put, Range, Relation, Target, Txn,
+};
 use quorate_client::router::{ChangeOptions, ReadOptions, Refused, Router};
-use quorate_client::{Error, Revision};
+use quorate_client::{Error, Key, LeaseId, Revision};
 use quorate_protocol::jump;
 use quorate_protocol::metrics::now_ms;
 use quorate_protocol::time::Timestamp;
 use quorate_transport::boxed;
 
-use crate::backup::{BackupSetup, left_out};
+use crate::backup::{BackupSetup, Ttls, left_out};
 use crate::{AdminError, ErrorKind, Progress, shards};
 use setup::Setup;
 
+pub use leases::{Placement, grant_leases};
 pub use source::Source;
 
 /// The size of a transaction of `restore`, in keys and approximate bytes.
 pub const BATCH_KEYS: u64 = 500;
 pub const BATCH_BYTES: usize = 512 << 10;
+
+/// How many existing keys are read at once.
+const READS_MAX: usize = 64;
 
 /// How long a raised limit may take to reach the coordinator, and the pause between two attempts until then.
 pub const SETTINGS_DELAY: Duration = Duration::from_secs(3);
@@ -57,15 +67,35 @@ pub struct Restore<'a> {
     pub client: &'a Router,
     /// The time for each request.
     pub timeout: Duration,
-    /// Whether the cluster may have keys already.
-    pub merge: bool,
-    /// Whether a merge also restores users and settings.
+    /// The keys of the file to restore.
+    pub range: Range,
+    pub existing: Existing,
+    /// Only report what would be written.
+    pub is_dry_run: bool,
+    /// Whether to restore users and settings even if this is not a complete restore into an empty cluster.
     pub all: bool,
     /// How many keys of the file an earlier attempt has written.
     pub skip: u64,
     /// Every write requires these conditions: the locks that the caller holds.
     pub fence: Vec<Compare>,
     pub progress: &'a dyn Progress,
+}
+
+/// What a restore does if the cluster has keys in its range.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Existing {
+    Refuse,
+    Overwrite,
+    Keep,
+}
+
+/// What became of the keys in the range.
+#[derive(Debug, Default)]
+struct Counts {
+    written: u64,
+    kept: u64,
+    /// Written keys that had another value. Only a dry run counts them.
+    changed: u64,
 }
 
 impl Restore<'_> {
@@ -76,50 +106,52 @@ impl Restore<'_> {
         while checked.next_key(file)?.is_some() {
             all += 1;
         }
-        self.check_empty().await?;
-        if let Source::Backup(reader) = &checked
-            && !self.merge
-        {
-            match self.skip_past(reader.as_of().highest()).await {
-                Err(Error::Refused(Refused::Denied(_))) => self.progress.message(
-                    "warning: revisions will be lower than in the backup; only root may raise them",
-                ),
-                outcome => outcome?,
-            }
-        }
-        let (done, found) = match checked {
+        self.check_empty(&self.range).await?;
+        let is_new_cluster =
+            self.existing != Existing::Overwrite && self.is_empty(&Range::all()).await?;
+        let (done, ttls, found) = match checked {
             Source::Backup(reader) => {
-                (format!("{all} keys as of {} are restored", reader.as_of()), reader.into_setup())
+                if is_new_cluster && !self.is_dry_run {
+                    self.skip_past_backup(reader.as_of().highest()).await?;
+                }
+                let done = format!("as of {} are restored", reader.as_of());
+                (done, reader.ttls().clone(), reader.into_setup())
             }
             Source::Plain(_, expiring) => {
-                (format!("{all} keys are imported{}", left_out(expiring)), BackupSetup::default())
+                (format!("are imported{}", left_out(expiring)), Ttls::new(), BackupSetup::default())
             }
         };
         let has_setup = !found.settings.is_empty() || !found.access.is_empty();
-        let wants_setup = has_setup && (self.all || !self.merge);
-        let setup =
-            wants_setup.then(|| Setup::new(self.client, found, self.timeout, self.progress));
-        let resume = if wants_setup { "--merge --all" } else { "--merge" };
+        let is_complete = is_new_cluster && self.range == Range::all();
+        let wants_setup = has_setup && (self.all || is_complete);
+        let setup = (wants_setup && !self.is_dry_run)
+            .then(|| Setup::new(self.client, found, self.timeout, self.progress));
+        let mode = if self.existing == Existing::Keep { "--missing-only" } else { "--merge" };
+        let resume = format!("{mode}{}", if wants_setup { " --all" } else { "" });
         let mut limits_hold = Instant::now();
         if let Some(setup) = &setup
             && setup.raise_limits().await
         {
             limits_hold = Instant::now() + SETTINGS_DELAY;
         }
+        let mut counts = Counts::default();
         let write = async |puts, done| {
             let hint = format!("{done} keys are written; go on with {resume} --skip {done}");
-            self.write_batch(puts, limits_hold, &hint).await
+            self.restore_batch((puts, &ttls), limits_hold, &hint, &mut counts).await
         };
         Source::new(opened, file)?
             .write_batches(file, self.skip, all, self.progress, write)
             .await?;
-        self.progress.message(&done);
+        self.report(&counts, &done);
         match setup {
             Some(setup) => setup.finish().await.map_err(|error| {
                 error.hint(format!(
                     "the keys are restored; for the rest, run it again with {resume} --skip {all}"
                 ))
             })?,
+            None if wants_setup => {
+                self.progress.message("it would also restore users and settings");
+            }
             None if has_setup => {
                 self.progress
                     .message("its users and settings are left out; --all restores those too");
@@ -129,16 +161,107 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Refuses a cluster that has keys, unless this is a merge.
-    pub async fn check_empty(&self) -> Result<(), AdminError> {
-        let first = Get { limit: Some(1), keys_only: true, ..Get::of(Range::all()) };
+    fn report(&self, Counts { written, kept, changed }: &Counts, done: &str) {
+        self.progress.message(&match self.is_dry_run {
+            true => format!(
+                "would write {written} keys, of which {changed} have another value now; nothing was changed"
+            ),
+            false => format!("{written} keys {done}"),
+        });
+        if *kept > 0 {
+            self.progress.message(&format!("{kept} keys exist, and stay as they are"));
+        }
+    }
+
+    /// Restores those of these keys that are in the range, and that may be written.
+    async fn restore_batch(
+        &self,
+        (mut puts, ttls): (Vec<Put>, &Ttls),
+        limits_hold: Instant,
+        resume: &str,
+        counts: &mut Counts,
+    ) -> Result<(), AdminError> {
+        let failed = |error| AdminError::from(error).hint(resume);
+        puts.retain(|put| self.range.contains(&put.key));
+        let existing = self.read_existing(&puts).await.map_err(failed)?;
+        // A key that still has its lease belongs to a running program. Writing it again would end a lock.
+        let stays = |put: &Put| {
+            existing.get(&put.key).is_some_and(|item| {
+                let is_held = item.lease != LeaseId::NONE && put.lease == Some(item.lease);
+                is_held || self.existing == Existing::Keep
+            })
+        };
+        counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;
+        counts.written += puts.len() as u64;
+        if self.is_dry_run {
+            let differs = |put: &&Put| {
+                existing.get(&put.key).is_some_and(|it| Some(&it.value) != put.value.as_ref())
+            };
+            for put in puts.iter().filter(differs) {
+                counts.changed += 1;
+                self.progress.message(&format!("would overwrite {}", put.key));
+            }
+            return Ok(());
+        }
+        if puts.is_empty() {
+            return Ok(());
+        }
+        grant_leases(self.client, (&puts, ttls), Placement::WithKeys, self.timeout)
+            .await
+            .map_err(failed)?;
+        let is_missing = |put: &Put| Compare {
+            range: Range::Key(put.key.clone()),
+            relation: Relation::Equal,
+            target: Target::Created(Revision(0)),
+        };
+        let compares =
+            puts.iter().filter(|_| self.existing == Existing::Keep).map(is_missing).collect();
+        self.write_batch((puts, compares), limits_hold, resume).await
+    }
+
+    /// Reads the keys of these writes, if that decides anything. Only a dry run gets the values.
+    async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
+        let needs_all = self.is_dry_run || self.existing == Existing::Keep;
+        let may_be_held =
+            |put: &Put| self.existing == Existing::Overwrite && put.lease != Some(LeaseId::NONE);
+        let wanted: Vec<_> = puts.iter().filter(|put| needs_all || may_be_held(put)).collect();
         let options = ReadOptions::default().timeout(self.timeout);
-        let found = self.client.query(Txn::of([Operation::Get(first)]), options).await?;
-        if found.result.item().is_some() && !self.merge {
+        let read = async |put: &Put| {
+            let get = Get { keys_only: !self.is_dry_run, ..Get::of(Range::Key(put.key.clone())) };
+            Ok::<_, Error>(self.client.get(get, options).await?.0.items)
+        };
+        let found: Vec<Item> =
+            stream::iter(wanted).map(read).buffer_unordered(READS_MAX).try_concat().await?;
+        Ok(found.into_iter().map(|item| (item.key.clone(), item)).collect())
+    }
+
+    async fn is_empty(&self, range: &Range) -> Result<bool, Error> {
+        let first = Get { limit: Some(1), keys_only: true, ..Get::of(range.clone()) };
+        let options = ReadOptions::default().timeout(self.timeout);
+        match self.client.query(Txn::of([Operation::Get(first)]), options).await {
+            // A user who may restore one prefix need not be allowed to see the others.
+            Err(Error::Refused(Refused::Denied(_))) if *range != self.range => Ok(false),
+            found => Ok(found?.result.item().is_none()),
+        }
+    }
+
+    /// Refuses a cluster that has keys in a range, unless the caller has said what to do with them.
+    pub async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
+        if self.existing == Existing::Refuse && !self.is_empty(range).await? {
             return Err(AdminError::refused(
                 "this cluster has keys already, so nothing was written\nadd --merge to overwrite those of \
-                 the same name and keep the others, or use an empty store",
+                 the same name, or --missing-only to keep them; or use an empty store",
             ));
+        }
+        Ok(())
+    }
+
+    async fn skip_past_backup(&self, old: Revision) -> Result<(), Error> {
+        match self.skip_past(old).await {
+            Err(Error::Refused(Refused::Denied(_))) => self.progress.message(
+                "warning: revisions will be lower than in the backup; only root may raise them",
+            ),
+            outcome => outcome?,
         }
         Ok(())
     }
@@ -152,16 +275,18 @@ impl Restore<'_> {
         Ok(())
     }
 
-    /// Writes keys in one transaction. A refusal before `limits_hold` is retried. `resume` says how to continue after an
+    /// Writes keys in one transaction, under conditions. A refusal before `limits_hold` is retried. `resume` says how to continue after an
     /// error.
     pub async fn write_batch(
         &self,
-        puts: Vec<Put>,
+        (puts, mut compares): (Vec<Put>, Vec<Compare>),
         limits_hold: Instant,
         resume: &str,
     ) -> Result<(), AdminError> {
         let puts: Vec<_> = puts.into_iter().map(Operation::Put).collect();
-        let txn = Txn { compares: self.fence.clone(), ..Txn::of(puts) };
+        let has_conditions = !compares.is_empty();
+        compares.extend(self.fence.iter().cloned());
+        let txn = Txn { compares, ..Txn::of(puts) };
         let options = ChangeOptions::default().timeout(self.timeout);
         let outcome = loop {
             match self.client.txn_with(txn.clone(), options.clone()).await {
@@ -174,6 +299,10 @@ impl Restore<'_> {
         let committed = outcome.map_err(|error| AdminError::from(error).hint(resume))?;
         match committed.result.succeeded {
             true => Ok(()),
+            false if has_conditions => Err(AdminError::refused(
+                "a missing key has been written meanwhile, or the lock is lost",
+            )
+            .hint(resume)),
             false => Err(ErrorKind::LockLost.into()),
         }
     }

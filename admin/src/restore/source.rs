@@ -85,7 +85,7 @@ impl Source {
         for (at, text) in lines {
             let text = text.map_err(|error| bad(file, &error.into()))?;
             let fields: Json = serde_json::from_slice(&text).unwrap_or_default();
-            // Without its lease, the key of a lock would stay for ever. A backup leaves these keys out too.
+            // Without its lease, the key of a lock would stay for ever. Only a backup has its time to live.
             if !fields["lease"].is_null() {
                 *expiring += 1;
                 continue;

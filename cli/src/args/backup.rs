@@ -42,7 +42,22 @@ pub(crate) struct Restore {
     /// settings stay as they are
     #[arg(long)]
     pub(crate) merge: bool,
-    /// With --merge: also restore the users and settings
+    /// Only the keys that begin with this
+    #[arg(long, conflicts_with_all = ["from", "to"])]
+    pub(crate) prefix: Option<String>,
+    /// Only the keys from this one on
+    #[arg(long, value_name = "KEY")]
+    pub(crate) from: Option<String>,
+    /// Only the keys before this one
+    #[arg(long, value_name = "KEY")]
+    pub(crate) to: Option<String>,
+    /// Only write keys that the cluster lacks, and overwrite none
+    #[arg(long, conflicts_with = "merge")]
+    pub(crate) missing_only: bool,
+    /// Only say what would be written, and which keys would be overwritten
+    #[arg(long)]
+    pub(crate) dry_run: bool,
+    /// Also restore the users and settings. Without this, only a complete restore into an empty cluster does
     #[arg(long)]
     pub(crate) all: bool,
     /// Skip this many keys, to resume after an interruption
@@ -61,11 +76,8 @@ pub(crate) struct Restore {
 pub(crate) struct FromEtcd {
     /// Copy the keys of a running etcd, such as `http://10.0.0.1:2379`, as of one revision. Keys keep their leases,
     /// which get their full time again. Revisions go on far above etcd's, and etcd's users are not copied
-    #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip"])]
+    #[arg(long, value_name = "URL", conflicts_with_all = ["all", "skip", "from", "to", "missing_only", "dry_run"])]
     pub(crate) from_etcd: Option<String>,
-    /// With --from-etcd: only the keys that begin with this
-    #[arg(long)]
-    pub(crate) prefix: Option<String>,
     /// With --from-etcd: leave out the keys that this cluster refuses, such as too long ones. Without it, nothing
     /// is imported if there are any
     #[arg(long)]

@@ -59,7 +59,7 @@ pub(crate) enum Data {
     Elect(Elect),
     /// Keep a key for as long as a command runs, such as the address of a service
     Register(Register),
-    /// Write a snapshot of all keys, users and settings to a file. Keys that expire (`--ttl`) are left out.
+    /// Write a snapshot of all keys, users and settings to a file.
     /// Without a majority, use `--level weak`
     #[command(
         after_help = "Examples:\n  quorate backup all.jsonl\n  quorate backup all.jsonl --via 10.0.1.5:4770                     \
@@ -69,7 +69,7 @@ pub(crate) enum Data {
     Backup(Backup),
     /// Write only the keys, as plain lines of JSON that you can edit and `import`. Keys that expire are left out
     Export(Backup),
-    /// Load a `backup` into an empty cluster: its keys, users and settings
+    /// Load a `backup` into an empty cluster, or some of its keys into any cluster
     Restore(Restore),
     /// Load keys from an `export`, or from a running etcd with `--from-etcd`
     Import(Restore),

@@ -4,13 +4,14 @@ use std::path::Path;
 
 use quorate_admin::backup::{AsOf, Backup};
 use quorate_admin::json::BytesField;
-use quorate_admin::restore::{Restore, Source};
+use quorate_admin::restore::{Existing, Restore, Source};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{Terminal, json_line, print_data, print_message, progress};
-use quorate_client::Error;
+use quorate_client::router::command::Range;
 use quorate_client::router::{Level, Router};
+use quorate_client::{Error, Key};
 use serde::Serialize;
 use serde_json::Value as Json;
 
@@ -107,10 +108,24 @@ pub(super) fn destination<'a>(
     client: &'a Router,
     args: &args::Restore,
 ) -> Result<Restore<'a>, Failure> {
+    let range = match &args.prefix {
+        Some(prefix) => prefix_range(prefix),
+        None => Range::Span(
+            args.from.as_deref().unwrap_or_default().into(),
+            args.to.as_deref().map(Key::from),
+        ),
+    };
+    let existing = match (args.merge, args.missing_only) {
+        (true, _) => Existing::Overwrite,
+        (_, true) => Existing::Keep,
+        _ => Existing::Refuse,
+    };
     Ok(Restore {
         client,
         timeout: args.common.request.timeout,
-        merge: args.merge,
+        range,
+        existing,
+        is_dry_run: args.dry_run,
         all: args.all,
         skip: args.skip,
         fence: fence(&args.holding)?,

@@ -52,7 +52,8 @@ fn backup(named: &Path, args: &Backup, is_plain: bool) -> Result<(), Failure> {
     let read = |get| store.read_weakly(&Txn::of([Operation::Get(get)]));
     let (mut writer, as_of) = (BackupWriter::default(), AsOf::Revision(store.revision()));
     if !is_plain {
-        writer.begin(&as_of);
+        let ttls = store.leases().map(|(id, lease)| (id, lease.ttl)).collect();
+        writer.begin(&as_of, ttls, args.prefix.is_empty() && !store.quotas().is_empty());
     }
     let (range, shard) = (prefix_range(&args.prefix), store.shard_status());
     let owned = shard.as_ref().map_or_else(|| vec![Range::all()], |it| it.owned.clone());

@@ -320,5 +320,4 @@ fn what_is_not_an_etcd_gets_a_clear_error() {
         assert!(!stderr(&output).contains("secret"));
     }
     assert_ends(&import(&["db", "file"]), 2, &["cannot be used with"]);
-    assert_ends(&fleet.run(&["import", "file", "--prefix", "a"]), 2, &["cannot be used with"]);
 }

@@ -31,7 +31,7 @@ fn a_password_can_be_replaced_in_a_full_store() {
     let mut keys = 0..;
     wait_until("it is full", || {
         let key = keys.next().unwrap().to_string();
-        stderr(&fleet.run(&["write", &key, "@value"])).contains("full")
+        stderr(&fleet.run(&["write", &key, "@value"])).contains("state_bytes_max")
     });
     let logs_in = |password| {
         let mut list = fleet.command(&["list", "--count", "--user", "ada"]);
@@ -162,4 +162,34 @@ fn the_setting_for_the_newest_history_survives_a_restart() {
     fleet.start(0, 1, &[]);
     fleet.wait_whole(1);
     assert_eq!(fleet.run_ok(&["settings", "get", "history_bytes_min"]), "1MiB\n");
+}
+
+#[test]
+fn a_part_of_a_backup_is_restored_beside_newer_keys() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["txn", "write a/1 old", "write a/2 old", "write b old", "write c old --ttl 1h"]);
+    fleet.run_ok(&["backup", "file"]);
+    let text = std::fs::read_to_string(fleet.dir().join("file")).unwrap();
+    assert!(text.starts_with(r#"{"quorate_backup":2"#), "{text}");
+    fleet.run_ok(&["txn", "write a/1 new", "delete a/2", "delete b"]);
+    let restore = |args: &[&str]| fleet.run(&[&["restore", "file"], args].concat());
+    let values = || fleet.run_ok(&["list", "--to", "c"]);
+
+    assert_eq!(restore(&["--prefix", "a/"]).status.code(), Some(3));
+    let said = stderr(&restore(&["--merge", "--dry-run"]));
+    assert!(
+        said.contains("would overwrite a/1\n") && said.contains("would write 3 keys"),
+        "{said}"
+    );
+    assert_eq!(values(), "a/1\tnew\n");
+    assert!(restore(&["--prefix", "a/", "--missing-only"]).status.success());
+    assert_eq!(values(), "a/1\tnew\na/2\told\n");
+    assert!(restore(&["--from", "b", "--to", "c"]).status.success());
+    assert_eq!(values(), "a/1\tnew\na/2\told\nb\told\n");
+    assert_eq!(fleet.run_ok(&["history", "a/1"]).lines().count(), 2, "the history stays");
+
+    let new = Fleet::founded(1);
+    new.run_ok(&["restore", fleet.dir().join("file").to_str().unwrap()]);
+    let ttl: Json = serde_json::from_str(&new.run_ok(&["ttl", "c", "--json"])).unwrap();
+    assert!(ttl["ttl_ms"].as_u64().is_some_and(|ms| ms > 3_000_000), "{ttl}");
 }

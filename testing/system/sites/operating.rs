@@ -226,12 +226,19 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     // Too long to print.
     assert!(observer.run_ok(&["backup", "-"]) == wanted);
     fleet.kill(0);
-    assert!(observer.run_ok(&["backup", "-", "--level", "weak"]) == wanted);
+    // Only a coordinator knows the time to live of the lock.
+    expect(
+        &observer.run(&["backup", "weak.jsonl", "--level", "weak"]),
+        0,
+        "1 that expire were left out",
+    );
+    let weak = std::fs::read_to_string(fleet.dir().join("weak.jsonl")).unwrap();
+    let is_lasting = |line: &&str| !line.contains("ttl_ms") && !line.contains("crc32c");
+    assert!(weak.lines().skip(1).filter(is_lasting).eq(wanted.lines().skip(1).filter(is_lasting)));
 
     observer.stop();
     let (dir, data) = (fleet.dir(), observer.data.to_str().unwrap());
     let made = fleet.run(&["backup", "all.jsonl", "--checkpoint", data]);
-    expect(&made, 0, "1 that expire were left out");
     expect(&made, 0, "the checkpoint was written ");
     expect(&fleet.run(&["backup", "none", "--checkpoint", "all.jsonl"]), 2, "looks like a backup");
     expect(
@@ -250,7 +257,7 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
         0,
         "but no settings",
     );
-    expect(&fleet.run(&["verify", "older"]), 0, "complete: 12 keys");
+    expect(&fleet.run(&["verify", "older"]), 0, "complete: 13 keys");
     bytes[5_000] ^= 1;
     std::fs::write(dir.join("flipped"), &bytes).unwrap();
     expect(&fleet.run(&["backup", "none", "--checkpoint", "flipped"]), 3, "is damaged");

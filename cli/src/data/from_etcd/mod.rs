@@ -12,13 +12,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
+use futures::{StreamExt as _, stream};
 use quorate_admin::Operator;
 use quorate_admin::json::BytesField;
-use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, SETTINGS_DELAY};
-use quorate_client::router::command::{Command, CommandError};
-use quorate_client::router::{ChangeOptions, Leases, Router};
-use quorate_client::{Error, Key, LeaseId, Revision};
+use quorate_admin::restore::{BATCH_BYTES, BATCH_KEYS, Placement, SETTINGS_DELAY, grant_leases};
+use quorate_client::router::Router;
+use quorate_client::router::command::Range;
+use quorate_client::{Key, LeaseId, Revision};
 use quorate_etcd::source::{Certificates, Endpoint, Source, SourceError, SourceKey};
 use quorate_protocol::settings::Patterns;
 use quorate_protocol::time::Millis;
@@ -36,7 +36,7 @@ use quorate_cli_common::password::ask_password;
 
 const PASSWORD_VARIABLE: &str = "QUORATE_ETCD_PASSWORD";
 
-/// How many leases are looked up, or granted, at once.
+/// How many leases are looked up at once.
 const LEASE_CALLS_MAX: usize = 64;
 
 /// How many refused keys are named. The others are counted.
@@ -149,7 +149,7 @@ pub(crate) async fn import(
     args: &args::Restore,
     origin: &Origin,
 ) -> Result<(), Failure> {
-    destination(client, args)?.check_empty().await?;
+    destination(client, args)?.check_empty(&Range::all()).await?;
     let settings = Operator::new(client).settings(args.common.request.timeout).await?;
     // The user may just have raised a limit for this import.
     let limits_hold = Instant::now() + SETTINGS_DELAY;
@@ -183,7 +183,7 @@ async fn read(
     let timeout = args.common.request.timeout;
     let source = Source::connect(&origin.endpoint, origin.login.clone(), timeout).await;
     let source = source.map_err(explain)?;
-    let mut pages = source.list(&args.etcd.prefix.as_deref().unwrap_or_default().into());
+    let mut pages = source.list(&args.prefix.as_deref().unwrap_or_default().into());
     let (mut spool, mut refused) = (Spool::new()?, RefusedKeys::default());
     while let Some(page) = pages.next().await.map_err(explain)? {
         let mut accepted = Vec::new();
@@ -244,23 +244,15 @@ async fn write(
 ) -> Result<(), Failure> {
     let (all, mut done) = (spool.keys.len(), 0);
     let timeout = args.common.request.timeout;
-    let map = client.shard_status(timeout).await?.map(|status| status.map);
+    let in_ms = |ttl: &Duration| Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
+    let ttls = leases.iter().map(|(lease, ttl)| (*lease, in_ms(ttl))).collect();
     while done < all {
         let resume = format!("{done} of {all} keys are imported; run it again with --merge");
         let batch = first_batch(&spool.keys[done..]);
         let puts: Vec<_> = batch.iter().map(|key| spool.put(*key)).collect::<Result<_, _>>()?;
-        // A lease lives in the shard of its keys. If those are in several, each gets a lease with this id.
-        let needed = puts.iter().filter_map(|put| {
-            let lease = put.lease.filter(|lease| *lease != LeaseId::NONE)?;
-            Some((map.as_ref().map(|map| map.shard_of(&put.key)), lease))
-        });
-        let grants = BTreeSet::from_iter(needed).into_iter().map(async |(shard, lease)| {
-            let shard = shard.map_or_else(|| Ok(client.clone()), |id| client.shard(id))?;
-            grant(&shard, lease, leases[&lease], timeout).await
-        });
-        let granted = stream::iter(grants).buffer_unordered(LEASE_CALLS_MAX).try_collect::<()>();
+        let granted = grant_leases(client, (&puts, &ttls), Placement::InShard, timeout);
         granted.await.map_err(|error| Failure::from(error).hint(&resume))?;
-        destination(client, args)?.write_batch(puts, limits_hold, &resume).await?;
+        destination(client, args)?.write_batch((puts, Vec::new()), limits_hold, &resume).await?;
         done += batch.len();
         progress_bar(done as u64, all as u64, "keys written");
     }
@@ -275,23 +267,6 @@ fn first_batch(keys: &[Spooled]) -> &[Spooled] {
         count += 1;
     }
     &keys[..count]
-}
-
-/// Grants a lease, or renews it if an earlier batch or import has granted it.
-async fn grant(
-    client: &Router,
-    lease: LeaseId,
-    ttl: Duration,
-    timeout: Duration,
-) -> Result<(), Error> {
-    let ttl = Millis(u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
-    let options = ChangeOptions::default().timeout(timeout);
-    match client.command(Command::Grant { lease, ttl, key: None }, options).await {
-        Err(Error::Failed(CommandError::LeaseExists { .. })) => {
-            Leases::new(client).keep_alive(lease, timeout).await.map(drop)
-        }
-        granted => granted.map(drop),
-    }
 }
 
 #[derive(Serialize)]

@@ -9,6 +9,7 @@ use quorate_cli_common::data::backup_file::{BackupFile, open};
 use quorate_cli_common::data::lines::{change_lines, item_lines, last_write};
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{Terminal, print_data, print_message, progress};
+use quorate_client::LeaseId;
 use quorate_client::Revision;
 use quorate_client::router::command::{CommandError, Get, Operation, Range, Txn, TxnResult};
 use quorate_ledger::Error;
@@ -137,7 +138,12 @@ pub(super) async fn import(
     let (opened, name) = open(path)?;
     // Check the whole file before writing any of it.
     let (mut checked, mut all) = (Source::new(&opened, name)?, 0);
-    while checked.next_key(name)?.is_some() {
+    while let Some(put) = checked.next_key(name)? {
+        if put.lease != Some(LeaseId::NONE) {
+            return Err(Failure::refused(
+                "this backup has keys that expire, and a ledger has none; use `quorate export` instead",
+            ));
+        }
         all += 1;
     }
     if !merge && first(session, Range::all()).await?.item().is_some() {

@@ -1,0 +1,55 @@
+//! Grants the leases of restored keys, with their old ids and their full time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::router::command::{Command, CommandError, Put};
+use quorate_client::router::{ChangeOptions, Leases, Router};
+use quorate_client::{Error, LeaseId};
+
+use crate::backup::Ttls;
+
+/// How many leases are granted at once.
+const CALLS_MAX: usize = 64;
+
+/// Where a lease lives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Placement {
+    /// It moves to another shard with its keys.
+    WithKeys,
+    /// It stays in its shard, because etcd's clients renew it without naming a key.
+    InShard,
+}
+
+/// Grants the leases of these writes, or renews those that exist. If the keys of a lease are in several shards, each of
+/// them gets a lease with that id.
+pub async fn grant_leases(
+    client: &Router,
+    (puts, ttls): (&[Put], &Ttls),
+    placement: Placement,
+    timeout: Duration,
+) -> Result<(), Error> {
+    let leased = puts
+        .iter()
+        .filter_map(|put| Some((put.lease.filter(|it| *it != LeaseId::NONE)?, &put.key)));
+    if leased.clone().next().is_none() {
+        return Ok(());
+    }
+    let map = client.shard_status(timeout).await?.map(|status| status.map);
+    let needed: BTreeMap<_, _> = leased
+        .map(|(lease, key)| ((map.as_ref().map(|map| map.shard_of(key)), lease), key))
+        .collect();
+    let grants = needed.into_iter().map(async |((shard, lease), key)| {
+        let shard = shard.map_or_else(|| Ok(client.clone()), |id| client.shard(id))?;
+        let key = (placement == Placement::WithKeys).then(|| key.clone());
+        let grant = Command::Grant { lease, ttl: ttls[&lease], key };
+        match shard.command(grant, ChangeOptions::default().timeout(timeout)).await {
+            Err(Error::Failed(CommandError::LeaseExists { .. })) => {
+                Leases::new(&shard).keep_alive(lease, timeout).await.map(drop)
+            }
+            granted => granted.map(drop),
+        }
+    });
+    stream::iter(grants).buffer_unordered(CALLS_MAX).try_collect().await
+}
