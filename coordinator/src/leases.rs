@@ -66,6 +66,10 @@ impl Leases {
         Some(lease.expires.since(now))
     }
 
+    pub(super) fn expiry_of(&self, id: LeaseId) -> Option<Moment> {
+        self.known.get(&id).map(|lease| lease.expires)
+    }
+
     /// When the next lease ends, unless it is renewed.
     pub(super) fn next_expiry(&self) -> Option<Moment> {
         self.by_expiry.first().map(|(expires, _)| *expires)

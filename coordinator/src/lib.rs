@@ -40,7 +40,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_protocol::entry_id::{EntryId, Promise};
-use quorate_protocol::ids::{Epoch, NodeId};
+use quorate_protocol::ids::{Epoch, LeaseId, NodeId};
 use quorate_protocol::invariant;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::kv::Refused;
@@ -483,6 +483,12 @@ impl Core {
     #[must_use]
     pub fn next_expiry(&self) -> Option<Moment> {
         self.leases.next_expiry().filter(|_| self.is_serving())
+    }
+
+    /// When this lease ends, unless it is renewed.
+    #[must_use]
+    pub fn expiry_of(&self, lease: LeaseId) -> Option<Moment> {
+        self.leases.expiry_of(lease)
     }
 
     fn learn_settings(&mut self, settings: Settings) {

@@ -69,14 +69,23 @@ impl Auth {
         password: &str,
         from: IpAddr,
     ) -> Result<String, Status> {
-        if !self.is_on().await? {
+        let (client, options) = (&self.gateway.client, self.login_options());
+        if !Access::new(client).is_on(options).await.map_err(errors::of)? {
             return Err(errors::auth_off());
         }
-        let found =
-            Logins::new(&self.gateway.client).log_in((name, password), from, options()).await;
+        let found = Logins::new(client).log_in((name, password), from, options).await;
         let (_, user, key) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
         let claim = format!("{name}.{}.{}", user.password_set_at, now_ms() + TOKEN_LASTS_MS);
         Ok(format!("{claim}.{}", BASE64.encode(key.sign(&claim))))
+    }
+
+    /// Without a majority, a login is still good for serializable reads.
+    fn login_options(&self) -> ReadOptions {
+        options().level(if self.gateway.machine.has_leader() {
+            Level::Majority
+        } else {
+            Level::Weak
+        })
     }
 
     pub(crate) async fn is_on(&self) -> Result<bool, Status> {
@@ -145,10 +154,8 @@ impl Auth {
         let Some(Token { claim, name, set_at, until_ms, signature }) = Token::parse(token) else {
             return Ok(None);
         };
-        // Without a majority, a token is still good for serializable reads.
-        let level = if self.gateway.machine.has_leader() { Level::Majority } else { Level::Weak };
         let user = Access::new(&self.gateway.client)
-            .user(&name, options().level(level))
+            .user(&name, self.login_options())
             .await
             .map_err(errors::of)?;
         let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);

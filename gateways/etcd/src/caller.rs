@@ -21,9 +21,6 @@ use crate::{convert, errors, pb};
 /// How long a stream that requires a leader goes on without one. Its client would have to list all keys again.
 const NO_LEADER_GRACE: Duration = Duration::from_secs(2);
 
-/// How long a call waits for a node that has just started. Then its client should try another machine.
-const START_GRACE: Duration = Duration::from_secs(2);
-
 /// How much the calls of one user may hold here: requests that are being read, and responses that the client has not
 /// read. Beyond that, calls fail.
 const USER_BYTES_MAX: usize = 64 << 20;
@@ -68,13 +65,13 @@ impl Machine {
     }
 
     /// Fails unless the node's state has been complete since its start. That of a checkpoint may be older than what this
-    /// machine has shown before.
-    pub(crate) async fn check_caught_up(&self) -> Result<(), Status> {
+    /// machine has shown before. Waits for it at most this long.
+    pub(crate) async fn check_caught_up(&self, wait: Duration) -> Result<(), Status> {
         if self.node.with_standing(|it| it.has_caught_up) {
             return Ok(());
         }
         let mut standing = self.node.standing();
-        let caught_up = Box::pin(timeout(START_GRACE, standing.wait_for(|it| it.has_caught_up)));
+        let caught_up = Box::pin(timeout(wait, standing.wait_for(|it| it.has_caught_up)));
         caught_up.await.map(drop).map_err(|_| errors::no_majority())
     }
 }

@@ -199,6 +199,11 @@ pub(crate) async fn alarm(
     caller: Arc<Caller>,
     request: pb::AlarmRequest,
 ) -> Result<pb::AlarmResponse, Status> {
+    if request.action() == pb::alarm_request::AlarmAction::Activate {
+        let why =
+            "an alarm cannot be raised by hand; to stop writes, lower the setting state_bytes_max";
+        return Err(Status::new(Code::Unimplemented, why));
+    }
     let header = caller.plain_header();
     let is_asked = request.action() == pb::alarm_request::AlarmAction::Get;
     let is_full = is_asked && caller.own_status().await?.is_full();
@@ -207,13 +212,18 @@ pub(crate) async fn alarm(
     Ok(pb::AlarmResponse { header, alarms: is_full.then_some(alarm).into_iter().collect() })
 }
 
-/// Like `quorate status`, it needs neither a login nor a majority.
+/// How long `Status` waits for a node that has just started.
+const START_WAIT: Duration = Duration::from_secs(2);
+
+/// Like `quorate status`, it needs neither a login nor a majority. But a node that has restarted does not know its revision
+/// until it has caught up, and must not report an older one than before.
 pub(crate) async fn status(
     auth: Arc<Auth>,
     _: IpAddr,
     _: pb::StatusRequest,
 ) -> Result<pb::StatusResponse, Status> {
     let gateway = &auth.gateway;
+    gateway.machine.check_caught_up(START_WAIT).await?;
     let node = gateway.own_status().await?;
     let view = node.view.as_ref().filter(|_| gateway.machine.has_leader());
     let header = gateway.header(node.revision.max(gateway.client.connection().known_revision()));

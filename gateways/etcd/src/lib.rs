@@ -113,9 +113,6 @@ const CANCELLED_MAX: usize = 1_024;
 /// How often HTTP/2 connections are pinged.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
-/// How long the head of a request may take to arrive.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// How many long lists are sorted, or turned into JSON, at once. Further ones wait, because each takes much memory.
 const LONG_LISTS_MAX: usize = 2;
 
@@ -156,7 +153,8 @@ pub async fn serve(
     let (metrics, shared_calls) = (Arc::new(metrics), Arc::new(Budget::new(STRANGER_CALLS_MAX)));
     let (counts, gateway) = (Arc::new(Counts::default()), auth.gateway.clone());
     let mut server = auto::Builder::new(TokioExecutor::new());
-    server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT);
+    // That timeout would also close the idle connections that clients keep. A full port closes those anyway.
+    server.http1().header_read_timeout(None);
     // Without `writev`, hyper would copy each response into a buffer that counts for nobody.
     server.http1().max_buf_size(HTTP1_BUFFER_BYTES).writev(true);
     server

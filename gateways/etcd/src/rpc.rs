@@ -129,7 +129,7 @@ impl Call {
                 return Err(errors::no_majority());
             }
             let _call = self.connection.stranger_call()?;
-            machine.check_caught_up().await?;
+            machine.check_caught_up(crate::TIMEOUT).await?;
         }
         let caller = match auth.known(&self.credentials).await {
             Some(caller) => caller,

@@ -12,6 +12,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use quorate_client::router::Refused;
+use quorate_client::router::command::{CommandError, Get};
 use quorate_client::router::command::{KeyChange, Range};
 use quorate_client::{Error, Revision};
 use quorate_gateway::{Delivery, Fed, Subscriber, WatchId};
@@ -95,6 +96,8 @@ struct Watch {
     no_puts: bool,
     no_deletes: bool,
     wants_previous: bool,
+    /// The watch began at the compacted revision. etcd has no previous values for that one.
+    compacted_start: Option<Revision>,
     wants_progress: bool,
     /// Whether the client accepts a revision in several responses.
     accepts_fragments: bool,
@@ -160,6 +163,10 @@ impl WatchStream {
         let id = if request.watch_id == 0 { self.free_id() } else { request.watch_id };
         let start =
             (request.start_revision > 0).then(|| Revision(unsigned(request.start_revision)));
+        let compacted_start = match start.filter(|_| request.prev_kv) {
+            Some(start) if self.is_oldest(&range, start).await => Some(start),
+            _ => None,
+        };
         let (now, ended) = match self.subscribe(id, range, start).await {
             Ok(now) => (now, None),
             Err(compacted @ Error::Compacted { .. }) => {
@@ -178,6 +185,7 @@ impl WatchStream {
             no_puts: request.filters().any(|it| it == FilterType::Noput),
             no_deletes: request.filters().any(|it| it == FilterType::Nodelete),
             wants_previous: request.prev_kv,
+            compacted_start,
             wants_progress: request.progress_notify,
             accepts_fragments: request.fragment,
             is_idle: true,
@@ -188,6 +196,17 @@ impl WatchStream {
             self.end(id, why);
         }
         Ok(())
+    }
+
+    /// Whether the state before a revision is compacted.
+    async fn is_oldest(&self, range: &Range, revision: Revision) -> bool {
+        let at = Some(Revision(revision.0 - 1)).filter(|at| at.0 > 0);
+        let get = Get { at, keys_only: true, ..Get::of(Range::Key(range.first().clone())) };
+        let found = self.caller.client.get(get, read_options(true)).await;
+        matches!(
+            found,
+            Err(Error::Failed(CommandError::Compacted { .. }) | Error::Compacted { .. })
+        )
     }
 
     /// A watch from now on must not show a change that another machine has acknowledged already. So it needs the
@@ -242,7 +261,9 @@ impl WatchStream {
         header: pb::ResponseHeader,
     ) -> Result<(), Status> {
         let Some(watch) = self.open.get_mut(&watch_id) else { return Ok(()) };
-        let Watch { no_puts, no_deletes, wants_previous, accepts_fragments, .. } = *watch;
+        let Watch {
+            no_puts, no_deletes, wants_previous, compacted_start, accepts_fragments, ..
+        } = *watch;
         let is_wanted = |fed: &&Arc<Fed<EncodedEvent>>| match fed.change.item {
             Some(_) => !no_puts,
             None => !no_deletes,
@@ -251,7 +272,9 @@ impl WatchStream {
         watch.is_idle &= wanted.is_empty();
         // Only the history has so much at once. It is for this watch alone, and each event is encoded when it is sent.
         let is_shared = wanted.iter().map(|fed| fed.bytes()).sum::<usize>() <= SHARED_BYTES_MAX;
-        let encode = |fed| encoded(fed, wants_previous, is_shared);
+        let has_previous =
+            |fed: &Fed<_>| wants_previous && compacted_start != Some(fed.change.revision);
+        let encode = |fed| encoded(fed, has_previous(fed), is_shared);
         let mut rest = &wanted[..];
         while !rest.is_empty() {
             let revision_at = |at: usize| rest.get(at).map(|fed| fed.change.revision);

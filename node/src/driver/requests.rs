@@ -138,7 +138,7 @@ impl Driver {
         Ok((coordinator, store))
     }
 
-    /// One lease with its keys, or all of the caller's. Either may be long, so it takes turns with reads.
+    /// One lease with its keys, or all of the caller's, by expiry. Either may be long, so it takes turns with reads.
     fn leases(
         &mut self,
         who: &Principal,
@@ -147,7 +147,8 @@ impl Driver {
         self.serving(who)?;
         let store = self.store.as_ref().ok_or(Refused::NotServing)?;
         self.waiting.shares.admit(store, who, self.now)?;
-        let found = Self::find_leases(store, who, lease);
+        let mut found = Self::find_leases(store, who, lease);
+        found.sort_by_cached_key(|it| self.coordinator.as_ref()?.expiry_of(it.lease));
         let attached = lease.and_then(|lease| store.lease(lease)).map_or(0, |it| it.keys.len());
         let bytes = found.iter().flat_map(|it| &it.keys).map(Key::len).sum();
         let size = (found.len() + attached.min(LEASE_KEYS_MAX), bytes);

@@ -3,7 +3,7 @@
 //! The modules [`keys`], [`elections`] and [`users`] send random requests to etcd, too, and compare the answers;
 //! [`corners`] does that with rare ones. They are skipped if there is no etcd (`apt-get install etcd-server`).
 //!
-//! [`ranges`], [`watches`], [`layers`], [`machines`] and [`port`] test Quorate alone, with the helpers in [`calls`].
+//! [`ranges`], [`watches`], [`layers`], [`machines`], [`details`] and [`port`] test Quorate alone, with the helpers in [`calls`].
 //!
 //! [`concurrent`] checks what many clients see while machines are killed.
 
@@ -11,6 +11,7 @@ mod both;
 mod calls;
 mod concurrent;
 mod corners;
+mod details;
 mod elections;
 mod keys;
 mod layers;

@@ -61,6 +61,8 @@ struct Replay<'a> {
     reached: Revision,
     /// The machine knows that it needs nothing before this revision.
     needs: Revision,
+    /// The revision at which the watch was last created or resumed.
+    began: Revision,
     /// No compaction has asked for more so far.
     compaction: Revision,
     found: Vec<(Fault, String)>,
@@ -75,6 +77,7 @@ impl<'a> Replay<'a> {
             skipped: Vec::new(),
             reached: watch.start - 1,
             needs: watch.start,
+            began: watch.start,
             compaction: 0,
             found: Vec::new(),
         }
@@ -82,7 +85,7 @@ impl<'a> Replay<'a> {
 
     fn see(&mut self, seen: &Seen) {
         match *seen {
-            Seen::Resumed(from) => self.needs = from,
+            Seen::Resumed(from) => (self.needs, self.began) = (from, from),
             Seen::Events(ref events) => {
                 let before = self.reached;
                 for event in events {
@@ -122,7 +125,10 @@ impl<'a> Replay<'a> {
         if event.previous != all[at].previous.filter(|_| self.watch.wants_previous) {
             let is_compacted = event.previous.is_none() && event.revision <= self.compaction;
             let fault = if is_compacted { Fault::CompactedPrevious } else { Fault::WrongPrevious };
-            self.report(fault, event);
+            // As in etcd, a watch that begins at the compacted revision has no previous values for it.
+            if !is_compacted || event.revision != self.began {
+                self.report(fault, event);
+            }
         }
         self.next = at + 1;
         self.reached = event.revision;
