@@ -1,9 +1,10 @@
 //! The socket below TLS.
 
-use std::io::{IoSlice, Result};
+use std::io::{Error, ErrorKind, IoSlice, Result};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::SystemTime;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -15,11 +16,20 @@ pub struct RecordStream {
     pub(crate) tcp: TcpStream,
     /// A second handle of the socket, by which revoking the peer's certificate ends the connection.
     pub(crate) handle: Option<Arc<socket2::Socket>>,
+    /// When the certificate of the user at the other end expires. Nothing passes after that.
+    pub(crate) expires: Option<SystemTime>,
 }
 
 impl RecordStream {
     pub(crate) fn new(tcp: TcpStream) -> Self {
-        Self { tcp, handle: None }
+        Self { tcp, handle: None, expires: None }
+    }
+
+    fn check_expiry(&self) -> Result<()> {
+        match self.expires.is_some_and(|at| SystemTime::now() > at) {
+            true => Err(Error::new(ErrorKind::ConnectionAborted, "its certificate has expired")),
+            false => Ok(()),
+        }
     }
 
     fn tcp(self: Pin<&mut Self>) -> Pin<&mut TcpStream> {
@@ -33,12 +43,14 @@ impl AsyncRead for RecordStream {
         cx: &mut Context<'_>,
         to: &mut ReadBuf<'_>,
     ) -> Poll<Result<()>> {
+        self.check_expiry()?;
         self.tcp().poll_read(cx, to)
     }
 }
 
 impl AsyncWrite for RecordStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+        self.check_expiry()?;
         self.tcp().poll_write(cx, bytes)
     }
 
@@ -47,6 +59,7 @@ impl AsyncWrite for RecordStream {
         cx: &mut Context<'_>,
         records: &[IoSlice<'_>],
     ) -> Poll<Result<usize>> {
+        self.check_expiry()?;
         match records {
             [record] => self.poll_write(cx, record),
             _ => self.tcp().poll_write_vectored(cx, records),

@@ -255,6 +255,10 @@ impl Tls {
         if revocations.serials.contains(&serial) {
             return Ok(None);
         }
+        // Machines keep their connections, so that a late renewal does not stop the cluster from working.
+        if owner.name().is_some() {
+            stream.expires = theirs.and_then(expiry);
+        }
         if !owner.is_limited() {
             let handle = Arc::new(SockRef::from(&stream.tcp).try_clone()?);
             revocations.open.retain(|(_, socket)| socket.strong_count() > 0);

@@ -345,7 +345,14 @@ impl HttpState {
     /// Checks that this machine's node is a member that serves, or an observer that does, and that no thread hangs.
     async fn check_ready(&self) -> Result<(), String> {
         self.progress.check()?;
-        let role = self.own_status().await?.role;
+        let status = self.own_status().await?;
+        if status.certificate_valid_s == Some(0) {
+            return Err(
+                "its certificate has expired, so no client gets in; run `quorate certs renew`"
+                    .to_owned(),
+            );
+        }
+        let role = status.role;
         if !matches!(role, Role::Coordinator | Role::Member | Role::Observer) {
             return Err(format!("the node is not a member of the cluster yet: {role:?}"));
         }

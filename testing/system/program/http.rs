@@ -17,7 +17,7 @@ fn request(address: &str, path: &str, headers: &str) -> TcpStream {
     send(address, format!("GET {path} HTTP/1.0\r\n{headers}\r\n").as_bytes())
 }
 
-fn get(address: &str, path: &str) -> String {
+pub(crate) fn get(address: &str, path: &str) -> String {
     std::io::read_to_string(request(address, path, "")).unwrap()
 }
 

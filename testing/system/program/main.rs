@@ -3,7 +3,7 @@
 //! * [`cli`], [`data`], [`terminal`], [`recipes`], [`bench`], [`up`]: the commands, and the examples in the documents.
 //! * [`everyday`], [`context`]: the tree, expiry, `watch --exec` and errors as JSON; saved connections.
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
-//! * [`secure`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
+//! * [`secure`], [`expiry`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
@@ -24,6 +24,7 @@ mod demo;
 mod etcd;
 mod events;
 mod everyday;
+mod expiry;
 mod frozen;
 mod http;
 mod import;

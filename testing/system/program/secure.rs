@@ -18,8 +18,10 @@ use quorate_protocol::rpc::heartbeat::{HeartbeatRequest, HeartbeatResponse};
 use quorate_protocol::rpc::kv::{Change, KvRequest, KvResponse};
 use quorate_protocol::rpc::registry::{RegistryError, RegistryRequest, RegistryResponse};
 use quorate_transport::port::{HANDSHAKES_MAX, Visitor};
+use quorate_transport::tls::MACHINE_NAME;
 use quorate_transport::{ConnectError, Hello, KnownCluster, Link, Service, connect};
-use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, Issuer, KeyPair};
+
+use crate::expiry::issue_until;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -97,22 +99,7 @@ impl Machine {
 
 /// Creates a directory with an expired certificate of this authority.
 fn expired(authority: &Path, directory: &Path) {
-    let read = |name: &str| std::fs::read_to_string(authority.join(name)).unwrap();
-    let mut of_authority = CertificateParams::new([]).unwrap();
-    of_authority.distinguished_name.push(DnType::CommonName, "Quorate cluster authority");
-    let issuer = Issuer::new(of_authority, KeyPair::from_pem(&read("ca-key.pem")).unwrap());
-    let mut params = CertificateParams::new(["machine.quorate.internal".to_owned()]).unwrap();
-    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    params.not_before = (SystemTime::now() - Duration::from_secs(7_200)).into();
-    params.not_after = (SystemTime::now() - Duration::from_secs(3_600)).into();
-    let key = KeyPair::generate().unwrap();
-    let certificate = params.signed_by(&key, &issuer).unwrap();
-    std::fs::create_dir(directory).unwrap();
-    std::fs::copy(authority.join("ca.pem"), directory.join("ca.pem")).unwrap();
-    std::fs::write(directory.join("cert.pem"), certificate.pem()).unwrap();
-    std::fs::write(directory.join("key.pem"), key.serialize_pem()).unwrap();
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o600);
-    std::fs::set_permissions(directory.join("key.pem"), mode).unwrap();
+    issue_until(authority, directory, MACHINE_NAME, SystemTime::now() - Duration::from_secs(3_600));
 }
 
 #[test]
