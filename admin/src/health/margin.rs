@@ -138,7 +138,7 @@ impl Health {
     }
 
     /// The machines that could found a second cluster.
-    fn alone_in_list(&self) -> Option<Warning> {
+    pub fn alone_in_list(&self) -> Option<Warning> {
         let alone = self.found.alone_in_list.join(" and ");
         let seats: Vec<_> = self.seats().iter().map(|seat| seat.address.as_str()).collect();
         (seats.len() > 1 && !alone.is_empty()).then(|| Warning {

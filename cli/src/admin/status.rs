@@ -170,6 +170,7 @@ pub(crate) fn judge(health: &Health, shards: Option<&ShardsHealth>) -> Result<()
         .degraded()
         .or_else(|| health.full())
         .or_else(|| health.unconfirmed())
+        .or_else(|| health.alone_in_list().map(|warning| warning.what))
         .or_else(of_shards)
     {
         Some(why) => Err(Failure::new(Code::Degraded, why)),

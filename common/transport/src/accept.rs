@@ -211,6 +211,9 @@ impl Acceptor {
             Service::Relayed => Some(Purpose::Relayed(relay::read(stream).await?)),
             _ => None,
         };
+        let is_server = theirs.service == Service::Seat
+            && dialer.relay.is_none()
+            && peer.clone().is_some_and(|peer| self.is_machine(&theirs, peer));
         let judged = self.admit(&theirs, dialer, peer).and_then(|peer| {
             // A client without the right password must not evict others.
             let logs_in = theirs.flags & Hello::LOGS_IN != 0 && theirs.service == Service::Kv;
@@ -221,13 +224,23 @@ impl Acceptor {
             Ok(Some(Purpose::Calls(slot, peer)))
         });
         let status = judged.as_ref().err().copied().unwrap_or(Status::Welcome);
-        let judged = judged.map_err(|status| refusal(dialer, status, &theirs));
+        let judged = judged.map_err(|status| {
+            let mut error = refusal(dialer, status, &theirs);
+            error.called_by =
+                (is_server && status == Status::OtherCluster).then_some(theirs.cluster);
+            error
+        });
         self.policy.reply(stream, &theirs, status, self.cluster_for(&theirs)).await?;
         let purpose = match judged? {
             Some(purpose) => purpose,
             None => self.log_in(stream, dialer).await?,
         };
         Ok((theirs, purpose))
+    }
+
+    fn is_machine(&self, theirs: &Hello, peer: Principal) -> bool {
+        let claims_machine = theirs.flags & Hello::IS_MACHINE != 0;
+        self.policy.cluster.identify(claims_machine, peer) == Principal::Machine
     }
 
     /// The cluster to name to a dialer. A server that has no registry yet tells clients that of its node, because they

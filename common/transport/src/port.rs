@@ -26,6 +26,7 @@ use crate::hello::HELLO_TIMEOUT_MS;
 use crate::service::Service;
 use crate::tls::{self, Audience, Socket, Tls};
 use quorate_protocol::access::Principal;
+use quorate_protocol::ids::ClusterId;
 
 /// The most handshakes in progress. The next connection aborts the oldest, so silent ones cannot lock anybody out.
 pub const HANDSHAKES_MAX: usize = 128;
@@ -47,13 +48,23 @@ pub(crate) const REVOKED: &str = "its certificate is revoked";
 
 /// Why a connection was not accepted. The port stays open.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct AcceptError(String);
+#[error("{why}")]
+pub struct AcceptError {
+    why: String,
+    /// The dialer is a server of this other cluster, and expected one of its own at this address.
+    pub called_by: Option<ClusterId>,
+}
+
+impl From<String> for AcceptError {
+    fn from(why: String) -> Self {
+        Self { why, called_by: None }
+    }
+}
 
 impl AcceptError {
     /// A failure that does not belong in the audit log, such as a port scan or a peer of another version.
     pub(crate) fn new(dialer: impl Display, why: impl Display) -> Self {
-        Self(format!("turned {dialer} away: {why}"))
+        Self::from(format!("turned {dialer} away: {why}"))
     }
 
     /// Writes a refusal to the audit log, and returns it.
@@ -66,7 +77,7 @@ impl AcceptError {
 
 impl From<io::Error> for AcceptError {
     fn from(error: io::Error) -> Self {
-        Self(format!("the connection failed: {error}"))
+        Self::from(format!("the connection failed: {error}"))
     }
 }
 
@@ -132,7 +143,7 @@ impl<T: Send + 'static> Port<T> {
                     }
                     Err(error) => {
                         self.resume_at = Instant::now() + PAUSE;
-                        return Err(AcceptError(format!(
+                        return Err(AcceptError::from(format!(
                             "cannot accept connections for the moment: {error}; if it lasts, raise \
                              the limit of open files"
                         )));

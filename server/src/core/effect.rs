@@ -1,5 +1,6 @@
 //! The outputs of the core.
 
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::appoint::{Announcement, Appointment};
 use quorate_protocol::rpc::registry::RegistryResponse;
@@ -38,6 +39,14 @@ pub enum StopReason {
         "this server was given the list {0}, and another one {1}; give all servers the same list"
     )]
     OtherSeats(String, String),
+    /// This server has founded a cluster at an address that belongs to another one.
+    #[error(
+        "this machine is a cluster of its own, but cluster {0} has a server at this address. If this \
+         machine has lost its disk, empty its data directory, and start it with all machines in \
+         --cluster; what was written to it meanwhile is lost. If it has left that cluster, run \
+         `quorate machine remove` there"
+    )]
+    SecondCluster(ClusterId),
     /// A process knows an epoch, an incarnation or a node id that this state never issued. The state was
     /// lost or restored from an old copy, so the server could issue an epoch or a node id twice.
     #[error("heard of {0}: {LOST}")]

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use quorate_protocol::ids::ClusterId;
 use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 use quorate_protocol::time::Millis;
@@ -74,6 +75,15 @@ impl Seat {
         let is_empty = self.start.record.accepted.is_none();
         if is_empty && self.start.servers.len() == 1 {
             self.found_servers = state.servers.iter().cloned().collect();
+        }
+    }
+
+    /// Stops if this server is a registry by itself, at an address that another cluster counts on. It has most likely lost
+    /// its disk, and founded a second cluster while the others could not reach it.
+    pub(super) fn check_second_cluster(&mut self, theirs: ClusterId) {
+        let is_only_server = self.start.record.state().is_some_and(|state| state.seats.len() == 1);
+        if is_only_server && self.start.servers.len() == 1 {
+            self.immediate.push(super::Effect::Stop(StopReason::SecondCluster(theirs)));
         }
     }
 

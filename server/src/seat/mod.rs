@@ -79,6 +79,8 @@ pub enum Event {
     PeerRequest(CallId, DiskId, PeerRequest),
     /// Another seat answered, or failed to. One for each `Ask`.
     PeerResponse(AskId, Result<PeerResponse, Silence>),
+    /// A server of this other cluster has dialed our address, and was refused.
+    CalledBy(ClusterId),
     /// The record with this ticket, and every one before it, is on disk.
     Saved(Ticket),
     /// A node answered what the core asked.
@@ -250,6 +252,7 @@ impl Seat {
                 self.outbox.enqueue(Effect::PeerReply(call, answer));
             }
             Event::PeerResponse(ask, answer) => self.peer_answered(ask, answer),
+            Event::CalledBy(cluster) => self.check_second_cluster(cluster),
             Event::Saved(ticket) => self.outbox.persisted(ticket),
             Event::Core(event) => self.core_step(event),
             Event::Tick => self.core_step(CoreEvent::Tick),

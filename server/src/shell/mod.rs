@@ -244,7 +244,12 @@ async fn run(
                     connections.spawn(serve(accepted, asked.clone()));
                 }
                 Ok(accepted) => { connections.spawn(serve(accepted, inbox.clone())); }
-                Err(why) => debug!(%why, "turned away"),
+                Err(why) => {
+                    debug!(%why, "turned away");
+                    if let Some(cluster) = why.called_by {
+                        shell.step(Event::CalledBy(cluster));
+                    }
+                }
             },
             Some(ended) = connections.join_next() => if matches!(ended, Ok(Service::Seat)) {
                 alert_until = Instant::now() + ALERT_FOR;

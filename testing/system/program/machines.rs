@@ -7,6 +7,7 @@ use std::thread::JoinHandle;
 use quorate_client::Client;
 use quorate_harness::{Fleet, stderr, stdout, wait_until};
 use quorate_protocol::view::node_beside;
+use rustix::process::Signal;
 
 /// A client that writes one new key after the other. Every write must succeed.
 struct Writer {
@@ -68,7 +69,7 @@ fn a_cluster_grows_from_one_machine_to_five_loses_any_two_and_shrinks_again() {
         fleet.wait_whole(size);
         writer.progress();
     }
-    let status = fleet.run_ok(&["status"]);
+    let status = stdout(&fleet.run(&["status"]));
     assert!(status.contains("5 machines, of which any 2 may be lost now"), "{status}");
     assert!(status.contains(&format!("{} has no other machine in --cluster", all[0])), "{status}");
     // With its first list and an empty disk, the founder still finds the others.
@@ -273,4 +274,26 @@ fn a_machine_tells_systemd_its_address_and_that_it_is_ready_without_a_majority()
     child.kill().unwrap();
     child.wait().unwrap();
     assert_eq!(lines, [format!("STATUS=at {own}"), "READY=1".to_owned()]);
+}
+
+#[test]
+fn a_wiped_machine_that_has_founded_a_second_cluster_stops() {
+    let mut fleet = Fleet::new(3);
+    let all = fleet.addresses.clone();
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    (1..3).for_each(|machine| fleet.start(machine, 3, &[]));
+    fleet.run_ok(&["machine", "add", &all[1], &all[2]]);
+    fleet.wait_whole(3);
+    let status = fleet.run(&["status"]);
+    assert_eq!(status.status.code(), Some(7), "{status:?}");
+
+    (1..3).for_each(|machine| fleet.signal(machine, Signal::STOP));
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 1, &[]);
+    fleet.run_ok(&["write", "k", "v", "--server", &all[0], "--timeout", "60s"]);
+    (1..3).for_each(|machine| fleet.signal(machine, Signal::CONT));
+    wait_until("it stops", || fleet.has_ended(0));
+    assert!(fleet.log(0).contains("is a cluster of its own"), "{}", fleet.log(0));
 }
