@@ -13,8 +13,13 @@ use quorate_transport::stub::within;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
+use crate::Operator;
+
 /// How often a shard is asked whether it has the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// How long each shard may take to name its state machine version.
+const VERSIONS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The users and roles of a cluster. All calls but [`check_login`](Self::check_login) are for administrators.
 #[derive(Clone, Copy, Debug)]
@@ -33,7 +38,27 @@ impl<'a> Access<'a> {
         changes: Vec<AccessChange>,
         options: ChangeOptions,
     ) -> Result<(), Error> {
+        self.check_versions(&changes).await?;
         self.0.command(Command::Access(changes), options).await.map(drop)
+    }
+
+    /// Refuses changes that a shard would not understand. The first shard's coordinator checks only its own version.
+    async fn check_versions(self, changes: &[AccessChange]) -> Result<(), Error> {
+        let needed = changes.iter().map(AccessChange::since_version).max().unwrap_or(1);
+        if needed == 1 {
+            return Ok(());
+        }
+        for (id, shard) in self.0.shards(VERSIONS_TIMEOUT).await? {
+            let nodes = Operator::new(&shard).status(VERSIONS_TIMEOUT).await.nodes;
+            if !nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= needed) {
+                let why = format!(
+                    "this needs state machine version {needed} in all shards, and {id} does not report \
+                     it; start its machines, and run `quorate upgrade finish` there"
+                );
+                return Err(Error::Refused(Refused::Invalid { why }));
+            }
+        }
+        Ok(())
     }
 
     /// As [`change`](Self::change), and waits until every shard has the change, at most for `wait`. Returns
@@ -46,6 +71,7 @@ impl<'a> Access<'a> {
     ) -> Result<Vec<ShardId>, Error> {
         // First, because the change may end our login.
         let shards = self.0.shards(wait).await?;
+        self.check_versions(&changes).await?;
         let (_, answer, _) = self.0.command(Command::Access(changes), options).await?;
         let (Answer::Txn(result), [(_, first), others @ ..]) = (answer, &shards[..]) else {
             return Ok(Vec::new());

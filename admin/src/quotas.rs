@@ -48,16 +48,6 @@ pub async fn set(
     timeout: Duration,
     progress: &dyn Progress,
 ) -> Result<(), AdminError> {
-    // A shard with version 1 would ignore the quota. Without shards, the coordinator checks that.
-    for (id, shard) in client.shards(timeout).await?.iter().filter(|_| bytes_max.is_some()) {
-        let health = Health::take(shard, timeout).await;
-        if health.newest_state().is_none_or(|state| state.rules < 2) {
-            return Err(AdminError::refused(format!(
-                "quotas need state machine version 2 in all shards, and {id} does not report it; start \
-                 its machines, and run `quorate upgrade finish` there"
-            )));
-        }
-    }
     let change = AccessChange::SetQuota { prefix, bytes_max };
     Ok(users::change_access(client, vec![change], timeout, progress).await?)
 }

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use bytes::BytesMut;
-use quorate_protocol::access::Author;
+use quorate_protocol::access::{AccessChange, Author, Name};
 use quorate_protocol::command::{
     COMMAND_BYTES_MAX, Command, CursorName, Footprint, Range, ShardCommand, Txn,
 };
@@ -236,6 +236,7 @@ fn check(
     let command = &waiting.change.command;
     let store = replica.store.filter(|_| now < waiting.deadline).ok_or(Refused::NotServing)?;
     store.authorize_command(&waiting.author, command)?;
+    check_version(&waiting.author, command, store)?;
     match command {
         Command::Txn(txn) => check_txn(txn, patterns)?,
         Command::Layer { txn, .. } => check_layer_txn(txn, patterns)?,
@@ -247,12 +248,6 @@ fn check(
             patterns.check_key_size(key).map_err(|why| invalid(format!("invalid key: {why}")))?;
         }
         Command::Barrier(_) => return Err(invalid("only a coordinator opens an epoch")),
-        Command::Access(changes) if changes.iter().any(|it| it.since_version() > store.rules()) => {
-            return Err(invalid(
-                "this needs a newer state machine version; once every machine runs the new release, \
-                 run `quorate upgrade finish`",
-            ));
-        }
         Command::RaiseRules { to } if *to > replica.rules_known => {
             let known = replica.rules_known;
             return Err(invalid(format!(
@@ -275,6 +270,21 @@ fn check(
         }
         _ => Ok(store.estimate(command)),
     }
+}
+
+/// Keeps entries out of the log that a node of an older release could not decode.
+fn check_version(author: &Author, command: &Command, store: &Store) -> Result<(), Refused> {
+    let changes = if let Command::Access(changes) = command { &changes[..] } else { &[] };
+    let of_author = author.who.name().map(Name::since_version);
+    let needed =
+        changes.iter().map(AccessChange::since_version).chain(of_author).max().unwrap_or(1);
+    if needed > 1 && store.rules() < needed {
+        return Err(invalid(
+            "quotas and names with _ need state machine version 2; once every machine runs the new \
+             release, run `quorate upgrade finish`",
+        ));
+    }
+    Ok(())
 }
 
 /// Checks the size of a transaction, its keys and its values. Patterns apply only to writes: a key

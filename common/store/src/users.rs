@@ -91,6 +91,10 @@ struct Draft<'a> {
 
 impl Draft<'_> {
     fn change(&mut self, change: AccessChange) -> Result<(), AccessError> {
+        // A coordinator of release 1.0 orders such a record of a backup, and nodes of that release find it invalid.
+        if change.since_version() > 1 && self.store.rules() < change.since_version() {
+            return Err(invalid("this needs version 2; run `quorate upgrade finish`"));
+        }
         match change {
             AccessChange::Switch { on } => {
                 self.writes.insert(SystemKey::Switch.key(), on.then(Value::default));
@@ -158,7 +162,35 @@ impl Draft<'_> {
                 false => AccessError::NoRoot,
             });
         }
+        self.check_separators()?;
         Ok(self.writes)
+    }
+
+    /// Version 1 accepts `_` as the separator after `{user}`, so a name with `_` must not exist beside such a prefix.
+    fn check_separators(&self) -> Result<(), AccessError> {
+        let has_underscore = |key: &SystemKey| matches!(key, SystemKey::User(name) if name.since_version() > 1 && self.user(name).is_ok());
+        let marker = format!("{USER_PLACEHOLDER}_");
+        let is_ambiguous = |grant: &Grant| {
+            String::from_utf8_lossy(grant.keys.first().as_bytes()).contains(&marker)
+        };
+        let has_marker = |key: &SystemKey| matches!(key, SystemKey::Role(name) if self.role(name).is_ok_and(|it| it.grants.iter().any(is_ambiguous)));
+        let drafted = || self.writes.keys().filter_map(SystemKey::of);
+        let all = |range: Range| {
+            let stored = self.store.records.range(&range).filter_map(|(key, _)| SystemKey::of(key));
+            stored.chain(drafted()).collect::<Vec<_>>()
+        };
+        let may_conflict = self.store.rules() >= 2
+            && drafted().any(|key| has_underscore(&key) || has_marker(&key));
+        if may_conflict
+            && all(SystemKey::roles()).iter().any(has_marker)
+            && all(SystemKey::users()).iter().any(has_underscore)
+        {
+            return Err(invalid(format!(
+                "a role has a prefix with {marker}, so the user ann would get the keys of ann_b; use \
+                 another separator, or names without _"
+            )));
+        }
+        Ok(())
     }
 
     fn set_password(&mut self, name: Name, user: User, password: Option<Password>) {
@@ -228,9 +260,6 @@ impl Draft<'_> {
     }
 
     fn set_quota(&mut self, prefix: String, bytes_max: Option<u64>) -> Result<(), AccessError> {
-        if self.store.rules() < 2 {
-            return Err(invalid("quotas need version 2; run `quorate upgrade finish`"));
-        }
         let range = SystemKey::quotas();
         let stored = self.store.records.range(&range).map(|(key, _)| key);
         let drafted = self.writes.range::<Key, _>(range.bounds());
@@ -267,8 +296,7 @@ impl Draft<'_> {
 
     fn restore(&mut self, key: &Key, value: &Value) -> Result<(), AccessError> {
         let damaged = || invalid(format!("the backup has an invalid record for {key}"));
-        let known = SystemKey::of(key).filter(|key| key.since_version() <= self.store.rules());
-        match known.ok_or_else(damaged)? {
+        match SystemKey::of(key).ok_or_else(damaged)? {
             SystemKey::Switch => return self.change(AccessChange::Switch { on: true }),
             SystemKey::Rules => return Err(damaged()),
             SystemKey::Quota(prefix) => {

@@ -461,3 +461,18 @@ fn a_server_without_a_seat_sends_an_operator_to_the_leader() {
     fleet.run_ok(&[&["settings", "set", "client_rate", "9"][..], &as_root].concat());
     fleet.run_ok(&[&["machine", "add", &fleet.addresses[1]][..], &as_root].concat());
 }
+
+#[test]
+fn a_name_with_an_underscore_can_have_a_certificate() {
+    let machine = Machine::start();
+    run_ok(machine.path(), &["certs", "issue", "--client", "ci_bot"]);
+    for line in [
+        "user add ci_bot --certificate",
+        "role allow ci ci/",
+        "user grant ci_bot ci",
+        "user add root --certificate",
+    ] {
+        machine.run_ok("machine", &line.split(' ').collect::<Vec<_>>());
+    }
+    machine.run_ok("ci_bot", &["write", "ci/k", "v"]);
+}

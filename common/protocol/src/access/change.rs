@@ -5,7 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::principal::{Name, ROOT, Serial};
-use super::records::{Grant, Password, SystemKey};
+use super::records::{Grant, Password, SystemKey, User};
+use crate::exact;
 use crate::range::Range;
 use crate::record::{Key, Value};
 use crate::time::Timestamp;
@@ -86,8 +87,24 @@ impl AccessChange {
     pub fn since_version(&self) -> u32 {
         match self {
             Self::SetQuota { .. } => 2,
-            Self::Restore { key, .. } => SystemKey::of(key).map_or(1, |key| key.since_version()),
-            _ => 1,
+            Self::Switch { .. } => 1,
+            Self::AddUser { user: name, .. }
+            | Self::SetPassword { user: name, .. }
+            | Self::RemoveUser { user: name, .. }
+            | Self::Revoke { user: name, .. }
+            | Self::RevokeAll { user: name, .. }
+            | Self::AddRole { role: name }
+            | Self::Allow { role: name, .. }
+            | Self::Disallow { role: name, .. }
+            | Self::RemoveRole { role: name } => name.since_version(),
+            Self::SetRole { user, role, .. } => user.since_version().max(role.since_version()),
+            Self::Restore { key, value } => {
+                let key = SystemKey::of(key);
+                let is_user = matches!(key, Some(SystemKey::User(_)));
+                let user = exact::decode::<User>(value.as_bytes()).filter(|_| is_user);
+                let of_roles = user.iter().flat_map(|user| &user.roles).map(Name::since_version);
+                of_roles.chain(key.map(|key| key.since_version())).max().unwrap_or(1)
+            }
         }
     }
 }

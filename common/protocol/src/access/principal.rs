@@ -46,10 +46,16 @@ impl Name {
         std::str::from_utf8(self.0.as_bytes()).expect("a name is ASCII")
     }
 
-    /// Whether a name may contain this byte.
+    /// Whether a name may contain this byte, under every state machine version.
     #[must_use]
     pub fn may_contain(byte: u8) -> bool {
         byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-'
+    }
+
+    /// The first state machine version that allows this name. Version 2 adds `_`.
+    #[must_use]
+    pub fn since_version(&self) -> u32 {
+        if self.0.as_bytes().contains(&b'_') { 2 } else { 1 }
     }
 }
 
@@ -60,11 +66,12 @@ impl TryFrom<Key> for Name {
         let bytes = name.as_bytes();
         let has_length = (1..=NAME_BYTES_MAX).contains(&bytes.len());
         let has_dash_at_end = bytes.starts_with(b"-") || bytes.ends_with(b"-");
-        if has_length && !has_dash_at_end && bytes.iter().copied().all(Self::may_contain) {
+        let is_allowed = |byte: &u8| Self::may_contain(*byte) || *byte == b'_';
+        if has_length && !has_dash_at_end && bytes.iter().all(is_allowed) {
             return Ok(Self(name));
         }
         Err(format!(
-            "'{name}' is not a valid name; use up to {NAME_BYTES_MAX} of a to z, 0 to 9 and -"
+            "'{name}' is not a valid name; use up to {NAME_BYTES_MAX} of a to z, 0 to 9, _ and -"
         ))
     }
 }

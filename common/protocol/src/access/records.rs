@@ -66,7 +66,11 @@ impl SystemKey {
     /// The first state machine version that has this key.
     #[must_use]
     pub fn since_version(&self) -> u32 {
-        if matches!(self, Self::Quota(_)) { 2 } else { 1 }
+        match self {
+            Self::Switch | Self::Rules => 1,
+            Self::Role(name) | Self::User(name) => name.since_version(),
+            Self::Quota(_) => 2,
+        }
     }
 
     /// The keys of all quotas.
