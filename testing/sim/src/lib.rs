@@ -15,6 +15,7 @@
 //!  every answer, log write, applied entry and new coordinator ──▶ check: one property a file
 //! ```
 //!
+//! * `quotas`: checks quotas, for single clusters and for shards.
 //! * `scheduler`, `network`: the clock with its event queue, and the fate of a message. All four simulations use them.
 //! * `plan`: the parameters of a run, drawn from the seed: sizes, rates, kinds of faults.
 //! * `world`: the event loop; calls between processes; machines and clients; faults and their repair.
@@ -33,6 +34,7 @@
 mod address;
 mod batch;
 mod rng;
+mod quotas;
 mod scheduler;
 mod network;
 mod check;

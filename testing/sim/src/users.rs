@@ -68,7 +68,11 @@ impl Actor {
     }
 
     /// A user without a login gets one from the state of a node, which may be outdated.
+    /// The administrator learns the state machine version in the same way.
     pub(crate) fn log_in(&mut self, store: &Store) {
+        if let Self::Administrator(administrator) = self {
+            administrator.has_quotas |= store.rules() >= 2;
+        }
         if let Self::User { name, login: login @ None, .. } = self {
             *login = store.user(name).map(|user| Proof::Password(user.password_set_at));
         }
@@ -86,6 +90,8 @@ pub(crate) struct Administrator {
     users: Vec<Name>,
     /// The changes that give everybody all rights again. They are repeated until they are answered.
     owed: Vec<AccessChange>,
+    /// It has seen state machine version 2.
+    has_quotas: bool,
 }
 
 impl Administrator {
@@ -97,7 +103,7 @@ impl Administrator {
         }
         owed.extend(users.iter().flat_map(add_user));
         owed.push(AccessChange::Switch { on: true });
-        Self { users, owed }
+        Self { users, owed, has_quotas: false }
     }
 
     pub(crate) fn next_command(&mut self, rng: &mut SeededRng) -> Command {
@@ -108,8 +114,11 @@ impl Administrator {
         let set_role = |has| AccessChange::SetRole { user: user.clone(), role: role.clone(), has };
         let change;
         (change, self.owed) = match rng.below(100) {
-            0..30 => (set_role(false), vec![set_role(true)]),
-            30..50 => (
+            0..15 if self.has_quotas => {
+                (set_quota(rng.one_of(&[0, 300, 600])), vec![set_quota(1 << 20)])
+            }
+            0..35 => (set_role(false), vec![set_role(true)]),
+            35..50 => (
                 AccessChange::Disallow { role: role.clone(), keys: grant.keys.clone() },
                 vec![AccessChange::Allow { role, grant }],
             ),
@@ -128,6 +137,10 @@ impl Administrator {
             self.owed.clear();
         }
     }
+}
+
+fn set_quota(bytes_max: u64) -> AccessChange {
+    AccessChange::SetQuota { prefix: "k".to_owned(), bytes_max: Some(bytes_max) }
 }
 
 fn name(text: &str) -> Name {

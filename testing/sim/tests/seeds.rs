@@ -14,6 +14,16 @@ fn the_same_seed_gives_the_same_trace_to_the_last_byte() {
     }
 }
 
+/// Few runs lose data under good clocks. If the workload changes, choose other seeds that print this event.
+#[test]
+fn revisions_rise_across_a_loss_of_data() {
+    let batch = run_seeds(Subject::Cluster, 231..245, 2, false);
+    let failed: Vec<_> = batch.failed.iter().map(|it| (it.seed, &it.violation)).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+    let checked = batch.figures.events.get("jump of revisions checked");
+    assert!(checked.is_some(), "{}", batch.figures);
+}
+
 #[test]
 fn a_few_seeds_run_without_a_violation() {
     let batch = run_seeds(Subject::Cluster, 1..121, 2, false);
@@ -24,6 +34,7 @@ fn a_few_seeds_run_without_a_violation() {
     assert!(figures.views > 300 && figures.faults.len() > 20, "{figures}");
     let seen = |event: &str| figures.events.get(event).copied().unwrap_or(0);
     assert!(seen("rights changed") > 300 && seen("denied when applied") > 10, "{figures}");
+    assert!(seen("refused by a quota") > 10, "{figures}");
     assert!(seen("applied at a gateway's word") > 100, "{figures}");
     assert!(seen("rights of a writer checked") > 500, "{figures}");
     assert!(seen("rights of a reader checked") > 500, "{figures}");
@@ -94,7 +105,14 @@ fn a_few_seeds_of_shards_run_without_a_violation() {
     for event in ["shard.commit", "shard.take", "change watched", "locked", "moved"] {
         assert!(seen(event) > 300, "{event}: {figures}");
     }
-    for event in ["shard.resolve", "lease moved", "shard removed", "shard resumed", "denied"] {
+    for event in [
+        "shard.resolve",
+        "lease moved",
+        "shard removed",
+        "shard resumed",
+        "denied",
+        "refused by a quota",
+    ] {
         assert!(seen(event) > 2, "{event}: {figures}");
     }
     // A move that waits for a lock must not fill the log.

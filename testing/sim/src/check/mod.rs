@@ -136,6 +136,7 @@ impl Checks {
             figures.count("applied entries abandoned");
         }
         self.order.end(&histories, empty);
+        *figures.events.entry("refused by a quota").or_default() += self.order.over_quota;
         figures.add(&self.observers.seen);
         self.rights.end(self.applied.results(), figures);
     }

@@ -1,10 +1,11 @@
 //! Strict serializability: the order of the log must explain every answer.
 //!
 //! A change takes the place of its entry, and a read comes right after the last entry that its node had applied. So
-//! the order is known, and no search is needed. Three things are checked:
+//! the order is known, and no search is needed. Four things are checked:
 //!
 //! * An operation that began after another had ended comes after it.
 //! * A store that applies the log entry by entry gives every read the same answer at its place.
+//! * Quotas hold after each entry.
 //! * Each watch got exactly the changes of its range between two positions, in order.
 //!
 //! If the operator has abandoned data, this holds for each history, and nothing current comes from an older one.
@@ -19,6 +20,7 @@ use quorate_protocol::rpc::kv::Watch;
 use quorate_store::Store;
 
 use super::FirstViolation;
+use crate::quotas;
 
 /// When an operation began and ended, on a clock shared by all clients.
 #[derive(Clone, Copy, Debug)]
@@ -43,6 +45,8 @@ pub(crate) struct Order {
     places: Vec<(Span, (EntryId, bool))>,
     reads: BTreeMap<EntryId, Vec<(Txn, Answer)>>,
     watched: Vec<Watched>,
+    /// How many changes a quota has refused.
+    pub(super) over_quota: u64,
 }
 
 impl Order {
@@ -94,9 +98,15 @@ impl Order {
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
         for entry in history.iter().copied().cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
+            let (command, usage) = (entry.command.clone(), store.quotas());
             let mut result = store.apply(entry);
             while result.is_none() {
                 result = store.apply_more();
+            }
+            let result = result.expect("the entry is finished");
+            self.over_quota += u64::from(quotas::is_over_a_limit(&result));
+            if let Err(why) = quotas::check(&usage, (&command, &result), &store) {
+                self.wrong.unless(false, || why);
             }
             if store.revision() > before.revision
                 && let Ok((new, _)) =

@@ -50,7 +50,7 @@ impl Rules {
             }
             AccessChange::SetRole { user, role, has: true } => drop(self.held.insert((user, role))),
             AccessChange::SetRole { user, role, .. } => drop(self.held.remove(&(user, role))),
-            AccessChange::AddRole { .. } => {}
+            AccessChange::AddRole { .. } | AccessChange::SetQuota { .. } => {}
             AccessChange::Allow { role, grant } => drop(self.grants.insert(role, grant)),
             AccessChange::Disallow { role, .. } => drop(self.grants.remove(&role)),
             other => unreachable!("the administrator does not {other}"),

@@ -11,6 +11,8 @@ use quorate_protocol::ids::{Epoch, Fingerprint, Index, LeaseId};
 use quorate_protocol::time::{Millis, Moment, Timestamp};
 use quorate_store::{ApplyResult, Loading, SessionLimits, Store};
 
+use crate::quotas;
+
 /// As in the node's driver.
 const RUN_FACTOR: u64 = 9;
 
@@ -59,6 +61,8 @@ impl Cluster {
         self.log.len()
     }
 
+    /// # Panics
+    /// If the entry breaks a quota.
     pub(super) fn append(
         &mut self,
         who: Principal,
@@ -68,7 +72,9 @@ impl Cluster {
         let id = EntryId { epoch: self.epoch, index: self.store.applied().index.next() };
         let author = Author { who, via: Via::Direct };
         let entry = Entry { id, time: Timestamp(id.index.0), author, token, command };
+        let usage = self.store.quotas();
         let result = apply(&mut self.store, entry.clone());
+        assert_eq!(quotas::check(&usage, (&entry.command, &result), &self.store), Ok(()));
         self.log.push((entry, result.clone(), fingerprint(&self.store)));
         // Dropping a sender wakes its receiver.
         self.waiting.clear();

@@ -12,6 +12,7 @@
 //! * `connection`, `caller`, `coordinator`: the shells around the client's real state machine, the real routing and the
 //!   real steward.
 //! * `workload`, `watch`, `operator`, `faults`: who does what.
+//! * `limit`: a request that deletes too many keys.
 //! * `run`: the phases of a run.
 //! * `growth`: counts messages and bytes.
 
@@ -26,6 +27,7 @@ mod coordinator;
 mod workload;
 mod watch;
 mod operator;
+mod limit;
 mod faults;
 mod run;
 mod growth;

@@ -17,6 +17,7 @@ use quorate_protocol::time::{Millis, Moment};
 use super::caller::Caller;
 use super::plan::DELAY_MAX;
 use super::world::World;
+use crate::rng::RngExt;
 
 /// The wait before it looks again, or repeats a command.
 const PATIENCE: Millis = Millis(100);
@@ -106,6 +107,9 @@ impl Operator {
                     world.sleep_up_to(PATIENCE).await;
                     world.command(ShardId::FIRST, Command::Access(vec![set_role(true)]));
                 }
+                3 if world.plan.has_quotas => {
+                    self.set_quota(world.draw(|rng| rng.one_of(&[450, 900])));
+                }
                 _ if from == to => continue,
                 _ => {
                     let new = (from, world.draw(|rng| world.plan.any_span(rng)), to);
@@ -122,6 +126,15 @@ impl Operator {
             }
             world.sleep_up_to(world.plan.operator_pause).await;
         }
+        if world.plan.has_quotas {
+            self.set_quota(u64::MAX);
+        }
+    }
+
+    /// Limits all keys of each shard.
+    fn set_quota(&self, bytes_max: u64) {
+        let change = AccessChange::SetQuota { prefix: String::new(), bytes_max: Some(bytes_max) };
+        self.0.world.command(ShardId::FIRST, Command::Access(vec![change]));
     }
 
     /// Empties a shard, removes it, and perhaps stops its machines.

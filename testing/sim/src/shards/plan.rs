@@ -23,6 +23,8 @@ pub(super) struct Plan {
     pub(super) loses_data: bool,
     /// Access control is on, and the clients' rights come and go.
     pub(super) has_users: bool,
+    /// All shards have state machine version 2, and the operator sets quotas.
+    pub(super) has_quotas: bool,
     pub(super) compacts: bool,
     pub(super) keys: Vec<Key>,
     pub(super) clients: u64,
@@ -56,6 +58,7 @@ impl Plan {
             removes: rng.percent(25),
             loses_data: rng.percent(10),
             has_users: rng.percent(25),
+            has_quotas: rng.percent(50),
             compacts: rng.percent(50),
             keys: keys(rng.between(shards, 10)),
             clients: rng.between(2, 4),

@@ -8,7 +8,7 @@ use futures::FutureExt as _;
 use futures::future::{RemoteHandle, join_all};
 use quorate_client::router::Level;
 use quorate_protocol::access::Principal;
-use quorate_protocol::command::{Get, Operation, Range, Txn};
+use quorate_protocol::command::{Command, Get, Operation, Range, Txn};
 use quorate_protocol::ids::{LeaseId, ShardId};
 use quorate_protocol::seeded::SeededRng;
 use quorate_protocol::shard::ShardMap;
@@ -19,7 +19,7 @@ use super::operator::Operator;
 use super::plan::{DELAY_MAX, Plan};
 use super::workload::{self, Client};
 use super::world::World;
-use super::{coordinator, faults, watch};
+use super::{coordinator, faults, limit, watch};
 use crate::rng::RngExt as _;
 use crate::world::Outcome;
 
@@ -37,6 +37,9 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
     world.log(|| format!("{:?}", world.plan));
     play(&world, async |world| {
         let operator = Operator::new(&world);
+        for shard in world.plan.all_shards().filter(|_| world.plan.has_quotas) {
+            world.command(shard, Command::RaiseRules { to: 2 });
+        }
         let who = operator.add_users();
         let early = world.plan.shards - u32::from(world.plan.adds_late);
         for shard in (2..=early).map(ShardId) {
@@ -44,6 +47,10 @@ pub(crate) fn run(seed: u64, is_traced: bool) -> Outcome {
             operator.move_range(ShardId::FIRST, world.plan.share(shard), shard).await;
         }
         storm(&world, &who).await;
+        let is_limited = world.plan.has_quotas && world.plan.has_users;
+        if is_limited && !world.state().has_lost_data && world.percent(10) {
+            limit::delete_too_many(&world, who).await;
+        }
     })
 }
 

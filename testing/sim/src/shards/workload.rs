@@ -76,6 +76,9 @@ impl Client {
             if let Err(error) = outcome {
                 world.log(|| format!("a client gives up: {error}"));
                 world.state().figures.given_up += 1;
+                if matches!(error, Error::Failed(CommandError::Limit(_))) {
+                    world.count("refused by a quota");
+                }
             }
             world.sleep_up_to(world.plan.client_pause).await;
         }

@@ -22,6 +22,7 @@ pub(super) use model::Shown;
 pub(super) use owners::Stores;
 pub(super) use serial::{ChangeId, Reading};
 pub(super) use verdict::{Verdict, require};
+pub(super) use watches::FILLER_PREFIX;
 
 use serial::Serial;
 use watches::{Event, Watches};

@@ -9,6 +9,9 @@ use quorate_protocol::record::{Key, Value};
 
 use super::verdict::{Verdict, require};
 
+/// The keys with this prefix only fill a store, and are not checked.
+pub(crate) const FILLER_PREFIX: &str = "~/";
+
 const WATCHES: &str = "watches";
 
 /// What may interrupt a watch at a shard.
@@ -62,6 +65,9 @@ impl Watches {
     }
 
     pub(crate) fn deliver(&mut self, watcher: u64, change: &KeyChange) -> Verdict {
+        if change.key.as_bytes().starts_with(FILLER_PREFIX.as_bytes()) {
+            return Ok(());
+        }
         let place = self.open.get_mut(&watcher).and_then(|places| places.get_mut(&change.key));
         let expected = place.and_then(|place| {
             *place += 1;

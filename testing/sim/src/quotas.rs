@@ -1,0 +1,56 @@
+//! Checks quotas around each entry, for single clusters and for shards.
+
+use quorate_protocol::command::{
+    Answer, Command, CommandError, Get, Operation, OperationResult, Range, ShardCommand, Txn,
+};
+use quorate_protocol::metrics::QuotaUsage;
+use quorate_store::{ApplyResult, Store};
+
+/// What a key counts, beside its name, its value and its headers.
+const KEY_BYTES: usize = 200;
+
+/// The usage equals a count of the keys. No request raises it above its quota, and no promised step is refused.
+pub(crate) fn check(
+    before: &[QuotaUsage],
+    (command, result): (&Command, &ApplyResult),
+    store: &Store,
+) -> Result<(), String> {
+    let is_promised = matches!(command, Command::Shard(step)
+        if matches!(**step, ShardCommand::Finish { .. } | ShardCommand::Take(_)));
+    if is_promised && is_over_a_limit(result) {
+        return Err(format!("{command:?} gave {result:?}"));
+    }
+    for quota in store.quotas() {
+        if count(store, &quota.prefix).is_some_and(|bytes| bytes != quota.bytes) {
+            return Err(format!("after {command:?}, {quota:?} differs from a count of its keys"));
+        }
+        let has_grown = before.iter().any(|it| it.prefix == quota.prefix && it.bytes < quota.bytes);
+        if has_grown && !is_promised && quota.bytes > quota.bytes_max {
+            return Err(format!("{command:?} has exceeded {quota:?}"));
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn is_over_a_limit(result: &ApplyResult) -> bool {
+    matches!(result, ApplyResult::Answer(it) if matches!(it.answer, Answer::Failed(CommandError::Limit(_))))
+}
+
+/// `None` if the keys cannot be read, because the shard is suspended.
+fn count(store: &Store, prefix: &str) -> Option<u64> {
+    let owned = match store.shard_status() {
+        Some(shard) if shard.is_suspended => return None,
+        Some(shard) => shard.owned,
+        None => vec![Range::all()],
+    };
+    let gets: Vec<_> = owned.into_iter().map(|range| Operation::Get(Get::of(range))).collect();
+    let Answer::Txn(found) = store.read_weakly(&Txn::of(gets)) else { return None };
+    let items = found.results.iter().flat_map(|result| match result {
+        OperationResult::Get(got) => &got.items[..],
+        _ => &[],
+    });
+    let items = items.filter(|item| item.key.as_bytes().starts_with(prefix.as_bytes()));
+    Some(
+        items.map(|it| (it.key.len() + it.value.len() + it.headers.len() + KEY_BYTES) as u64).sum(),
+    )
+}
