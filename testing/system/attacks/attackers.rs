@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, join_all};
 use quorate_client::router::command::{Command, Compare, Range, Relation, Target as Compared, Txn};
+use quorate_client::router::command::{Delete, Operation, Put, USER_KEYS_MAX};
 use quorate_client::router::{ChangeOptions, Credentials, Leases, ReadOptions};
 use quorate_client::{Client, LeaseId, Revision};
 use quorate_harness::SHORT_TIMEOUT;
@@ -35,7 +36,7 @@ pub(crate) struct Target {
 
 type Attack = fn(Target) -> LocalBoxFuture<'static, ()>;
 
-pub(crate) const ATTACKS: [(&str, Attack); 10] = [
+pub(crate) const ATTACKS: [(&str, Attack); 12] = [
     ("none", |_| pending().boxed_local()),
     ("wrong-logins", |it| wrong_logins(it).boxed_local()),
     ("strangers-bodies", |it| strangers_bodies(it).boxed_local()),
@@ -46,6 +47,8 @@ pub(crate) const ATTACKS: [(&str, Attack); 10] = [
     ("large-conditions", |it| large_conditions(it).boxed_local()),
     ("denied-revokes", |it| denied_revokes(it).boxed_local()),
     ("leases", |it| leases(it).boxed_local()),
+    ("failing-deletes", |it| failing_deletes(it).boxed_local()),
+    ("expiring-leases", |it| expiring_leases(it).boxed_local()),
 ];
 
 /// Runs `step` again and again, so many times at once. It gets a number that no other step gets.
@@ -188,4 +191,40 @@ async fn leases(target: Target) {
         }
     };
     flood(256, ask).await;
+}
+
+pub(crate) async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
+    for first in (0..keys).step_by(1_000) {
+        let put =
+            |n| Put { lease: Some(lease), ..Put::of(format!("{prefix}{n}").into(), "v".into()) };
+        let puts: Vec<_> = (first..first + 1_000).map(put).map(Operation::Put).collect();
+        client.router().txn(Txn::of(puts)).await.unwrap();
+    }
+}
+
+/// Deletes that fail at their end, and are undone: of as many keys as a user may delete, and of 100,000.
+async fn failing_deletes(target: Target) {
+    let alice = target.alice().await;
+    fill(&alice, "app/own/", USER_KEYS_MAX as u32, LeaseId::NONE).await;
+    let fails = Operation::Put(Put::touch("app/missing".into()));
+    let delete = async |number| {
+        let prefix = if number % 2 == 0 { "app/own/" } else { "app/many/" };
+        let delete = Operation::Delete(Delete::of(Range::prefix(&prefix.into())));
+        drop(alice.router().txn(Txn::of([delete, fails.clone()])).await);
+    };
+    flood(16, delete).await;
+}
+
+/// Fifty leases, each with as many keys as a user may attach. They expire together.
+async fn expiring_leases(target: Target) {
+    let (alice, leases) = (target.alice().await, (1_000_000_000..1_000_000_050).map(LeaseId));
+    for lease in leases.clone() {
+        let grant = Command::Grant { lease, ttl: Millis(20_000), key: None };
+        alice.router().command(grant, ChangeOptions::default()).await.unwrap();
+    }
+    let fill_one = async |lease: LeaseId| {
+        fill(&alice, &format!("app/{lease}/"), USER_KEYS_MAX as u32, lease).await;
+    };
+    join_all(leases.map(fill_one)).await;
+    pending::<()>().await;
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use quorate_admin::Operator;
 use quorate_client::router::ChangeOptions;
-use quorate_client::router::command::{Command, Delete, Operation, Put, Range, Txn};
+use quorate_client::router::command::{Command, Delete, Operation, Range, Txn};
 use quorate_client::{Client, LeaseId};
 use quorate_harness::attacks::machine::{Machine, PASSWORD};
 use quorate_harness::attacks::web;
@@ -27,7 +27,7 @@ use quorate_protocol::time::Millis;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::runtime::{Builder, Runtime};
 
-use self::attackers::{ATTACKS, LARGE_LEASE, Target};
+use self::attackers::{ATTACKS, LARGE_LEASE, Target, fill};
 
 const ATTACK_LASTS: Duration = Duration::from_secs(30);
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
@@ -49,10 +49,12 @@ async fn run(is_chosen: impl Fn(&str) -> bool) {
     bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
     let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000), key: None };
     bob.router().command(grant, ChangeOptions::default()).await.unwrap();
-    fill(&bob, "app/many/", 100_000, LARGE_LEASE).await;
+    fill(&root, "app/many/", 100_000, LARGE_LEASE).await;
 
-    println!("| attack | writes | errors | p50 ms | p99 ms | longest ms | growth MiB |");
-    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: |");
+    println!(
+        "| attack | writes | errors | p50 ms | p99 ms | longest ms | growth MiB | new views |"
+    );
+    println!("| --- | ---: | ---: | ---: | ---: | ---: | ---: | ---: |");
     for (name, attack) in ATTACKS.into_iter().filter(|(name, _)| is_chosen(name)) {
         let target = target(&machines, &root).await;
         let attacker = std::thread::spawn(move || {
@@ -95,15 +97,6 @@ async fn start() -> [Machine; 3] {
     machines
 }
 
-async fn fill(client: &Client, prefix: &str, keys: u32, lease: LeaseId) {
-    for first in (0..keys).step_by(1_000) {
-        let put =
-            |n| Put { lease: Some(lease), ..Put::of(format!("{prefix}{n}").into(), "v".into()) };
-        let puts: Vec<_> = (first..first + 1_000).map(put).map(Operation::Put).collect();
-        client.router().txn(Txn::of(puts)).await.unwrap();
-    }
-}
-
 /// The coordinator's machine.
 async fn target(machines: &[Machine], root: &Client) -> Target {
     for machine in machines {
@@ -127,6 +120,11 @@ async fn target(machines: &[Machine], root: &Client) -> Target {
 async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl Fn() -> bool) {
     let memory = || machines.iter().map(|machine| rss_anon_bytes(machine.pid()));
     let before: Vec<_> = memory().collect();
+    let epoch = async || {
+        let status = Operator::new(bob.router()).status_of(&machines[0].node, SHORT_TIMEOUT).await;
+        status.unwrap().view.unwrap().epoch.0
+    };
+    let epoch_before = epoch().await;
     let (mut writes, mut growth) = (tokio::task::JoinSet::new(), 0);
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     while !is_over() {
@@ -143,5 +141,6 @@ async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl F
     let [p50, p99, longest] =
         [50, 99, 100].map(|percent| writes[(writes.len() - 1) * percent / 100].1.as_millis());
     let (count, growth) = (writes.len(), growth >> 20);
-    println!("| {name} | {count} | {errors} | {p50} | {p99} | {longest} | {growth} |");
+    let views = epoch().await - epoch_before;
+    println!("| {name} | {count} | {errors} | {p50} | {p99} | {longest} | {growth} | {views} |");
 }
