@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::access::SystemKey;
 use quorate_protocol::command::{Range, UserCopy};
 use quorate_protocol::ids::{Revision, ShardId};
+use quorate_protocol::jump::REVISION_GAP;
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::steward::{Chores, ShardStatus};
 use quorate_protocol::shard::Tenure;
@@ -16,10 +17,16 @@ use crate::Store;
 impl Head {
     /// The right owner in the map is not enough. If a range has left and come back, clients may have hints from the time
     /// between, and only a newer claim replaces those.
-    fn must_claim(&self) -> bool {
+    ///
+    /// A claim also stays close to the shard's `revision`, even after a jump. If the shard is lost, and the clock is wrong,
+    /// its successor continues [`REVISION_GAP`] above the claim.
+    fn must_claim(&self, revision: Revision) -> bool {
+        let recent = Revision(revision.0.saturating_sub(REVISION_GAP / 2));
         let is_claimed = |(range, tenure): (Range, &Tenure)| {
             let mut owners = self.map.owners.values(&range);
-            owners.all(|(_, owner)| owner.shard == self.id && owner.revision >= tenure.from)
+            owners.all(|(_, owner)| {
+                owner.shard == self.id && owner.revision >= tenure.from.max(recent)
+            })
         };
         !self.is_suspended && !self.tenures.iter().filter(|(_, it)| it.is_open()).all(is_claimed)
     }
@@ -64,7 +71,7 @@ impl Store {
         Some(Chores {
             version: self.chores_version(),
             status: self.shard_status()?,
-            must_claim: shard.head.must_claim(),
+            must_claim: shard.head.must_claim(self.revision),
             parts: shard.parts.values().map(|(part, _)| part.attempt).collect(),
             decisions: shard.decisions.values().map(|(decision, _)| decision.clone()).collect(),
         })
@@ -86,5 +93,26 @@ impl Store {
         let records =
             keys.into_iter().filter(|key| is_copied(key)).map(|key| (key.clone(), value(key)));
         UserCopy { after, at: self.revision, records: records.collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::range_map::RangeMap;
+    use quorate_protocol::shard::{Owner, TenureEnd};
+
+    use super::*;
+
+    #[test]
+    fn a_shard_renews_its_claims_after_a_jump() {
+        let tenures = RangeMap::of(Tenure { end: TenureEnd::Open, ..Tenure::default() });
+        let mut head = Head { id: ShardId(2), tenures, ..Head::default() };
+        head.map.claim(&Range::all(), Owner { shard: head.id, revision: Revision(7) });
+        assert!(!head.must_claim(Revision(5_000)));
+
+        let jumped = Revision(1_800_000_000_000_000);
+        assert!(head.must_claim(jumped));
+        head.map.claim(&Range::all(), Owner { shard: head.id, revision: jumped });
+        assert!(!head.must_claim(jumped));
     }
 }
