@@ -14,7 +14,6 @@ use quorate_protocol::settings::Settings;
 use quorate_protocol::shard::Site;
 
 use super::machine_table::WARN_DAYS;
-use super::recovery::REBUILD_STEPS;
 use super::{observers, upgrade, zones};
 use quorate_cli_common::args::OperatorArgs;
 use quorate_cli_common::connect::Target;
@@ -329,14 +328,8 @@ fn servers(health: &Health) -> Finding {
         Ok((_, server)) if server.is_leaderless() => {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
             let what = format!("none of the servers leads; they are waiting for {waiting}");
-            // From outside, the only machine that answers may be the one that is cut off.
-            match health.may_lack_route() {
-                true => bad(what, start),
-                false => bad(
-                    what,
-                    &format!("{start}; if their disks are lost for good, {REBUILD_STEPS}"),
-                ),
-            }
+            // Silence does not prove a loss: the others may be cut off, or have expired certificates.
+            bad(what, &format!("{start}; for machines that are lost, see docs/operating.md"))
         }
         Ok((_, server)) => {
             let silent: Vec<_> = server.servers.iter().filter(|seat| !seat.votes).collect();

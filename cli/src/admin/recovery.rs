@@ -18,7 +18,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{confirm, print_message};
 
 /// What to do if the disks of most machines are lost, and with them the registry.
-pub(crate) const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \
+const REBUILD_STEPS: &str = "stop all machines, empty the directory `server` in each \
     data directory, start them all with the same --cluster list of one, three or five machines that \
     are there (new, empty ones may be among them), and run `quorate rebuild` with that list in --server";
 
