@@ -113,9 +113,7 @@ impl Driver {
         if !progress.is_within_entry() {
             probe.before_batch(before);
         }
-        let cost_before = store.cost();
         let rules = store.rules();
-        progress.charge(store.cost() - cost_before);
         let mut batch = Batch { driver: self, rules, replies: Vec::new() };
         let stopped = progress.run(&mut store, &mut batch, part_bytes, probe);
         let mut replies = batch.replies;

@@ -49,11 +49,6 @@ impl ApplyLoop {
         self.cost = 0;
     }
 
-    /// Counts work outside the loop against this turn.
-    pub(crate) fn charge(&mut self, cost: u64) {
-        self.cost += cost;
-    }
-
     /// Applies entries until there are no more, or this turn's time is used up.
     pub(crate) fn run(
         &mut self,
