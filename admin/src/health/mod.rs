@@ -78,7 +78,8 @@ impl Health {
     /// cluster has noticed a crash, so if it still hears the node, the fault is on the way from this client.
     #[boxed]
     pub async fn diagnose(client: &Router, timeout: Duration) -> Self {
-        let noticed_at = Instant::now() + Duration::from_millis(reach::HEARD_MS_MAX);
+        // The margin is for a node that died just now: its last message may still be on the way.
+        let noticed_at = Instant::now() + Duration::from_millis(reach::HEARD_MS_MAX + 300);
         let first = Self::take(client, timeout).await;
         if first.may_lack_route || !first.hears_a_silent_node() {
             return first;
