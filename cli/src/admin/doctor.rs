@@ -250,7 +250,7 @@ fn security(target: &Target, health: &Health) -> Option<Finding> {
         return (!is_local(target, health))
             .then(|| bad("connections are not encrypted".to_owned(), remedy));
     }
-    Some(match health.newest_state()?.access_is_on {
+    Some(match health.newest_state().filter(|_| health.outage().is_none())?.access_is_on {
         true => good("access control is on".to_owned()),
         false => bad(
             "access control is off: every client with a certificate may do everything".to_owned(),
@@ -367,7 +367,9 @@ fn cluster_findings(health: &Health) -> Vec<Finding> {
     findings.extend(health.list_warnings().map(|it| bad(it.what, &it.remedy)));
     findings.extend(health.backlog_warnings().map(|it| bad(it.what, &it.remedy)));
     findings.extend(health.full().map(|what| bad(what, MAKE_ROOM)));
-    findings.extend(upgrade::unfinished(health).map(|what| bad(what, upgrade::FINISH)));
+    // A node that has restarted without a majority may not have applied its log yet.
+    let unfinished = upgrade::unfinished(health).filter(|_| health.outage().is_none());
+    findings.extend(unfinished.map(|what| bad(what, upgrade::FINISH)));
     findings
 }
 

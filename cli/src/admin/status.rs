@@ -222,7 +222,9 @@ fn summary(health: &Health, machines: &[Row]) -> String {
         Err(why) => lines.push(no_server(why)),
     }
     lines.extend(
-        upgrade::unfinished(health).map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
+        upgrade::unfinished(health)
+            .filter(|_| health.outage().is_none())
+            .map(|what| format!("upgrade {what}; {}", upgrade::FINISH)),
     );
     lines.join("\n") + "\n"
 }
