@@ -16,12 +16,16 @@ use quorate_client::router::command::{
 use quorate_client::router::{Changes, Leases, Part, ReadOptions, Router};
 use quorate_client::shards::core::one_revision;
 use quorate_client::{Error, Key, LeaseId, Revision};
+use quorate_protocol::time::Timestamp;
 use serde::Serialize;
 
 use super::at;
 use super::delete::counted;
 use super::keys::{LOCK_LOST, fence, prefix_range, reply_to};
 use crate::args;
+
+/// Changes of several keys that follow each other within this time may come from one command.
+const SERIES_GAP_MS: u64 = 2_000;
 
 /// A key as it was, and as it is. `None` means that it is missing.
 struct Difference {
@@ -35,6 +39,7 @@ type Differences = BTreeMap<Key, Difference>;
 struct UndoneJson {
     to: u64,
     changed: usize,
+    skipped: usize,
 }
 
 pub(super) async fn undo(
@@ -47,6 +52,7 @@ pub(super) async fn undo(
         Some(key) => Range::Key(key.as_str().into()),
         None => prefix_range(args.prefix.as_deref().unwrap_or_default()),
     };
+    let name = args.key.clone().or(args.prefix.clone()).unwrap_or_default();
     let options = ReadOptions::default().timeout(request.timeout);
     let to = at::revision(client, args.to, &range, options).await?;
     let parts = Part::all(client, range.clone(), options).await?;
@@ -55,22 +61,33 @@ pub(super) async fn undo(
         Some(to) if to > part.revision => {
             return Err(Error::Failed(CommandError::Future { newest: part.revision }).into());
         }
-        Some(to) => to.max(Revision(1)),
-        None => before_last_change(part).await?,
+        Some(to) if to <= Revision(1) => {
+            return Err(Failure::refused(
+                "nothing was changed: the store was empty then; name a later time, or use `delete`",
+            ));
+        }
+        Some(to) => to,
+        None => before_last_change(part, &name).await?,
     };
-    let differences = differences_since(part, to).await?;
+    let mut differences = differences_since(part, to).await?;
     if differences.is_empty() {
-        let why = format!("nothing to undo: {range} is as it was at revision {to}");
+        let why = format!("nothing to undo: {name} is as it was at revision {to}");
         print_message(&why);
-        return Ok(CommandOutput::done(why, UndoneJson { to: to.0, changed: 0 }));
+        return Ok(CommandOutput::done(why, UndoneJson { to: to.0, changed: 0, skipped: 0 }));
     }
-    check_leases(client, &differences, request.timeout).await?;
+    let skipped = skip_temporary(client, &mut differences, &range, request.timeout).await?;
+    if differences.is_empty() {
+        return Err(Failure::refused(format!(
+            "nothing was changed: only temporary keys differ from revision {to}; --to goes further back"
+        )));
+    }
     let txn = transaction(part, &differences, fence(&args.holding)?, to)?;
     print_data(lines(&differences, request.format()))?;
     let keys = counted(differences.len() as u64);
     if args.dry_run {
         print_message(&format!("would put {keys} back to revision {to}"));
-        return Ok(CommandOutput::done("nothing was changed", UndoneJson { to: to.0, changed: 0 }));
+        let json = UndoneJson { to: to.0, changed: 0, skipped };
+        return Ok(CommandOutput::done("nothing was changed", json));
     }
     match (args.yes, may_ask) {
         (true, _) => {}
@@ -83,31 +100,43 @@ pub(super) async fn undo(
     if !committed.result.succeeded {
         let or_lock = args.holding.holding.as_ref().map(|_| format!("{LOCK_LOST}, or "));
         let start = or_lock.unwrap_or_else(|| "not done: ".to_owned());
-        return Err(Failure::new(Code::Unmet, format!("{start}{range} has changed meanwhile")));
+        return Err(Failure::new(Code::Unmet, format!("{start}{name} has changed meanwhile")));
     }
-    Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed: differences.len() }))
+    Ok(reply_to(&committed, "undone", UndoneJson { to: to.0, changed: differences.len(), skipped }))
 }
 
 impl Difference {
-    /// Whether undoing it would bring back a key that expires, or delete one. Under a prefix, such keys are locks and
-    /// registrations, which belong to running programs.
-    fn is_temporary(&self) -> bool {
-        self.old.as_ref().or(self.now.as_ref()).is_some_and(|item| item.lease != LeaseId::NONE)
-    }
-
     fn is_empty(&self) -> bool {
         let content = |it: &Item| (it.value.clone(), it.headers.clone(), it.lease);
         self.old.as_ref().map(content) == self.now.as_ref().map(content)
     }
+}
 
-    fn needs_undo(&self, range: &Range) -> bool {
-        let is_skipped = matches!(range, Range::Span(..)) && self.is_temporary();
-        !self.is_empty() && !is_skipped
+/// A revision that has changed keys of the range.
+#[derive(Clone, Copy)]
+struct LastChange {
+    revision: Revision,
+    time: Timestamp,
+    keys: usize,
+    /// The first revision of the command that has probably made it. An import takes many.
+    series_from: Revision,
+}
+
+impl LastChange {
+    fn after(last: Option<Self>, revision: Revision, time: Timestamp) -> Self {
+        let is_batch = |it: &Self| it.keys > 1 && time.0 <= it.time.0.saturating_add(SERIES_GAP_MS);
+        match last {
+            Some(last) if last.revision == revision => Self { keys: last.keys + 1, ..last },
+            _ => {
+                let series_from = last.filter(is_batch).map_or(revision, |it| it.series_from);
+                Self { revision, time, keys: 1, series_from }
+            }
+        }
     }
 }
 
 /// The revision before the newest one that has something to undo.
-async fn before_last_change(part: &Part) -> Result<Revision, Failure> {
+async fn before_last_change(part: &Part, name: &str) -> Result<Revision, Failure> {
     let from = |after| Changes::new(&part.client, part.range.clone(), after).with_previous();
     // Revision 1 is the empty state, so there are no changes before it.
     let (mut changes, mut last) = (from(Revision(1)), None);
@@ -115,9 +144,9 @@ async fn before_last_change(part: &Part) -> Result<Revision, Failure> {
         match changes.next_until(part.revision).await {
             Ok(None) => break,
             Ok(Some(batch)) => {
-                for KeyChange { revision, previous: old, item: now, .. } in batch {
-                    if (Difference { old, now }).needs_undo(&part.range) {
-                        last = Some(revision);
+                for KeyChange { revision, time, previous: old, item: now, .. } in batch {
+                    if !(Difference { old, now }).is_empty() {
+                        last = Some(LastChange::after(last, revision, time));
                     }
                 }
             }
@@ -125,10 +154,17 @@ async fn before_last_change(part: &Part) -> Result<Revision, Failure> {
             Err(error) => return Err(error.into()),
         }
     }
-    last.map(|last| Revision(last.0 - 1)).ok_or_else(|| {
-        let why = format!("nothing to undo: the history has no change of {}", part.range);
-        Failure::new(Code::Missing, why)
-    })
+    let why = || format!("nothing to undo: the history has no change of {name}");
+    let LastChange { revision, series_from, .. } =
+        last.ok_or_else(|| Failure::new(Code::Missing, why()))?;
+    if series_from < revision {
+        print_message(&format!(
+            "warning: this is only the last of several quick changes, as an import or `delete --batches` \
+             makes them; to undo them all, add --to {}",
+            series_from.0 - 1
+        ));
+    }
+    Ok(Revision(revision.0 - 1))
 }
 
 async fn differences_since(part: &Part, to: Revision) -> Result<Differences, Error> {
@@ -139,25 +175,41 @@ async fn differences_since(part: &Part, to: Revision) -> Result<Differences, Err
             differences.entry(key).or_insert(Difference { old, now: None }).now = item;
         }
     }
-    differences.retain(|_, difference| difference.needs_undo(&part.range));
+    differences.retain(|_, difference| !difference.is_empty());
     Ok(differences)
 }
 
-/// Refuses to bring back a value that has expired, or would have by now.
-async fn check_leases(
+/// Leaves out and names the keys that must stay as they are, and returns their number. An expired value cannot come back.
+/// And under a prefix, a new key with a lease may be the lock or the registration of a running program.
+async fn skip_temporary(
     client: &Router,
-    differences: &Differences,
+    differences: &mut Differences,
+    range: &Range,
     timeout: Duration,
-) -> Result<(), Failure> {
-    let old = differences.values().filter_map(|it| it.old.as_ref());
-    for Item { key, lease, modified, .. } in old.filter(|it| it.lease != LeaseId::NONE) {
-        if Leases::of_key(client, key).ends(*lease, timeout).await?.is_none() {
-            return Err(Failure::refused(format!(
-                "the old value of {key} had a time to live, which is over; to see it, use `read --at {modified}`"
-            )));
-        }
+) -> Result<usize, Failure> {
+    let is_temporary = |item: &&Item| item.lease != LeaseId::NONE;
+    let mut skipped = Vec::new();
+    for (key, Difference { old, now }) in differences.iter() {
+        let why = if let Some(Item { lease, modified, .. }) = old.as_ref().filter(is_temporary)
+            && Leases::of_key(client, key).ends(*lease, timeout).await?.is_none()
+        {
+            format!("its old value has expired; `read --at {modified}` shows it")
+        } else if old.is_none() && now.iter().any(|it| is_temporary(&it)) && !is_one_key(range) {
+            "it is new and temporary, and may belong to a running program".to_owned()
+        } else {
+            continue;
+        };
+        print_message(&format!("skipping {}: {why}", escaped(key.as_bytes())));
+        skipped.push(key.clone());
     }
-    Ok(())
+    for key in &skipped {
+        differences.remove(key);
+    }
+    Ok(skipped.len())
+}
+
+fn is_one_key(range: &Range) -> bool {
+    matches!(range, Range::Key(_))
 }
 
 /// The transaction that undoes the differences, if the range is unchanged and `compares` hold.

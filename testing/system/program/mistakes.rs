@@ -78,17 +78,34 @@ fn undo_puts_a_prefix_back_and_leaves_temporary_keys_alone() {
     fleet.run_ok(&["write", "a/service", "here", "--ttl", "1h"]);
     let before = fleet.run_ok(&["list"]);
 
-    assert_eq!(fleet.run_ok(&["undo", "--prefix", "a/", "--dry-run"]), "- a/3\tnew\n+ a/3\told\n");
-    assert_eq!(code(&["undo", "--prefix", "a/"]), 2, "nobody can be asked");
+    let last = fleet.run(&["undo", "--prefix", "a/", "--yes"]);
+    assert!(last.status.code() == Some(3) && stderr(&last).contains("skipping a/service"));
+    assert_eq!(fleet.run_ok(&["undo", "a/3", "--dry-run"]), "- a/3\tnew\n+ a/3\told\n");
+    assert_eq!(code(&["undo", "a/3"]), 2, "nobody can be asked");
+    assert_eq!(code(&["undo", "--prefix", "a/", "--to", "1h ago", "--yes"]), 3, "it was empty");
     assert_eq!(fleet.run_ok(&["list"]), before);
 
     fleet.run_ok(&["undo", "--prefix", "a/", "--to", &good, "--yes"]);
     assert_eq!(fleet.run_ok(&["list"]), "a/1\told\na/2\told\na/3\told\na/service\there\nb\tnew\n");
     assert_eq!(fleet.run_ok(&["ttl", "a/3"]), "does not expire\n");
 
+    fleet.run_ok(&["delete", "a/service"]);
+    assert_eq!(fleet.run_ok(&["undo", "--prefix", "a/", "--yes"]), "+ a/service\there\n");
+
     fleet.run_ok(&["write", "brief", "v", "--ttl", "1s"]);
     wait_until("it has expired", || code(&["read", "brief"]) == 1);
     assert_eq!(code(&["undo", "brief", "--yes"]), 3);
+}
+
+#[test]
+fn undo_says_that_it_takes_back_only_the_end_of_an_import() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "other", "v"]);
+    let line = |n| format!("{{\"key\":\"a/{n}\",\"value\":\"v\"}}\n");
+    std::fs::write(fleet.dir().join("lines"), (0..510).map(line).collect::<String>()).unwrap();
+    fleet.run_ok(&["import", "lines", "--merge"]);
+    let said = stderr(&fleet.run(&["undo", "--prefix", "a/", "--dry-run"]));
+    assert!(said.contains("to undo them all, add --to 2\n"), "{said}");
 }
 
 #[test]
