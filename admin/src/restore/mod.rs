@@ -184,11 +184,12 @@ impl Restore<'_> {
         let failed = |error| AdminError::from(error).hint(resume);
         puts.retain(|put| self.range.contains(&put.key));
         let existing = self.read_existing(&puts).await.map_err(failed)?;
-        // A key that still has its lease belongs to a running program. Writing it again would end a lock.
+        // A key that still has its lease and value may be a lock. Writing it again would end that.
         let stays = |put: &Put| {
             existing.get(&put.key).is_some_and(|item| {
                 let is_held = item.lease != LeaseId::NONE && put.lease == Some(item.lease);
-                is_held || self.existing == Existing::Keep
+                (is_held && put.value.as_ref() == Some(&item.value))
+                    || self.existing == Existing::Keep
             })
         };
         counts.kept += puts.extract_if(.., |put| stays(put)).count() as u64;
@@ -219,7 +220,7 @@ impl Restore<'_> {
         self.write_batch((puts, compares), limits_hold, resume).await
     }
 
-    /// Reads the keys of these writes, if that decides anything. Only a dry run gets the values.
+    /// Reads the keys of these writes, if that decides anything.
     async fn read_existing(&self, puts: &[Put]) -> Result<BTreeMap<Key, Item>, Error> {
         let needs_all = self.is_dry_run || self.existing == Existing::Keep;
         let may_be_held =
@@ -227,7 +228,8 @@ impl Restore<'_> {
         let wanted: Vec<_> = puts.iter().filter(|put| needs_all || may_be_held(put)).collect();
         let options = ReadOptions::default().timeout(self.timeout);
         let read = async |put: &Put| {
-            let get = Get { keys_only: !self.is_dry_run, ..Get::of(Range::Key(put.key.clone())) };
+            let keys_only = self.existing == Existing::Keep;
+            let get = Get { keys_only, ..Get::of(Range::Key(put.key.clone())) };
             Ok::<_, Error>(self.client.get(get, options).await?.0.items)
         };
         let found: Vec<Item> =
@@ -248,10 +250,11 @@ impl Restore<'_> {
     /// Refuses a cluster that has keys in a range, unless the caller has said what to do with them.
     pub async fn check_empty(&self, range: &Range) -> Result<(), AdminError> {
         if self.existing == Existing::Refuse && !self.is_empty(range).await? {
-            return Err(AdminError::refused(
-                "this cluster has keys already, so nothing was written\nadd --merge to overwrite those of \
-                 the same name, or --missing-only to keep them; or use an empty store",
-            ));
+            let place = if *range == Range::all() { "" } else { " in that range" };
+            return Err(AdminError::refused(format!(
+                "this cluster has keys already{place}, so nothing was written\nadd --merge to overwrite those of \
+                 the same name, or --missing-only to keep them; or use an empty store"
+            )));
         }
         Ok(())
     }

@@ -205,6 +205,13 @@ fn a_part_of_a_backup_is_restored_beside_newer_keys() {
     assert_eq!(values(), "a/1\tnew\na/2\told\nb\told\n");
     assert_eq!(fleet.run_ok(&["history", "a/1"]).lines().count(), 2, "the history stays");
 
+    // `add` keeps the lease of a key.
+    fleet.run_ok(&["add", "n", "5", "--ttl", "1h"]);
+    fleet.run_ok(&["backup", "counter"]);
+    fleet.run_ok(&["add", "n", "100"]);
+    fleet.run_ok(&["restore", "counter", "--prefix", "n", "--merge"]);
+    assert_eq!(fleet.run_ok(&["read", "n"]), "5\n");
+
     let new = Fleet::founded(1);
     new.run_ok(&["restore", fleet.dir().join("file").to_str().unwrap()]);
     let ttl: Json = serde_json::from_str(&new.run_ok(&["ttl", "c", "--json"])).unwrap();
