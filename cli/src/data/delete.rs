@@ -2,14 +2,14 @@
 
 use quorate_cli_common::args::RequestArgs;
 use quorate_cli_common::data::lines::item_lines;
-use quorate_cli_common::exit::Failure;
+use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{
     CommandOutput, confirm_at_terminal, escaped, print_data, print_message, progress,
 };
 use quorate_client::router::command::{
-    Delete, Get, Item, Operation, OperationResult, Range, Target,
+    Compare, Delete, Get, Item, Operation, OperationResult, Range, Relation, Target, USER_KEYS_MAX,
 };
-use quorate_client::router::{Committed, Listing, ReadOptions, Router};
+use quorate_client::router::{Committed, Listing, Part, ReadOptions, Router};
 use quorate_client::{Error, Key, Revision};
 use serde::Serialize;
 
@@ -50,8 +50,9 @@ pub(super) async fn delete(
     if args.dry_run {
         return dry_run(client, prefix, request).await.map(|()| None);
     }
+    let mut compares = Vec::new();
     if may_ask && !args.yes {
-        ask_first(client, prefix, request).await?;
+        compares = ask_first(client, prefix, request).await?;
     }
     if args.batches {
         let outcome = in_batches(client, &args, prefix).await;
@@ -59,8 +60,14 @@ pub(super) async fn delete(
         return outcome.map(Some);
     }
     let (first, delete) = (Key::from(prefix), Operation::Delete(Delete::of(prefix_range(prefix))));
-    let committed = match change(client, request, (&first, &args.holding), vec![], delete).await? {
+    let only_new_keys_fail = !compares.is_empty() && args.holding.holding.is_none();
+    let committed = match change(client, request, (&first, &args.holding), compares, delete).await?
+    {
         Ok(committed) => committed,
+        Err(_) if only_new_keys_fail => {
+            let why = "not done: keys were added while you were asked; run it again";
+            return Err(Failure::new(Code::Unmet, why));
+        }
         Err(unmet) => return Ok(Some(unmet)),
     };
     Ok(Some(prefix_output(&committed, prefix, deleted(&committed))))
@@ -152,8 +159,15 @@ async fn dry_run(client: &Router, prefix: &str, request: RequestArgs) -> Result<
     Ok(())
 }
 
-/// Shows the first keys and their number, and asks unless there are none.
-async fn ask_first(client: &Router, prefix: &str, request: RequestArgs) -> Result<(), Failure> {
+/// Shows the first keys and their number, and asks unless there are none. Returns the conditions that no key has been
+/// added since, unless there are too many keys to check.
+async fn ask_first(
+    client: &Router,
+    prefix: &str,
+    request: RequestArgs,
+) -> Result<Vec<Compare>, Failure> {
+    let options = ReadOptions::default().timeout(request.timeout);
+    let parts = Part::all(client, prefix_range(prefix), options).await;
     let (mut listing, mut count) = (list_keys(client, prefix, request), 0);
     loop {
         let items = match listing.next().await {
@@ -161,9 +175,8 @@ async fn ask_first(client: &Router, prefix: &str, request: RequestArgs) -> Resul
             Ok(None) => break,
             // A user may be allowed to delete keys, and not to list them.
             Err(Error::Refused(_)) => {
-                return confirm_at_terminal(&format!(
-                    "Delete all keys that begin with '{prefix}'?"
-                ));
+                confirm_at_terminal(&format!("Delete all keys that begin with '{prefix}'?"))?;
+                return Ok(Vec::new());
             }
             Err(error) => return Err(error.into()),
         };
@@ -177,7 +190,16 @@ async fn ask_first(client: &Router, prefix: &str, request: RequestArgs) -> Resul
     if count > SHOWN_MAX {
         print_message(&format!("  and {} more", count - SHOWN_MAX));
     }
-    if count == 0 { Ok(()) } else { confirm_at_terminal(&format!("Delete {}?", counted(count))) }
+    let has_no_new_key = |Part { range, revision, .. }| Compare {
+        range,
+        relation: Relation::Less,
+        target: Target::Created(Revision::next(revision)),
+    };
+    let compares = parts?.into_iter().map(has_no_new_key).collect();
+    if count > 0 {
+        confirm_at_terminal(&format!("Delete {}?", counted(count)))?;
+    }
+    Ok(if count <= USER_KEYS_MAX as u64 { compares } else { Vec::new() })
 }
 
 pub(super) fn counted(keys: u64) -> String {

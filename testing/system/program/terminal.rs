@@ -173,6 +173,13 @@ fn deleting_a_prefix_asks_a_person_and_never_a_script() {
         assert_eq!(fleet.run_ok(&["list", "--count"]), left);
     }
 
+    let mut terminal = start("delete --prefix b").unwrap();
+    terminal.wait_for("Delete 1 key? [y/N]");
+    fleet.run_ok(&["write", "b/late", "v"]);
+    terminal.press("y\r");
+    assert_eq!(terminal.wait(), Some(6));
+    fleet.run_ok(&["delete", "b/late"]);
+
     std::fs::write(fleet.dir().join("script"), "delete --prefix b").unwrap();
     for args in ["run script", "delete --prefix c --yes"] {
         let mut terminal = start(args).unwrap();
