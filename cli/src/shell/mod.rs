@@ -1,7 +1,7 @@
 //! `quorate shell` and `quorate run`: one command per line, one answer per line.
 //!
 //! On a terminal, lines can be edited (see `terminal`), and errors do not end the session. Any other input is a script:
-//! it continues after an error, and exits with the code of the first one. A missing key is not an error.
+//! it continues after any error but wrong quotes, and exits with the code of the first one. A missing key is not an error.
 
 pub(crate) mod session;
 mod grammar;
@@ -21,6 +21,7 @@ use self::terminal::{LineReader, TerminalGuard};
 use crate::args::{self, Data, Run, Shell};
 use quorate_cli_common::args::Format;
 use quorate_cli_common::data::value::read_file;
+use quorate_cli_common::data::words::split_words;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{print_error, print_message, print_named_error};
 use quorate_cli_common::signals::Signals;
@@ -136,9 +137,17 @@ pub(crate) async fn run_lines(session: &Session, mut lines: Lines, interactive: 
     while let Some(line) = lines.next().await {
         number += 1;
         // After a line that is not UTF-8, the next one may be valid.
-        let is_broken = line.as_ref().is_err_and(|why| why.kind() != io::ErrorKind::InvalidData);
+        let mut is_broken =
+            line.as_ref().is_err_and(|why| why.kind() != io::ErrorKind::InvalidData);
         let mut parsed = match line {
-            Ok(line) => grammar.parse(&line),
+            Ok(line) => match grammar.parse(&line) {
+                // The next lines may be the rest of a quoted value, and must not run as commands.
+                Err(ParseError::Wrong(why)) if !interactive && split_words(&line).is_err() => {
+                    is_broken = true;
+                    Err(ParseError::Wrong(format!("{why}; the script stops here")))
+                }
+                parsed => parsed,
+            },
             Err(why) => Err(ParseError::Wrong(format!("cannot read the line: {why}"))),
         };
         let format = match &mut parsed {

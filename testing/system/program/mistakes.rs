@@ -14,6 +14,10 @@ fn values_are_stored_as_typed_in_transactions_and_scripts() {
         );
         assert_eq!(fleet.run_ok(&["list"]), format!("in-script\t{value}\nin-txn\t{value}\n"));
     }
+    let run = ["run", "-", "--server", &fleet.addresses[0]];
+    let output = run_script(fleet.dir(), &run, "write text \"one\ndelete in-txn\nthree\"\n");
+    assert!(stderr(&output).contains("the script stops here"), "{output:?}");
+    assert_eq!(fleet.run_ok(&["list", "--count"]), "2\n");
 }
 
 #[test]

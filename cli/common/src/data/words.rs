@@ -1,7 +1,8 @@
 //! Splits a line of `txn`, a script or the shell into words.
 //!
 //! Only a quote at the start of a word quotes. Elsewhere, quotes and backslashes are ordinary characters, so that JSON and
-//! Windows paths are stored as typed. '...' is literal, and "..." allows \" and \\. A word that begins with # starts a comment.
+//! Windows paths are stored as typed. '...' is literal, and "..." allows \" and \\. A # starts a comment at the start of a
+//! line, or as a word of its own.
 
 const QUOTES: [char; 2] = ['\'', '"'];
 
@@ -9,7 +10,13 @@ const QUOTES: [char; 2] = ['\'', '"'];
 pub fn split_words(line: &str) -> Result<Vec<String>, String> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();
-    while !rest.is_empty() && !rest.starts_with('#') {
+    while !rest.is_empty() {
+        let after_hash = rest.strip_prefix('#');
+        if after_hash
+            .is_some_and(|it| words.is_empty() || it.is_empty() || it.starts_with(is_space))
+        {
+            break;
+        }
         let (word, after) = take_word(rest)?;
         words.push(word);
         rest = after.trim_ascii_start();
@@ -91,7 +98,7 @@ mod tests {
 
     #[test]
     fn only_a_leading_quote_quotes() {
-        let table: [(&str, &[&str]); 11] = [
+        let table: [(&str, &[&str]); 12] = [
             ("", &[]),
             ("  # nothing", &[]),
             ("write greeting 'hello, quorum'", &["write", "greeting", "hello, quorum"]),
@@ -99,6 +106,7 @@ mod tests {
             (r"C:\app\new \\host\ it's", &[r"C:\app\new", r"\\host\", "it's"]),
             (r#""two \"words\"" '\n' "\n""#, &["two \"words\"", r"\n", r"\n"]),
             ("''", &[""]),
+            ("color #fff #", &["color", "#fff"]),
             ("a#b # c", &["a#b"]),
             ("k\tv\r\n", &["k", "v"]),
             ("10\u{a0}km", &["10\u{a0}km"]),
