@@ -101,6 +101,9 @@ pub(crate) async fn role(command: RoleCommand, args: &OperatorArgs) -> Result<Co
         }
         RoleCommand::Remove { role } => users.change(vec![AccessChange::RemoveRole { role }]).await,
         RoleCommand::Allow { role, prefix, read: read_only, write: write_only } => {
+            if prefix.is_empty() {
+                print_message("warning: the prefix is empty, so this grants every key");
+            }
             let keys = Range::prefix(&prefix.into());
             let grant = Grant { keys, read: !write_only, write: !read_only };
             let allow = AccessChange::Allow { role, grant };
@@ -224,6 +227,9 @@ impl Users {
         let password = ask_password(&format!("New password for {user}"), "QUORATE_NEW_PASSWORD")?;
         if password.is_empty() {
             return Err(Failure::usage("the password is empty"));
+        }
+        if ask_password("Repeat it", "QUORATE_NEW_PASSWORD")? != password {
+            return Err(Failure::usage("the passwords differ, so nothing was changed"));
         }
         Ok(Some(Password {
             salt,
