@@ -188,9 +188,10 @@ pub fn ask(question: &str) -> Result<bool, Failure> {
 
 /// A size for people, rounded up.
 pub fn size(bytes: u64) -> String {
-    match bytes < 10 << 20 {
-        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        false => format!("{} MiB", bytes.div_ceil(1 << 20)),
+    match bytes {
+        ..1_024 => format!("{bytes} B"),
+        1_024..10_485_760 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        _ => format!("{} MiB", bytes.div_ceil(1 << 20)),
     }
 }
 
