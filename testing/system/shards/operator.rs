@@ -295,3 +295,19 @@ fn undo_does_not_take_a_move_for_a_change() {
     cluster.run_ok(&words("undo --prefix a/ --yes"));
     assert_eq!(cluster.run_ok(&words("list a/ --count")), "3\n");
 }
+
+#[test]
+fn a_move_into_a_full_quota_stops_and_says_why() {
+    let cluster = Cluster::start(2, 1);
+    cluster.move_prefix("a/2", 2);
+    cluster.run_ok(&words("quota set a/ 1KiB"));
+    let value = "v".repeat(700);
+    for key in ["a/1", "a/2"] {
+        cluster.run_ok(&["write", key, &value]);
+    }
+    // The second shard gets the quota a moment later.
+    wait_until("it has the quota", || {
+        !cluster.run(&["write", "a/2", &value.repeat(2)]).status.success()
+    });
+    expect(&run(&cluster, "shard move 2 --prefix a/1"), 3, "quota");
+}

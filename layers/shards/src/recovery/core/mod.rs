@@ -332,6 +332,7 @@ fn is_lasting(error: &Error) -> bool {
     match error {
         Error::Refused(Refused::Full { .. } | Refused::Denied(_)) => true,
         Error::Refused(refused) => refused.is_permanent(),
+        Error::Failed(CommandError::Limit(_)) => true,
         Error::Failed(CommandError::Shard(why)) => {
             !matches!(**why, ShardError::Outdated | ShardError::NotSharded)
         }
