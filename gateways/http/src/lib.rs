@@ -460,6 +460,9 @@ fn failure(error: Error) -> HttpResponse {
         Error::Refused(refused) if refused.is_permanent() => {
             status(StatusCode::BAD_REQUEST, refused.to_string())
         }
+        error if error.kind() == quorate_client::ErrorKind::StoreFull => {
+            status(StatusCode::INSUFFICIENT_STORAGE, error.to_string())
+        }
         error => status(StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
     }
 }
