@@ -27,6 +27,8 @@ pub(crate) struct Records {
     bytes: usize,
     /// How many of them have system keys.
     system_keys: usize,
+    /// Whether the key that turns access control on exists. Every request asks that.
+    has_switch: bool,
     usage: Usage,
 }
 
@@ -73,16 +75,24 @@ impl Records {
             self.system_keys -= usize::from(key.is_system());
         }
         if key.is_system() {
-            self.measure_quota(key);
+            self.note_system_key(key);
         } else if !self.usage.is_empty() {
             self.usage.count(key, size_of_key(key, before.as_ref()), after_bytes);
         }
         Ok(before)
     }
 
-    /// If this system key is that of a quota, counts the keys with its prefix.
-    fn measure_quota(&mut self, key: &Key) {
-        let Some(SystemKey::Quota(prefix)) = SystemKey::of(key) else { return };
+    /// Updates what is derived from a system key.
+    fn note_system_key(&mut self, key: &Key) {
+        match SystemKey::of(key) {
+            Some(SystemKey::Switch) => self.has_switch = self.get(key).is_some(),
+            Some(SystemKey::Quota(prefix)) => self.measure_quota(key, prefix),
+            _ => {}
+        }
+    }
+
+    /// Counts the keys with the prefix of a quota.
+    fn measure_quota(&mut self, key: &Key, prefix: String) {
         let start = Key::from(prefix.as_str());
         let bytes_max = self.get(key).and_then(|record| exact::decode(record.value.as_bytes()));
         let quota = bytes_max.map(|bytes_max| {
@@ -94,6 +104,10 @@ impl Records {
             quota
         });
         self.usage.set(start, quota);
+    }
+
+    pub(crate) fn has_switch(&self) -> bool {
+        self.has_switch
     }
 
     pub(crate) fn usage(&self) -> &Usage {
@@ -145,12 +159,12 @@ impl FromIterator<(Key, Arc<Record>)> for Records {
         });
         let live: BTreeMap<Key, _> = records.collect();
         let system_keys = live.keys().rev().take_while(|key| key.is_system()).count();
-        let usage = Usage::default();
-        let mut records = Self { live, fingerprint, bytes: all_bytes, system_keys, usage };
+        let mut records =
+            Self { live, fingerprint, bytes: all_bytes, system_keys, ..Self::default() };
         let quotas: Vec<_> =
             records.range(&SystemKey::quotas()).map(|(key, _)| key.clone()).collect();
-        for key in &quotas {
-            records.measure_quota(key);
+        for key in quotas.iter().chain([&SystemKey::Switch.key()]) {
+            records.note_system_key(key);
         }
         records
     }

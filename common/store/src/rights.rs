@@ -128,7 +128,7 @@ impl Store {
     /// Whether clients need a user and its rights.
     #[must_use]
     pub fn access_is_on(&self) -> bool {
-        self.records.system_keys() > 0 && self.records.get(&SystemKey::Switch.key()).is_some()
+        self.records.has_switch()
     }
 
     /// A user that exists.
