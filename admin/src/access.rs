@@ -13,7 +13,7 @@ use quorate_transport::stub::within;
 use serde::de::DeserializeOwned;
 use tokio::time::{sleep, timeout};
 
-use crate::Operator;
+use crate::{Operator, shards};
 
 /// How often a shard is asked whether it has the users.
 const USERS_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -42,18 +42,20 @@ impl<'a> Access<'a> {
         self.0.command(Command::Access(changes), options).await.map(drop)
     }
 
-    /// Refuses changes that a shard would not understand. The first shard's coordinator checks only its own version.
+    /// Refuses changes that a cluster or a shard would not understand. A coordinator checks only the version of its own
+    /// shard, and one of release 1.0 hangs up instead.
     async fn check_versions(self, changes: &[AccessChange]) -> Result<(), Error> {
         let needed = changes.iter().map(AccessChange::since_version).max().unwrap_or(1);
         if needed == 1 {
             return Ok(());
         }
-        for (id, shard) in self.0.shards(VERSIONS_TIMEOUT).await? {
+        for (id, shard) in shards::each(self.0, VERSIONS_TIMEOUT).await? {
             let nodes = Operator::new(&shard).status(VERSIONS_TIMEOUT).await.nodes;
             if !nodes.iter().flat_map(|node| &node.status).any(|status| status.rules >= needed) {
+                let who = id.map_or("the cluster".to_owned(), |id| id.to_string());
                 let why = format!(
-                    "this needs state machine version {needed} in all shards, and {id} does not report \
-                     it; start its machines, and run `quorate upgrade finish` there"
+                    "this needs state machine version {needed}, and {who} does not report it; once all \
+                     its machines run the new release, run `quorate upgrade finish` there"
                 );
                 return Err(Error::Refused(Refused::Invalid { why }));
             }
