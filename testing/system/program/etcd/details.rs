@@ -2,7 +2,7 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_etcd::pb;
 use quorate_harness::{Fleet, TIMEOUT, free_pair, succeeds, wait_until};
@@ -74,8 +74,9 @@ async fn a_restarted_machine_reports_no_old_revision_and_holds_a_write_until_it_
     let put = tokio::spawn(async move {
         call::<_, pb::PutResponse>(&waiting, "/etcdserverpb.KV/Put", put_of("k", "2")).await
     });
-    // Each of these takes two seconds, as long as a write used to wait.
-    for _ in 0..2 {
+    // A write used to wait for two seconds.
+    let begun = Instant::now();
+    while begun.elapsed() < Duration::from_secs(3) {
         let status: Result<pb::StatusResponse, _> =
             call(&channel, "/etcdserverpb.Maintenance/Status", pb::StatusRequest {}).await;
         assert_eq!(error(status).0, Code::Unavailable);
