@@ -215,7 +215,9 @@ impl Driver {
 
     fn begin_copy(&mut self, session: u64, theirs: &Position) {
         let ours = self.store.position();
-        let must_keep = theirs.has_newer_history_than(&ours) && self.age().is_some();
+        // An empty state has no checkpoint, even if it was complete.
+        let has_state = self.age().is_some() && ours.applied != EntryId::ZERO;
+        let must_keep = theirs.has_newer_history_than(&ours) && has_state;
         let problem = if !self.may_copy(theirs) {
             Some(Problem::Passing("its source lags behind it".to_owned()))
         } else if theirs.rules > self.rules_known {

@@ -102,7 +102,7 @@ impl Observer {
         driver.settle();
         let after = driver.store().position();
         checks.observers.moved(name, before.applied, after.applied);
-        if is_copied && has_served {
+        if is_copied && has_served && before.applied != EntryId::ZERO {
             checks.observers.copied(name, &before, &after, self.disk.kept);
         }
         let outputs = driver.outputs();

@@ -24,6 +24,14 @@ fn revisions_rise_across_a_loss_of_data() {
     assert!(checked.is_some(), "{}", batch.figures);
 }
 
+/// It tried to keep a checkpoint that did not exist, and never got past that error.
+#[test]
+fn an_empty_observer_copies_a_new_history() {
+    let batch = run_seeds(Subject::Cluster, 1_798_517_369..1_798_517_370, 1, false);
+    let failed: Vec<_> = batch.failed.iter().map(|it| &it.violation).collect();
+    assert!(failed.is_empty(), "{failed:?}");
+}
+
 #[test]
 fn a_few_seeds_run_without_a_violation() {
     let batch = run_seeds(Subject::Cluster, 1..121, 2, false);
