@@ -140,7 +140,7 @@ async fn connect_all(
 async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
     let name = |text: &str| text.parse::<Name>().map_err(|why| anyhow!(why));
     let client = store.connect().await?;
-    let salt = Operator::new(&client).status(TIMEOUT).await.server?.1.cluster;
+    let salt = Operator::new(client.router()).status(TIMEOUT).await.server?.1.cluster;
     let (role, keys) = (name("devices")?, Range::prefix(&"mqtt/{user}/".into()));
     let mut changes = vec![
         AccessChange::AddUser { user: name(ROOT)?, password: None },
@@ -154,5 +154,5 @@ async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
         changes.push(AccessChange::SetRole { user: name(id)?, role: role.clone(), has: true });
     }
     changes.push(AccessChange::Switch { on: true });
-    Ok(Access::new(&client).change(changes, ChangeOptions::default()).await?)
+    Ok(Access::new(client.router()).change(changes, ChangeOptions::default()).await?)
 }

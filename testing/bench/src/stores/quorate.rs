@@ -120,7 +120,7 @@ impl Quorate {
         observer: &Router,
         process: usize,
     ) -> Result<NodeStatus> {
-        let status = observer.status(STATUS_TIMEOUT).await;
+        let status = Operator::new(observer).status(STATUS_TIMEOUT).await;
         let (_, server) = status.server.as_ref().map_err(Clone::clone)?;
         let view = server.active.as_ref().context("no view is active")?;
         let known = |node| server.nodes.get(&node).map(|known| known.address.clone());

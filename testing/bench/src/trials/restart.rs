@@ -38,7 +38,7 @@ pub(crate) async fn measure(testbed: &Testbed, keys: u32) -> Result<Restarts> {
         store.processes().restart(0)?;
         let key = data.key(&mut Rng(round));
         let bytes = loop {
-            let mut client = store.observer()?;
+            let mut client = quorate_client::Client::from(store.observer()?);
             if let Ok(read) = timeout(ATTEMPT_TIMEOUT, Connection::read(&mut client, key)).await {
                 break read?;
             }
