@@ -76,13 +76,15 @@ impl Statements {
         stdin_is_free: bool,
     ) -> Result<Self, Failure> {
         let text = match (file, lines) {
-            (Some(file), _) => String::from_utf8(read_file(file)?).map_err(Failure::usage)?,
-            (None, [dash]) if dash == "-" => {
-                String::from_utf8(take_value("-", stdin_is_free)?).map_err(Failure::usage)?
-            }
-            (None, lines) => lines.join("\n"),
+            (Some(file), _) => Some(read_file(file)?),
+            (None, [dash]) if dash == "-" => Some(take_value("-", stdin_is_free)?),
+            (None, _) => None,
         };
-        parse(&text).map_err(|why| {
+        let parsed = match text {
+            Some(text) => parse(String::from_utf8(text).map_err(Failure::usage)?.lines()),
+            None => parse(lines.iter().map(String::as_str)),
+        };
+        parsed.map_err(|why| {
             // Every line but `else` has several words.
             let is_word = |line: &String| !line.contains(' ') && line != "else";
             Failure::usage(match lines.len() > 1 && lines.iter().any(is_word) {
@@ -319,10 +321,24 @@ pub fn not_added_output(key: &str, why: &str, lock_lost: bool) -> CommandOutput 
     CommandOutput::unmet(why.to_owned(), NotAddedJson { key, done: false, lock_lost })
 }
 
-fn parse(text: &str) -> Result<Statements, String> {
+/// Refuses an argument with a line break outside of quotes. It may come from a variable, and must not start a statement.
+fn check_line_breaks(line: &str, words: &[String]) -> Result<(), String> {
+    let quoted: usize = words.iter().map(|word| word.matches('\n').count()).sum();
+    if line.trim_ascii().matches('\n').count() > quoted {
+        return Err(
+            "an argument has a line break outside of quotes; quote a value that has one, and \
+            pass several lines as separate arguments, or on standard input with `quorate txn -`"
+                .to_owned(),
+        );
+    }
+    Ok(())
+}
+
+fn parse<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Statements, String> {
     let (mut txn, mut is_else) = (Statements::default(), false);
-    for line in text.lines() {
+    for line in lines {
         let words = split_words(line)?;
+        check_line_breaks(line, &words)?;
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         match words.as_slice() {
             [] => {}
@@ -528,7 +544,7 @@ mod tests {
             ("if a = 1\nread a\nif b = 1", "'if b = 1' comes too late"),
         ];
         for (text, hint) in table {
-            let why = parse(text).unwrap_err();
+            let why = parse(text.lines()).unwrap_err();
             assert!(why.contains(hint), "{text}: {why}");
         }
     }
