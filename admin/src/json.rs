@@ -62,6 +62,18 @@ impl<'a> RangeFields<'a> {
     }
 }
 
+/// The names of all fields that [`item_json`] can write.
+pub(crate) const ITEM_FIELDS: [&str; 8] = [
+    "key",
+    "key_base64",
+    "value",
+    "value_base64",
+    "revision",
+    "created",
+    "headers_base64",
+    "lease",
+];
+
 #[derive(Serialize)]
 struct ItemJson<'a> {
     #[serde(flatten)]

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 
 use super::{BATCH_BYTES, BATCH_KEYS};
 use crate::backup::{BackupReader, BadBackup};
-use crate::json::put_from_json;
+use crate::json::{ITEM_FIELDS, put_from_json};
 use crate::{AdminError, Progress};
 
 /// A file that can be restored.
@@ -89,6 +89,15 @@ impl Source {
             if !fields["lease"].is_null() {
                 *expiring += 1;
                 continue;
+            }
+            let mut names = fields.as_object().into_iter().flat_map(|it| it.keys());
+            if let Some(name) = names.find(|name| !ITEM_FIELDS.contains(&name.as_str())) {
+                return Err(AdminError::invalid(format!(
+                    "line {} of {} has the field \"{name}\", which an import would ignore; keep only \
+                     the key and the value, as `jq -c '{{key, value}}'` does",
+                    at + 1,
+                    file.display()
+                )));
             }
             let put = put_from_json(&fields).ok_or_else(|| {
                 AdminError::invalid(format!(

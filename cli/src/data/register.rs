@@ -9,7 +9,7 @@ use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::print_message;
 use quorate_cli_common::signals::Signals;
 use quorate_client::router::command::{Item, Operation, Put, Txn};
-use quorate_client::router::{Leases, Router, wait_for_key};
+use quorate_client::router::{Leases, ReadOptions, Refused, Router, wait_for_key};
 use quorate_client::{Client, Error, Key, Lease, LeaseId, Value};
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -67,11 +67,31 @@ impl Registration<'_> {
     async fn begin(&mut self) -> Result<(), Failure> {
         // A grant takes no timeout. So first wait for a coordinator, with ours.
         self.client.connection().committed(self.args.common.request.timeout).await?;
+        self.check_not_permanent().await?;
         // With a check, this only shows that the user may have leases.
         let lease = self.grant().await?;
         if self.args.check.is_none() {
             self.write(lease.id()).await?;
             self.lease = Some(lease);
+        }
+        Ok(())
+    }
+
+    /// Refuses to take over a permanent key, which would be deleted when the command ends.
+    async fn check_not_permanent(&self) -> Result<(), Failure> {
+        let options = ReadOptions::default().timeout(self.args.common.request.timeout);
+        let found = match self.client.query(Txn::get(self.key.clone()), options).await {
+            // A user who may only write the key cannot look.
+            Err(Error::Refused(Refused::Denied(_))) => return Ok(()),
+            found => found?.result,
+        };
+        if found.item().is_some_and(|item| item.lease == LeaseId::NONE) {
+            let why = format!(
+                "{} is a permanent key, and `register` would replace and then delete it; choose \
+                 another key, or delete this one first",
+                self.args.key
+            );
+            return Err(Failure::new(Code::Unmet, why));
         }
         Ok(())
     }

@@ -21,6 +21,37 @@ fn values_are_stored_as_typed_in_transactions_and_scripts() {
 }
 
 #[test]
+fn a_line_break_in_an_argument_starts_no_statement() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "kept", "v"]);
+    for line in ["write k v\ndelete kept", "write k v # note\ndelete kept"] {
+        assert!(stderr(&fleet.run(&["txn", line])).contains("line break"), "{line}");
+    }
+    fleet.run_ok(&["txn", "write k 'v\ndelete kept'\n"]);
+    assert_eq!(fleet.run_ok(&["read", "k"]), "v\ndelete kept\n");
+    assert_eq!(fleet.run_ok(&["read", "kept"]), "v\n");
+}
+
+#[test]
+fn register_leaves_a_permanent_key_alone() {
+    let fleet = Fleet::founded(1);
+    fleet.run_ok(&["write", "web", "settings"]);
+    let refused = fleet.run(&["register", "web", "here", "--", "true"]);
+    assert!(stderr(&refused).contains("permanent key"), "{refused:?}");
+    assert_eq!(fleet.run_ok(&["read", "web"]), "settings\n");
+}
+
+#[test]
+fn an_import_ignores_no_field() {
+    let fleet = Fleet::founded(1);
+    let lines = [json!({ "key": "a", "value": "" }), json!({ "key": "b", "value": "", "ttl": 5 })];
+    std::fs::write(fleet.dir().join("keys"), format!("{}\n{}\n", lines[0], lines[1])).unwrap();
+    let refused = fleet.run(&["import", "keys"]);
+    assert!(stderr(&refused).contains("line 2 of keys has the field \"ttl\""), "{refused:?}");
+    assert_eq!(fleet.run_ok(&["list", "--count"]), "0\n");
+}
+
+#[test]
 fn a_password_can_be_replaced_in_a_full_store() {
     let fleet = Fleet::founded(1);
     let user = |command, name, password| {
