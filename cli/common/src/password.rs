@@ -19,11 +19,12 @@ pub fn ask_password(prompt: &str, variable: &str) -> Result<String, Failure> {
         let why = format!("no terminal to ask for the password; set {variable}");
         return Err(Failure::usage(why));
     }
-    print_message(&format!("{prompt}:"));
     let found = tcgetattr(&stdin).map_err(Failure::usage)?;
     let mut silent = found.clone();
     silent.local_modes.remove(LocalModes::ECHO);
     tcsetattr(&stdin, OptionalActions::Flush, &silent).map_err(Failure::usage)?;
+    // Only now, because earlier input is echoed, and then discarded.
+    print_message(&format!("{prompt}:"));
     let mut password = String::new();
     let read = stdin.lock().read_line(&mut password);
     // If the terminal is gone, there is nothing to restore.

@@ -221,3 +221,18 @@ fn undo_does_nothing_if_a_key_changes_while_it_asks() {
     assert_eq!(terminal.wait(), Some(6));
     assert_eq!(fleet.run_ok(&["read", "a/1"]), "new\n");
 }
+
+#[test]
+fn a_new_password_must_be_typed_twice() {
+    let fleet = Fleet::founded(1);
+    let add = format!("user add ada --server {}", fleet.addresses[0]);
+    for (repeated, code) in [("secrte\r", 2), ("secret\r", 0)] {
+        let Some(mut terminal) = Terminal::start(fleet.dir(), &add) else { return };
+        terminal.wait_for("New password for ada:");
+        terminal.press("secret\r");
+        terminal.wait_for("Repeat it:");
+        terminal.press(repeated);
+        assert_eq!(terminal.wait(), Some(code));
+        assert_eq!(fleet.run_ok(&["user", "list"]).contains("ada"), code == 0);
+    }
+}
