@@ -24,6 +24,8 @@ use super::event::{CallId, EntryApplied, OwnReplica};
 use super::queue::{Claim, Queue, Waiting, Work};
 use super::recent::{BATCH_BYTES_MAX, Batch};
 
+/// The leases of one user may take the size limit of the state, divided by this number.
+const LEASE_SHARE: u64 = 32;
 /// How many entries one batch holds; the rest waits for the next.
 pub const BATCH_ENTRIES_MAX: usize = 4_096;
 
@@ -256,6 +258,9 @@ fn check(
         }
         _ => {}
     }
+    if matches!(command, Command::Grant { .. }) {
+        check_lease_share(&waiting.author, store, replica.state_bytes_max)?;
+    }
     // A slice holds the largest value, and must not be refused.
     let is_slice = matches!(command, Command::Shard(it) if matches!(**it, ShardCommand::Take(_)));
     if waiting.bytes
@@ -270,6 +275,18 @@ fn check(
         }
         _ => Ok(store.estimate(command)),
     }
+}
+
+/// Keeps a user from filling the state with leases, which belong to no prefix and so to no quota.
+fn check_lease_share(author: &Author, store: &Store, state_bytes_max: u64) -> Result<(), Refused> {
+    let held = store.limited_lease_bytes(&author.who);
+    if held.is_some_and(|bytes| bytes > state_bytes_max / LEASE_SHARE) {
+        return Err(invalid(format!(
+            "the leases of this user take 1/{LEASE_SHARE} of state_bytes_max, which is the limit; \
+             revoke some, or share one among many keys"
+        )));
+    }
+    Ok(())
 }
 
 /// Keeps entries out of the log that a node of an older release could not decode.

@@ -33,9 +33,22 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
     all: BTreeMap<LeaseId, Lease>,
-    owned: BTreeMap<Name, BTreeSet<LeaseId>>,
-    /// The length of the keys that they name.
-    key_bytes: usize,
+    owned: BTreeMap<Name, Owned>,
+    bytes: usize,
+}
+
+/// The leases of one user.
+#[derive(Debug, Default)]
+struct Owned {
+    ids: BTreeSet<LeaseId>,
+    bytes: usize,
+}
+
+impl Lease {
+    /// The size without the attached keys, which count as records.
+    fn bytes(&self) -> usize {
+        LEASE_BYTES + self.key.as_ref().map_or(0, Key::len)
+    }
 }
 
 impl Leases {
@@ -46,7 +59,7 @@ impl Leases {
         let limited = lease.owner.as_ref().filter(|owner| !owner.is_root());
         if limited
             .and_then(|owner| self.owned.get(owner))
-            .is_some_and(|it| it.len() >= LEASES_OF_USER_MAX)
+            .is_some_and(|it| it.ids.len() >= LEASES_OF_USER_MAX)
         {
             return Answer::Failed(CommandError::TooManyLeases);
         }
@@ -60,20 +73,23 @@ impl Leases {
             return;
         }
         if let Some(owner) = &lease.owner {
-            self.owned.entry(owner.clone()).or_default().insert(id);
+            let owned = self.owned.entry(owner.clone()).or_default();
+            owned.ids.insert(id);
+            owned.bytes += lease.bytes();
         }
-        self.key_bytes += lease.key.as_ref().map_or(0, Key::len);
+        self.bytes += lease.bytes();
         self.all.insert(id, lease);
     }
 
     pub(crate) fn remove(&mut self, id: LeaseId) {
-        let Some(Lease { owner, key, .. }) = self.all.remove(&id) else { return };
-        self.key_bytes -= key.as_ref().map_or(0, Key::len);
-        let Some(owner) = owner else { return };
-        let owned = self.owned.get_mut(&owner).expect("each owner has a set");
-        owned.remove(&id);
-        if owned.is_empty() {
-            self.owned.remove(&owner);
+        let Some(lease) = self.all.remove(&id) else { return };
+        self.bytes -= lease.bytes();
+        let Some(owner) = &lease.owner else { return };
+        let owned = self.owned.get_mut(owner).expect("each owner has a set");
+        owned.ids.remove(&id);
+        owned.bytes -= lease.bytes();
+        if owned.ids.is_empty() {
+            self.owned.remove(owner);
         }
     }
 
@@ -89,7 +105,7 @@ impl Leases {
         &self,
         owner: &Name,
     ) -> impl Iterator<Item = (LeaseId, &Lease)> + use<'_> {
-        self.owned.get(owner).into_iter().flatten().map(|id| (*id, &self.all[id]))
+        self.owned.get(owner).into_iter().flat_map(|it| &it.ids).map(|id| (*id, &self.all[id]))
     }
 
     /// Moves a key from the lease of its old record to that of the new one.
@@ -107,10 +123,10 @@ impl Leases {
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.all.len() * LEASE_BYTES + self.key_bytes
+        self.bytes
     }
 
     pub(crate) fn bytes_of(&self, owner: &Name) -> usize {
-        self.owned.get(owner).map_or(0, BTreeSet::len) * LEASE_BYTES
+        self.owned.get(owner).map_or(0, |owned| owned.bytes)
     }
 }

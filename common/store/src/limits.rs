@@ -15,6 +15,13 @@ impl Store {
         self.rules() >= 2 && self.rights(who) != Ok(Rights::All)
     }
 
+    /// The size of a user's leases. `None` for an administrator, whose leases have no limit.
+    #[must_use]
+    pub fn limited_lease_bytes(&self, who: &Principal) -> Option<u64> {
+        let owner = who.name().filter(|_| self.is_limited(who))?;
+        Some(self.leases.bytes_of(owner) as u64)
+    }
+
     /// Counts the keys of all ranges that a request will delete, before anything is changed. Stops at the limit.
     pub(crate) fn check_deletes(
         &self,
