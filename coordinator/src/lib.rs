@@ -275,6 +275,9 @@ impl Core {
             if from == self.me && matches!(self.phase, Phase::Pulling { .. }) {
                 return self.continue_pull(step);
             }
+            if round.is_none() {
+                self.note_if_applying(step.now, from);
+            }
             if self.streams.answered(step, from, sequence, answer) {
                 if from != self.me && *last < self.barrier.max(self.committed) {
                     self.catches_up(step, from);
@@ -303,6 +306,17 @@ impl Core {
             self.progress_at = step.now;
         } else {
             self.barrier_progresses(step);
+        }
+    }
+
+    /// A node has acknowledged an append. If it is a member that delays a round, it is still applying a long entry. Any
+    /// other coordinator would have to wait for that as well, so the round is not stuck.
+    fn note_if_applying(&mut self, now: Moment, node: NodeId) {
+        let stream = self.streams.peers.get(&node).filter(|_| self.view.members.contains(node));
+        if stream.is_some_and(|it| it.delays_round(now, self.settings.suspect_after_ms))
+            && let Some(since) = &mut self.rounds.unfinished_since
+        {
+            *since = now;
         }
     }
 
@@ -421,8 +435,7 @@ impl Core {
             return;
         }
         let header = self.header_for_others(step.replica);
-        let idle_after = self.settings.heartbeat_ms;
-        self.streams.tick(step, idle_after, &header);
+        self.streams.tick(step, &self.settings, &header);
         if self.is_activated() {
             self.resign_if_stuck(step);
         }

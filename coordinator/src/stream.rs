@@ -12,7 +12,7 @@ use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::epoch_index::EpochIndex;
 use quorate_protocol::rpc::ReplicaRefused;
 use quorate_protocol::rpc::replica::Appended;
-use quorate_protocol::time::Moment;
+use quorate_protocol::time::{Millis, Moment};
 
 use super::Step;
 use super::event::Sequence;
@@ -46,6 +46,8 @@ pub(super) struct Stream {
     valid_from: Sequence,
     /// Since when an acknowledgement is awaited. Other answers do not end the wait.
     pub(super) waiting_since: Option<Moment>,
+    /// Since when the answer to a read round is awaited. The receiver first applies the round's entry, which can take long.
+    pub(super) round_asked_at: Option<Moment>,
     /// When it last acknowledged an append.
     pub(super) last_ack: Option<Moment>,
     /// When it last said that it has no room. `None` once it has room again.
@@ -68,6 +70,7 @@ impl Stream {
             opened_at,
             valid_from: opened_at,
             waiting_since: None,
+            round_asked_at: None,
             last_ack: None,
             full_at: None,
             refused: None,
@@ -95,6 +98,11 @@ impl Stream {
     /// Whether the receiver has caught up, except for batches in flight.
     pub(super) fn flows(&self) -> bool {
         matches!(self.mode, Mode::Flowing { feeding: None, .. })
+    }
+
+    /// Whether the receiver has owed the answer to a round for this long.
+    pub(super) fn delays_round(&self, now: Moment, time: Millis) -> bool {
+        self.round_asked_at.is_some_and(|at| now >= at + time)
     }
 
     /// What to send now as append `next`: the entry that it follows, and its batch. `None` instead of a
@@ -158,6 +166,9 @@ impl Stream {
         tail: EntryId,
         answer: Option<&Appended>,
     ) -> bool {
+        if !matches!(answer, None | Some(Appended::Held { round: None, .. })) {
+            self.round_asked_at = None;
+        }
         if let Some(&Appended::Held { last, room, .. }) = answer {
             return self.acknowledged(step.now, sequence, next, last, room);
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use quorate_protocol::entry_id::EntryId;
 use quorate_protocol::ids::NodeId;
 use quorate_protocol::rpc::replica::{Append, Appended, CopyOrder};
+use quorate_protocol::settings::Settings;
 use quorate_protocol::time::Millis;
 use quorate_protocol::view::Members;
 
@@ -66,6 +67,7 @@ impl Streams {
             // What is in flight stays valid.
             stream.refused = None;
             stream.waiting_since = None;
+            stream.round_asked_at = None;
             stream.ask_again();
         }
     }
@@ -161,8 +163,9 @@ impl Streams {
 
     /// Time has passed: asks again if an answer was lost, tells idle receivers what is
     /// committed, and gives copy orders.
-    pub(super) fn tick(&mut self, step: &mut Step<'_>, idle_after: Millis, header: &Append) {
-        let tail = self.tail;
+    pub(super) fn tick(&mut self, step: &mut Step<'_>, settings: &Settings, header: &Append) {
+        let (tail, idle_after) = (self.tail, settings.heartbeat_ms);
+        self.ping_delayed(step, settings.suspect_after_ms, header);
         for node in self.peers.keys().copied().collect::<Vec<_>>() {
             let me = self.me;
             let Some(stream) = self.peers.get_mut(&node) else { continue };
@@ -190,6 +193,21 @@ impl Streams {
                 Mode::Probing { .. } | Mode::Flowing { .. } => {}
             }
             self.pump(step, node, header);
+        }
+    }
+
+    /// Sends a notice to each member that has not answered a round for `interval`. A member that is still applying a long
+    /// entry acknowledges that at once, and so is not evicted.
+    fn ping_delayed(&mut self, step: &mut Step<'_>, interval: Millis, header: &Append) {
+        let is_due = |stream: &Stream| {
+            stream.delays_round(step.now, interval)
+                && step.now >= stream.sent_at + interval
+                && stream.acked > EntryId::ZERO
+                && !matches!(stream.mode, Mode::Copying { .. })
+        };
+        let due = self.peers.iter().filter(|(_, stream)| is_due(stream));
+        for (node, held) in due.map(|(node, stream)| (*node, stream.acked)).collect::<Vec<_>>() {
+            self.send_notice(step, node, held, header);
         }
     }
 
@@ -231,6 +249,7 @@ impl Streams {
         let sequence = self.sequence();
         let Some(stream) = self.peers.get_mut(&node) else { return };
         stream.sent(step.now);
+        stream.round_asked_at.get_or_insert(step.now);
         let last = header.committed;
         let append = Append { prev: last, round: Some(round), ..header.clone() };
         step.effects.push(Effect::Append { to: node, sequence, append, last });

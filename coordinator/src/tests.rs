@@ -11,6 +11,7 @@
 //! prepared NODE POSITION | fenced=e2/n2 | marked | incarnation=inc0 | notready | lost
 //! held NODE [LAST] [all=] [full=] acknowledges the oldest unanswered append, or all of them;
 //!                                 `full`: the log has no room for more
+//! applying NODE…                  acknowledges all appends but the rounds
 //! gap NODE HINT, refused NODE fenced=e2/n2|marked|notready|incarnation=inc0, lost NODE
 //! answers NODE [other|unknown|nothing] [epoch=] [number=]  answers the oldest unanswered round; by default with the
 //!                                 fingerprint of our own state
@@ -210,6 +211,20 @@ impl Runner {
             }
         }
         if all { Ok(output) } else { Err("nothing is unanswered".into()) }
+    }
+
+    /// Plays nodes that apply a long entry: they acknowledge appends, and answer no round.
+    fn applying(&mut self, args: &mut Args<'_>) -> ScriptResult<String> {
+        let mut output = String::new();
+        while let Some(from) = args.word().map(parse).transpose()? {
+            while let Some(sent) = self.world.oldest(from) {
+                if sent.round.is_none() {
+                    let held = Appended::Held { last: sent.last, round: None, room: true };
+                    output += &self.appended(from, sent, Some(held));
+                }
+            }
+        }
+        Ok(output)
     }
 
     fn appended(&mut self, from: NodeId, sent: Sent, answer: Option<Appended>) -> String {
@@ -434,6 +449,7 @@ impl Runner {
                 let last = args.word().map(parse).transpose()?;
                 self.held(from, last, all, room)?
             }
+            "applying" => self.applying(args)?,
             "gap" | "refused" | "lost" => {
                 let from = args.take()?;
                 let answer = match name {

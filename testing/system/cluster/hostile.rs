@@ -359,7 +359,7 @@ fn costly_requests_stop_no_heartbeat() {
         assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
 
         // Many changes are all applied. Each alone is shorter than a slice. The nodes share the processors here, so one
-        // may fall far enough behind to be evicted for a while.
+        // may fall seconds behind.
         let mut changes = JoinSet::new();
         for _ in 0..100 {
             let client = client.clone();
@@ -373,7 +373,7 @@ fn costly_requests_stop_no_heartbeat() {
             let log = cluster.log(node);
             assert!(!log.contains("the core hangs") && !log.contains("is silent"), "{node}");
         }
-        cluster.settled(&cluster.up()).await;
+        assert_eq!(cluster.settled(&cluster.up()).await, view, "no node was evicted");
         cluster.end();
     });
 }
