@@ -117,12 +117,12 @@ groups:
           summary: "History was dropped before the router had read it, so devices may have lost messages."
           action: "Keep a machine with --mqtt running, or raise the setting history_bytes."
       - alert: QuorateQuotaAlmostUsed
-        expr: max by (prefix) (quorate_quota_used_bytes / (quorate_quota_bytes > 0)) > 0.9
+        expr: max(quorate_quota_used_percent_max) >= 90
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "The keys that begin with {{ $labels.prefix }} use {{ $value | humanizePercentage }} of their quota."
-          action: "Delete some of these keys, or raise the quota with `quorate quota set`."
+          summary: "The keys of a prefix use {{ $value }} % of their quota."
+          action: "`quorate quota list` shows the prefix. Delete some of its keys, or raise the quota with `quorate quota set`."
       - alert: QuorateMqttDrops
         expr: sum by (reason) (rate(quorate_mqtt_dropped_total{reason!~"expired|unacknowledged"}[5m])) > 0
         for: 10m

@@ -45,7 +45,8 @@ pub(crate) fn start_etcd(
             let measured = measured.clone();
             Box::pin(async move {
                 let (client, node, extensions) = &*measured;
-                quorate_http::metrics(client, node, extensions, Some(quorate_etcd::VERSION)).await
+                quorate_http::metrics(client, node, extensions, Some(quorate_etcd::VERSION), false)
+                    .await
             })
         });
         quorate_etcd::serve(port.into_listener()?, cluster, client, node, metrics).await

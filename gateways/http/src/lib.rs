@@ -179,13 +179,14 @@ pub async fn metrics(
     node: &str,
     extensions: &[Arc<dyn Extension>],
     etcd_version: Option<&str>,
+    is_administrator: bool,
 ) -> Scrape {
     let metrics = Operator::new(client).metrics_of(node, CLUSTER_TIMEOUT);
     let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
     let (own, metrics, cluster) =
         tokio::join!(own, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
     let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
-    let mut scrape = metrics::render(own, metrics, &cluster);
+    let mut scrape = metrics::render(own, metrics, &cluster, is_administrator);
     if let Some(own) = own.filter(|own| own.cursors.all > 0) {
         let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();
         metrics::cursors::render(&mut scrape, own, cursors);
@@ -246,8 +247,11 @@ impl HttpState {
             "/healthz" => verdict(self.own_status().await.map(drop)),
             "/readyz" => verdict(self.check_ready().await),
             "/metrics" => {
+                let is_administrator = self.is_administrator(&request, connection).await;
                 let _turn = self.scrapers.acquire().await;
-                let scrape = metrics(&self.client, &self.node, &self.extensions, None).await;
+                let scrape =
+                    metrics(&self.client, &self.node, &self.extensions, None, is_administrator)
+                        .await;
                 page(scrape.encode(), quorate_metrics::CONTENT_TYPE)
             }
             path if path.starts_with("/api/") => {
@@ -377,6 +381,19 @@ impl HttpState {
         // The charts are made of metrics, which not every user may see.
         all["points"] = to_json((!sample.is_empty()).then(|| self.charts.lock().json()));
         all
+    }
+
+    /// Whether the caller has logged in with full permissions.
+    async fn is_administrator<B>(&self, request: &Request<B>, connection: &Connection) -> bool {
+        // Asking for an anonymous scraper would count as a denied request.
+        let has_login = request.headers().contains_key(AUTHORIZATION)
+            || !matches!(connection.visitor.principal, Principal::Unknown | Principal::Stranger);
+        if !has_login {
+            return false;
+        }
+        let Ok((client, _)) = self.client_of(request, connection).await else { return false };
+        let options = ReadOptions::default().level(Level::Weak).timeout(CLUSTER_TIMEOUT);
+        Logins::new(&client).check_administrator(options).await.is_ok()
     }
 
     /// A client with the rights of the caller, and who that is.

@@ -25,6 +25,7 @@ pub(super) fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
     cluster: &ClusterStatus,
+    is_administrator: bool,
 ) -> Scrape {
     let mut scrape = Scrape::default();
     process::render(&mut scrape);
@@ -97,6 +98,8 @@ pub(super) fn render(
         scrape.counter(&format!("quorate_{name}"), help, value);
     }
     render_costs(&mut scrape, node, metrics);
+    let is_open = node.is_some_and(|node| !node.access_is_on);
+    render_quotas(&mut scrape, &metrics.quotas, is_administrator || is_open);
     let requests = counts.requests.iter().map(|(operation, outcome, count)| {
         (vec![("operation", operation.clone()), ("outcome", outcome.clone())], *count)
     });
@@ -122,12 +125,6 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
         "About how much memory each part of the state takes.",
         parts.map(|(part, bytes)| (vec![("part", part.to_owned())], bytes)),
     );
-    let of_quotas = |number: fn(&QuotaUsage) -> u64| {
-        metrics.quotas.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
-    };
-    let help = "How much of its quota each prefix uses.";
-    scrape.gauges("quorate_quota_used_bytes", help, of_quotas(|it| it.bytes));
-    scrape.gauges("quorate_quota_bytes", "The quota of each prefix.", of_quotas(|it| it.bytes_max));
     let labels = |cost: &UserCost| vec![("user", cost.user.to_string())];
     scrape.counters(
         "quorate_user_work_total",
@@ -139,6 +136,21 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
         "The memory for their leases and stored answers.",
         metrics.costliest.iter().map(|cost| (labels(cost), cost.bytes)),
     );
+}
+
+/// A prefix is a part of keys, so only administrators see it. The alert needs none.
+fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: bool) {
+    let percents = quotas.iter().filter_map(|it| (it.bytes * 100).checked_div(it.bytes_max));
+    if let Some(percent) = percents.max() {
+        scrape.gauge("quorate_quota_used_percent_max", "The usage of the fullest quota.", percent);
+    }
+    let shown = if shows_prefixes { quotas } else { &[] };
+    let each = |number: fn(&QuotaUsage) -> u64| {
+        shown.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
+    };
+    let help = "How much of its quota each prefix uses.";
+    scrape.gauges("quorate_quota_used_bytes", help, each(|it| it.bytes));
+    scrape.gauges("quorate_quota_bytes", "The quota of each prefix.", each(|it| it.bytes_max));
 }
 
 fn render_histogram(scrape: &mut Scrape, name: &str, help: &str, histogram: &Histogram) {

@@ -3,6 +3,8 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use quorate_harness::attacks::machine::{Machine, PASSWORD};
+use quorate_harness::attacks::web;
 use quorate_harness::{Fleet, TIMEOUT, free_address, run_ok, wait_until};
 
 /// Sends these bytes on a new connection.
@@ -82,4 +84,33 @@ fn a_cluster_with_tls_takes_no_edit_without_a_login() {
         Content-Type: application/json\r\nContent-Length: 0\r\n\r\n";
     let answer = std::io::read_to_string(send(&http, edit)).unwrap();
     assert!(answer.contains("editing needs a login"), "{answer}");
+}
+
+#[tokio::test]
+async fn only_administrators_see_the_prefixes_of_quotas() {
+    let machine = Machine::with_passwords().await;
+    machine.run_ok("root", &["quota", "set", "app/secret/", "1KiB"]);
+    machine.run_ok("root", &["write", "app/secret/k", &"v".repeat(300)]);
+    for (port, login, shows) in [
+        (&machine.http, String::new(), false),
+        (&machine.etcd, String::new(), false),
+        (&machine.http, web::basic("alice", PASSWORD), false),
+        (&machine.http, web::basic("root", PASSWORD), true),
+    ] {
+        let (_, text) = web::get(port, "/metrics", &login);
+        assert!(text.contains("\nquorate_quota_used_percent_max 50"), "{text}");
+        assert_eq!(text.contains("app/secret/"), shows, "{text}");
+    }
+}
+
+#[tokio::test]
+async fn an_edit_beyond_a_quota_gets_507() {
+    let machine = Machine::with_passwords().await;
+    machine.run_ok("root", &["quota", "set", "app/", "1KiB"]);
+    let headers = web::basic("alice", PASSWORD) + "Content-Type: application/json\r\n";
+    let edit = serde_json::json!({ "key": "app/k", "value": "v".repeat(2_000), "revision": 0 });
+    let mut connection = web::Connection::open(&machine.http);
+    connection.send("POST /api/key", &headers, &edit.to_string());
+    let (code, text) = connection.response();
+    assert!(code == 507 && text.contains("quota"), "{text}");
 }
