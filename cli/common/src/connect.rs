@@ -6,6 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate_client::router::{Credentials, Login, Router, Tls};
@@ -17,6 +18,7 @@ use crate::args::{ClusterArgs, ConnectArgs, DATA_DEFAULT};
 use crate::context::Contexts;
 use crate::exit::{Code, Failure};
 use crate::local::{self, runtime::RuntimeFile};
+use crate::output::print_message;
 use crate::password::ask_password;
 
 /// How long a command waits for the status of processes that do not answer.
@@ -24,6 +26,32 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long the node of `--via` is tried directly before the cluster's machines are asked to relay.
 const VIA_HEAD_START: Duration = Duration::from_secs(1);
+
+/// Tells a command that `lock`, `register` or `watch --exec` runs how its parent has named the cluster.
+const OUTER_VARIABLE: &str = "QUORATE_OUTER_CLUSTER";
+
+/// The option with which this process has named its cluster.
+static NAMED_CLUSTER: OnceLock<String> = OnceLock::new();
+
+/// The environment variable for a command that this process runs, if any.
+pub fn variable_for_child() -> Option<(&'static str, &'static str)> {
+    NAMED_CLUSTER.get().map(|option| (OUTER_VARIABLE, option.as_str()))
+}
+
+/// A command does not inherit options. So it warns if its parent has named a cluster, and it has not.
+fn note_named_cluster(connect: &ConnectArgs) {
+    let servers = &connect.cluster.server;
+    if let Some(name) = &connect.context {
+        NAMED_CLUSTER.get_or_init(|| format!("--context {name}"));
+    } else if !servers.is_empty() {
+        NAMED_CLUSTER.get_or_init(|| format!("--server {}", servers.join(",")));
+    } else if let Ok(option) = std::env::var(OUTER_VARIABLE) {
+        print_message(&format!(
+            "warning: this command does not inherit {option}, so it may use another cluster; give it \
+             that option too, or set QUORATE_SERVER or QUORATE_CONTEXT for both"
+        ));
+    }
+}
 
 /// The cluster to connect to.
 #[derive(Clone, Debug)]
@@ -94,6 +122,7 @@ impl Target {
     /// As [`Target::with_login`]. `via` replaces the cluster's addresses: the rest of it may be stopped or out of reach.
     pub fn with_login_via(connect: &ConnectArgs, via: Option<&str>) -> Result<Self, Failure> {
         check_meant_for_cluster(connect)?;
+        note_named_cluster(connect);
         let mut connect = connect.clone();
         let context = context_name(&connect)?;
         if let Some(name) = &context {

@@ -22,6 +22,11 @@ pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error
     let root = Cli::command();
     let words = options_after_command(&root, words);
     let matches = root.try_get_matches_from(&words).map_err(|error| match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion if may_be_value(&words) => clap::Error::raw(
+            ErrorKind::ValueValidation,
+            "nothing was written: this asks for the help or the version. To store such a value, put @= \
+             before it, as in @=-h. For the help, leave the key out\n",
+        ),
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             help::command().try_get_matches_from(&words).err().unwrap_or(error)
         }
@@ -29,6 +34,13 @@ pub(crate) fn parse(words: &[OsString]) -> Result<(Command, Format), clap::Error
     })?;
     let cli = Cli::from_arg_matches(&matches).map_err(|error| error.format(&mut Cli::command()))?;
     Ok((cli.command, format_of(&matches)))
+}
+
+/// Whether `-h` or `-V` may be meant as a value. A script must not take the help for a successful write.
+fn may_be_value(words: &[OsString]) -> bool {
+    let [_, command, arguments @ ..] = words else { return false };
+    let has_key = arguments.iter().any(|word| !word.as_encoded_bytes().starts_with(b"-"));
+    has_key && ["write", "set", "put", "publish"].iter().any(|name| command == name)
 }
 
 /// Adds a tip to the errors of common mistakes.

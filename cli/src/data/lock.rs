@@ -20,6 +20,7 @@ use serde::Serialize;
 use super::keys::prefix_range;
 use crate::args::{self, LeaseTime};
 use quorate_cli_common::args::{Format, RequestArgs};
+use quorate_cli_common::connect::variable_for_child;
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::output::{CommandOutput, escaped, json_line, print_data, print_message};
 use quorate_cli_common::signals::Signals;
@@ -241,7 +242,7 @@ impl RunningCommand {
         // This program, even if an upgrade has replaced its file.
         let mut starter = Command::new("/proc/self/exe");
         starter.args(["run-held", &std::process::id().to_string(), "--"]).args(command);
-        configure(&mut starter)?;
+        configure(starter.envs(variable_for_child()))?;
         if has_group {
             starter.process_group(0);
         }

@@ -15,6 +15,7 @@ use tempfile::NamedTempFile;
 use super::keys::{prefix_range, read_options};
 use crate::args::{self};
 use quorate_cli_common::args::RequestArgs;
+use quorate_cli_common::connect::variable_for_child;
 use quorate_cli_common::exit::Failure;
 use quorate_cli_common::output::{escaped, print_data, print_message};
 
@@ -251,7 +252,7 @@ impl<'a> Run<'a> {
     async fn finish(mut self) -> Result<Option<Failure>, Failure> {
         let [program, arguments @ ..] = self.words();
         let mut process = Command::new(program);
-        self.configure(process.args(arguments))?;
+        self.configure(process.args(arguments).envs(variable_for_child()))?;
         let ended = process.status();
         let failure = match ended {
             Ok(status) => (!status.success()).then(|| Failure::command_failed(status)),

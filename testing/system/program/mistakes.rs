@@ -42,6 +42,25 @@ fn register_leaves_a_permanent_key_alone() {
 }
 
 #[test]
+fn a_value_that_asks_for_help_is_no_successful_write() {
+    let fleet = Fleet::new(1);
+    for value in ["-h", "-V", "--version"] {
+        assert_eq!(fleet.run(&["write", "k", value]).status.code(), Some(2), "{value}");
+    }
+    assert!(fleet.run_ok(&["write", "--help"]).contains("Usage"));
+}
+
+#[test]
+fn an_inner_command_says_that_it_may_use_another_cluster() {
+    let fleet = Fleet::founded(1);
+    let inner = ["--", quorate_harness::program(), "read", "k", "--timeout", "1ms"];
+    let outer = [&["register", "k", "v", "--server", &fleet.addresses[0]][..], &inner].concat();
+    let said = stderr(&quorate_harness::quorate(fleet.dir(), &outer).output().unwrap());
+    assert!(said.contains("does not inherit --server"), "{said}");
+    assert!(!stderr(&fleet.run(&outer)).contains("inherit"), "the environment is inherited");
+}
+
+#[test]
 fn an_import_ignores_no_field() {
     let fleet = Fleet::founded(1);
     let lines = [json!({ "key": "a", "value": "" }), json!({ "key": "b", "value": "", "ttl": 5 })];
