@@ -19,7 +19,7 @@
 //! them, and they end with `Compacted`.
 //!
 //! * `in_process`: the connection to the node of the same process.
-//! * `logins`: passwords and permissions.
+//! * `logins`: passwords, tokens and permissions.
 //! * `dispatch`: the index and the mailboxes.
 //! * `subscriber`: the watches of one consumer.
 
@@ -30,5 +30,5 @@ mod subscriber;
 
 pub use dispatch::{Fed, Feed, WatchId};
 pub use in_process::connect;
-pub use logins::Logins;
+pub use logins::{Logins, TOKEN_BYTES_MAX};
 pub use subscriber::{Delivery, Subscriber};

@@ -3,14 +3,23 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_admin::Access;
-use quorate_client::Error;
 use quorate_client::router::{ReadOptions, Router};
-use quorate_protocol::access::{Denial, Name, Principal, User};
+use quorate_client::{Error, Revision};
+use quorate_protocol::access::{Denial, NAME_BYTES_MAX, Name, Password, Principal, Proof, User};
+use quorate_protocol::metrics::now_ms;
 use quorate_protocol::rpc::kv::{Level, Principals, RightsReply};
 use quorate_transport::audit;
-use quorate_transport::password::{PasswordKey, WRONG_PASSWORD_DELAY};
+use quorate_transport::password::{self, PasswordKey, WRONG_PASSWORD_DELAY};
 use quorate_transport::stub::within;
+
+/// How long a token is valid. After that etcd's clients log in again by themselves.
+const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
+
+/// The longest token has a name, two numbers of 20 digits, three dots, and 64 bytes in base 64.
+pub const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
 
 /// A gateway's questions about its users. The router must be a machine's.
 #[derive(Clone, Copy, Debug)]
@@ -62,9 +71,65 @@ impl<'a> Logins<'a> {
         Ok(None)
     }
 
+    /// Returns a token for a password, and when it expires. Every machine can check it, and a new password ends it.
+    pub async fn issue_token(
+        self,
+        login @ (name, _): (&str, &str),
+        from: IpAddr,
+        options: ReadOptions,
+    ) -> Result<Option<(String, u64)>, Error> {
+        let Some((_, user, key)) = self.log_in(login, from, options).await? else {
+            return Ok(None);
+        };
+        let until_ms = now_ms() + TOKEN_LASTS_MS;
+        let claim = format!("{name}.{}.{until_ms}", user.password_set_at);
+        Ok(Some((format!("{claim}.{}", BASE64.encode(key.sign(&claim))), until_ms)))
+    }
+
+    /// The user of a token and when it expires, if it is valid.
+    pub async fn user_of_token(
+        self,
+        token: &str,
+        options: ReadOptions,
+    ) -> Result<Option<(Principal, u64)>, Error> {
+        let Some(Token { claim, name, set_at, until_ms, signature }) = Token::parse(token) else {
+            return Ok(None);
+        };
+        let user = Access::new(self.0).user(&name, options).await?;
+        let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);
+        let is_valid =
+            user.and_then(|user| user.password).is_some_and(is_signed) && now_ms() < until_ms;
+        Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
+    }
+
     /// The permissions of some users, by the state of the gateway's node.
     pub async fn rights(self, of: Vec<Principal>, timeout: Duration) -> Result<RightsReply, Error> {
         let node = self.0.calls(Level::Weak);
         node.rights(within(timeout), Principals(of)).await?.map_err(Error::Refused)
+    }
+}
+
+/// `NAME.SET_AT.UNTIL_MS.SIGNATURE`
+struct Token<'a> {
+    /// All but the last part.
+    claim: &'a str,
+    name: Name,
+    /// The revision at which the password was set.
+    set_at: Revision,
+    until_ms: u64,
+    signature: Vec<u8>,
+}
+
+impl<'a> Token<'a> {
+    fn parse(token: &'a str) -> Option<Self> {
+        let (claim, signature) = token.rsplit_once('.')?;
+        let mut parts = claim.split('.');
+        Some(Self {
+            claim,
+            name: parts.next()?.parse().ok()?,
+            set_at: parts.next()?.parse().ok()?,
+            until_ms: parts.next()?.parse().ok()?,
+            signature: BASE64.decode(signature).ok()?,
+        })
     }
 }

@@ -8,27 +8,19 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use quorate_admin::Access;
+use quorate_client::Error;
 use quorate_client::router::{Level, ReadOptions, Refused};
-use quorate_client::{Error, Revision};
 use quorate_gateway::Logins;
-use quorate_protocol::access::{NAME_BYTES_MAX, Name, Password, Principal, Proof};
+use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::now_ms;
+use quorate_transport::audit;
 use quorate_transport::sync::{Mutex, MutexGuard};
-use quorate_transport::{audit, password};
 
 use crate::body::CALL_BYTES;
 use crate::caller::Caller;
 use crate::status::Status;
 use crate::{TIMEOUT, errors};
-
-/// How long a token is valid. After that etcd's clients log in again by themselves.
-const TOKEN_LASTS_MS: u64 = 24 * 3_600 * 1_000;
-
-/// Longer tokens are cut. The longest [`Token`] has two numbers of 20 digits, three dots, and 64 bytes in base 64.
-pub(crate) const TOKEN_BYTES_MAX: usize = NAME_BYTES_MAX + 2 * 20 + 3 + 86;
 
 /// How many callers are remembered. With one more, all are forgotten.
 const KNOWN_MAX: usize = 1 << 14;
@@ -73,10 +65,8 @@ impl Auth {
         if !Access::new(client).is_on(options).await.map_err(errors::of)? {
             return Err(errors::auth_off());
         }
-        let found = Logins::new(client).log_in((name, password), from, options).await;
-        let (_, user, key) = found.map_err(errors::of)?.ok_or_else(errors::bad_password)?;
-        let claim = format!("{name}.{}.{}", user.password_set_at, now_ms() + TOKEN_LASTS_MS);
-        Ok(format!("{claim}.{}", BASE64.encode(key.sign(&claim))))
+        let found = Logins::new(client).issue_token((name, password), from, options).await;
+        Ok(found.map_err(errors::of)?.ok_or_else(errors::bad_password)?.0)
     }
 
     /// Without a majority, a login is still good for serializable reads.
@@ -151,46 +141,12 @@ impl Auth {
 
     /// The user of a token and when it expires, if it is valid.
     async fn user_of(&self, token: &str) -> Result<Option<(Principal, u64)>, Status> {
-        let Some(Token { claim, name, set_at, until_ms, signature }) = Token::parse(token) else {
-            return Ok(None);
-        };
-        let user = Access::new(&self.gateway.client)
-            .user(&name, self.login_options())
-            .await
-            .map_err(errors::of)?;
-        let is_signed = |it: Password| password::is_signed(&it.hash, claim, &signature);
-        let is_valid =
-            user.and_then(|user| user.password).is_some_and(is_signed) && now_ms() < until_ms;
-        Ok(is_valid.then(|| (Principal::user(name, Proof::Password(set_at)), until_ms)))
+        let logins = Logins::new(&self.gateway.client);
+        logins.user_of_token(token, self.login_options()).await.map_err(errors::of)
     }
 
     fn lock(&self) -> MutexGuard<'_, Known> {
         self.known.lock()
-    }
-}
-
-/// `NAME.SET_AT.UNTIL_MS.SIGNATURE`
-struct Token<'a> {
-    /// All but the last part.
-    claim: &'a str,
-    name: Name,
-    /// The revision at which the password was set.
-    set_at: Revision,
-    until_ms: u64,
-    signature: Vec<u8>,
-}
-
-impl<'a> Token<'a> {
-    fn parse(token: &'a str) -> Option<Self> {
-        let (claim, signature) = token.rsplit_once('.')?;
-        let mut parts = claim.split('.');
-        Some(Self {
-            claim,
-            name: parts.next()?.parse().ok()?,
-            set_at: parts.next()?.parse().ok()?,
-            until_ms: parts.next()?.parse().ok()?,
-            signature: BASE64.decode(signature).ok()?,
-        })
     }
 }
 

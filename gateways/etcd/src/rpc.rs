@@ -18,7 +18,7 @@ use quorate_transport::port::Visitor;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::auth::{Auth, Credentials, TOKEN_BYTES_MAX};
+use crate::auth::{Auth, Credentials};
 use crate::body::{CALL_BYTES, Frames, decode};
 use crate::caller::Caller;
 use crate::counts::Counts;
@@ -107,7 +107,8 @@ impl Call {
         let (head, body) = request.into_parts();
         let token = head.headers.get("token").or(head.headers.get(AUTHORIZATION));
         let token = token.and_then(|token| token.to_str().ok()).filter(|token| !token.is_empty());
-        let token = token.map(|token| token[..token.len().min(TOKEN_BYTES_MAX)].to_owned());
+        let token = token
+            .map(|token| token[..token.len().min(quorate_gateway::TOKEN_BYTES_MAX)].to_owned());
         let credentials = (connection.visitor.principal.clone(), token);
         let requires_leader = ["hasleader", "grpc-metadata-hasleader"]
             .iter()
