@@ -4,7 +4,7 @@
 //! * [`health`]: judges a cluster by what its processes report.
 //! * [`membership`]: adds, removes, replaces and drains machines.
 //! * [`users`]: changes users and revokes certificates on all shards.
-//! * [`quotas`]: sets quotas, and reports their usage.
+//! * [`quotas`]: sets quotas, and reports their usage; `usage`: adds that and the costliest users to a status.
 //! * [`certificates`]: the certificate authority of a cluster.
 //! * [`backup`]: the backup format, and taking a backup; [`restore`]: writing one to a cluster.
 //! * [`shards`]: runs a step on each shard.
@@ -19,6 +19,7 @@ pub mod health;
 pub mod membership;
 pub mod users;
 pub mod quotas;
+mod usage;
 pub mod certificates;
 pub mod backup;
 pub mod restore;
@@ -31,3 +32,4 @@ pub use access::Access;
 pub use error::{AdminError, ErrorKind, NoServer, OperatorError};
 pub use operator::{ClusterStatus, NodeReport, Operator};
 pub use progress::Progress;
+pub use usage::Usage;

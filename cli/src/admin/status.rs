@@ -3,23 +3,17 @@
 //! It prints a summary and one line for each machine; `-v` adds the protocol's details. The exit code says whether the
 //! cluster serves.
 
-use std::cmp::Reverse;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_admin::health::{CHECK_NETWORK, Health, ShardsHealth};
-use quorate_admin::json::to_json;
-use quorate_admin::quotas::Quota;
-use quorate_admin::{NoServer, Operator};
+use quorate_admin::{NoServer, Usage};
 use quorate_client::ConnectError;
 use quorate_client::router::Router;
 use quorate_protocol::ids::NodeId;
-use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
+use quorate_protocol::metrics::UserCost;
 use quorate_protocol::rpc::kv::DeviceCounts;
 use quorate_protocol::view::View;
-use serde::Serialize;
 use serde_json::Value as Json;
-use tokio::task::JoinSet;
 
 use super::machine_table::{self, Row};
 use super::{observers, shard_table, upgrade};
@@ -63,7 +57,7 @@ pub(crate) async fn status(args: Status) -> Result<Code, Failure> {
 async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Failure> {
     let format = args.output.format();
     let health = Health::diagnose(client, args.timeout).await;
-    let usage = usage(client, &health, args.timeout).await;
+    let usage = Usage::take(client, &health, args.timeout).await;
     let shards = ShardsHealth::take(client, &health, args.timeout).await;
     print(&health, shards.as_ref(), &usage, format)?;
     if args.verbose && format == Format::Text && health.reached() {
@@ -76,52 +70,6 @@ async fn show(client: &Router, target: &Target, args: &Status) -> Result<(), Fai
     })
 }
 
-/// Who uses the cluster. Nodes tell that only to administrators.
-#[derive(Default)]
-pub(crate) struct Usage {
-    /// The users who cost most, each at the node where it does.
-    costliest: Vec<UserCost>,
-    quotas: Vec<Quota>,
-}
-
-pub(crate) async fn usage(client: &Router, health: &Health, timeout: Duration) -> Usage {
-    let Some(newest) = health.newest_state() else { return Usage::default() };
-    let mut calls = JoinSet::new();
-    for node in &health.found.nodes {
-        let is_newest = node.status.as_ref().is_ok_and(|status| status.node == newest.node);
-        if is_newest || (newest.access_is_on && node.status.is_ok()) {
-            let (client, address) = (client.clone(), node.address.clone());
-            calls.spawn(async move {
-                (is_newest, Operator::new(&client).metrics_of(&address, timeout).await)
-            });
-        }
-    }
-    let (mut all, mut quotas) = (Vec::new(), Vec::new());
-    for (is_newest, metrics) in calls.join_all().await {
-        let Ok(metrics) = metrics else { continue };
-        all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));
-        if is_newest {
-            quotas = metrics
-                .quotas
-                .into_iter()
-                .map(|usage| Quota { shard: newest.shard, usage })
-                .collect();
-        }
-    }
-    all.sort_by_key(|cost| Reverse((cost.work, cost.bytes)));
-    let mut seen = BTreeSet::new();
-    all.retain(|cost| seen.insert(cost.user.clone()));
-    all.truncate(COSTLIEST_MAX);
-    Usage { costliest: all, quotas }
-}
-
-#[derive(Serialize)]
-struct CostJson<'a> {
-    user: &'a str,
-    work: u64,
-    bytes: u64,
-}
-
 /// Prints the summary as text, or everything as JSON.
 pub(crate) fn print(
     health: &Health,
@@ -130,18 +78,7 @@ pub(crate) fn print(
     format: Format,
 ) -> Result<(), Failure> {
     print_data(match format {
-        Format::Json => {
-            let cost = |it: &UserCost| {
-                to_json(CostJson { user: it.user.as_str(), work: it.work, bytes: it.bytes })
-            };
-            let mut all = health.json();
-            all["costliest"] = usage.costliest.iter().map(cost).collect();
-            all["quotas"] = usage.quotas.iter().map(Quota::json).collect();
-            if let Some(shards) = shards {
-                shards.put(&mut all);
-            }
-            format!("{all}\n")
-        }
+        Format::Json => format!("{}\n", usage.status_json(health, shards)),
         // The error says it all.
         Format::Text if !health.reached() => String::new(),
         Format::Text if health.is_of_observers() => {

@@ -4,6 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_admin::Usage;
 use quorate_admin::health::{Health, ShardsHealth};
 use quorate_client::router::Router;
 
@@ -81,7 +82,7 @@ impl Session {
             Step::Sleep { ms } => tokio::time::sleep(Duration::from_millis(ms)).await,
             Step::Status => {
                 let health = Health::diagnose(&self.client, STATUS_TIMEOUT).await;
-                let usage = status::usage(&self.client, &health, STATUS_TIMEOUT).await;
+                let usage = Usage::take(&self.client, &health, STATUS_TIMEOUT).await;
                 let shards = ShardsHealth::take(&self.client, &health, STATUS_TIMEOUT).await;
                 status::print(&health, shards.as_ref(), &usage, self.request.format())?;
                 status::judge(&health, shards.as_ref())?;

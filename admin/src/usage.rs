@@ -1,0 +1,79 @@
+//! Who uses a cluster. Nodes tell that only to administrators.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_client::router::Router;
+use quorate_protocol::metrics::{COSTLIEST_MAX, UserCost};
+use serde::Serialize;
+use serde_json::Value as Json;
+use tokio::task::JoinSet;
+
+use crate::Operator;
+use crate::health::{Health, ShardsHealth};
+use crate::json::to_json;
+use crate::quotas::Quota;
+
+/// The costliest users and the quotas of a cluster.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// The users who cost most, each at the node where it does.
+    pub costliest: Vec<UserCost>,
+    pub quotas: Vec<Quota>,
+}
+
+#[derive(Serialize)]
+struct CostJson<'a> {
+    user: &'a str,
+    work: u64,
+    bytes: u64,
+}
+
+impl Usage {
+    pub async fn take(client: &Router, health: &Health, timeout: Duration) -> Self {
+        let Some(newest) = health.newest_state() else { return Self::default() };
+        let mut calls = JoinSet::new();
+        for node in &health.found.nodes {
+            let is_newest = node.status.as_ref().is_ok_and(|status| status.node == newest.node);
+            if is_newest || (newest.access_is_on && node.status.is_ok()) {
+                let (client, address) = (client.clone(), node.address.clone());
+                calls.spawn(async move {
+                    (is_newest, Operator::new(&client).metrics_of(&address, timeout).await)
+                });
+            }
+        }
+        let (mut all, mut quotas) = (Vec::new(), Vec::new());
+        for (is_newest, metrics) in calls.join_all().await {
+            let Ok(metrics) = metrics else { continue };
+            all.extend(metrics.costliest.into_iter().filter(|_| newest.access_is_on));
+            if is_newest {
+                quotas = metrics
+                    .quotas
+                    .into_iter()
+                    .map(|usage| Quota { shard: newest.shard, usage })
+                    .collect();
+            }
+        }
+        all.sort_by_key(|cost| Reverse((cost.work, cost.bytes)));
+        let mut seen = BTreeSet::new();
+        all.retain(|cost| seen.insert(cost.user.clone()));
+        all.truncate(COSTLIEST_MAX);
+        Self { costliest: all, quotas }
+    }
+
+    /// The whole output of `status --json`.
+    #[must_use]
+    pub fn status_json(&self, health: &Health, shards: Option<&ShardsHealth>) -> Json {
+        let cost = |it: &UserCost| {
+            to_json(CostJson { user: it.user.as_str(), work: it.work, bytes: it.bytes })
+        };
+        let mut all = health.json();
+        all["costliest"] = self.costliest.iter().map(cost).collect();
+        all["quotas"] = self.quotas.iter().map(Quota::json).collect();
+        if let Some(shards) = shards {
+            shards.put(&mut all);
+        }
+        all
+    }
+}
