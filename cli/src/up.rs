@@ -227,6 +227,11 @@ fn print_addresses(cluster: &Cluster, status: &ClusterStatus) {
         }
         false => format!("for MQTT clients: {}", brokers.join(", ")),
     });
+    let urls: Vec<_> =
+        cluster.dashboards.values().map(|port| format!("http://127.0.0.1:{port}/v1/")).collect();
+    if !urls.is_empty() {
+        print_message(&format!("the HTTP API: {}", urls.join(", ")));
+    }
     print_message(&describe_dashboards(cluster, status));
 }
 

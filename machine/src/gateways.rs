@@ -9,21 +9,27 @@ use crate::layer::Assembly;
 
 pub(crate) fn start_http(
     address: &str,
+    (origins, mut hosts): (Vec<String>, Vec<String>),
     assembly: &Assembly<'_>,
     cluster: KnownCluster,
 ) -> Result<(), Error> {
     let process = assembly.process;
     let Some(port) = process.open_gateway_port(address, "--http")? else { return Ok(()) };
-    process.say(&format!("the dashboard is at {address}"));
+    process.say(&format!("the dashboard is at {address}, and the HTTP API below /v1"));
+    // The operator has chosen the names of the machines too.
+    hosts.extend(assembly.servers.iter().filter_map(|at| quorate_http::parse_host(at).ok()));
     let config = quorate_http::Config {
         servers: assembly.servers.clone(),
         node: assembly.node.address().to_owned(),
         cluster,
         extensions: assembly.added.extensions.clone(),
         progress: process.progress(),
+        origins,
+        hosts,
     };
+    let connect = assembly.connector();
     process.spawn("http", move || async move {
-        Ok(quorate_http::serve(port.into_listener()?, config).await?)
+        Ok(quorate_http::serve(port.into_listener()?, config, &connect()?).await?)
     })
 }
 
@@ -45,7 +51,7 @@ pub(crate) fn start_etcd(
             let measured = measured.clone();
             Box::pin(async move {
                 let (client, node, extensions) = &*measured;
-                quorate_http::metrics(client, node, extensions, Some(quorate_etcd::VERSION), false)
+                quorate_http::scrape(client, node, extensions, Some(quorate_etcd::VERSION), false)
                     .await
             })
         });

@@ -17,8 +17,12 @@ use crate::layer::{Additions, Assembly, Layer};
 pub struct NodeOptions {
     /// The address for clients outside the network that the machines share. The port defaults to the node's.
     pub public_address: Option<String>,
-    /// Where to serve health checks, metrics and the dashboard, as `HOST:PORT`.
+    /// Where to serve the HTTP API, health checks, metrics and the dashboard, as `HOST:PORT`.
     pub http: Option<String>,
+    /// The origins of the web pages that may call the HTTP API, such as `https://app.example.com`.
+    pub http_origins: Vec<String>,
+    /// The host names under which the HTTP API takes changes without TLS, in lower case.
+    pub http_hosts: Vec<String>,
     /// Where to serve etcd's API, as `HOST:PORT`.
     pub etcd: Option<String>,
     /// The size of a log segment. Tests make it small.
@@ -32,6 +36,8 @@ impl Default for NodeOptions {
         Self {
             public_address: None,
             http: None,
+            http_origins: Vec::new(),
+            http_hosts: Vec::new(),
             etcd: None,
             log_segment_bytes: LOG_SEGMENT_BYTES_DEFAULT,
             layers: Vec::new(),
@@ -78,7 +84,8 @@ pub(crate) fn run(
         layer.start(&mut assembly)?;
     }
     if let Some(address) = &options.http {
-        gateways::start_http(address, &assembly, cluster.clone())?;
+        let allowed = (options.http_origins, options.http_hosts);
+        gateways::start_http(address, allowed, &assembly, cluster.clone())?;
     }
     if let Some(address) = &options.etcd {
         gateways::start_etcd(address, &assembly, cluster.clone())?;

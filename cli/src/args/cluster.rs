@@ -17,10 +17,19 @@ pub(crate) struct NodeOptions {
     /// The address for clients outside the network that the machines share, such as a public one
     #[arg(long, env = "QUORATE_ADVERTISE_CLIENTS", value_name = "ADDR")]
     pub(crate) advertise_clients: Option<String>,
-    /// Serve health checks, metrics for Prometheus and a dashboard here, such as 127.0.0.1:4780. With TLS,
+    /// Serve the HTTP API, health checks, metrics for Prometheus and a dashboard here, such as 127.0.0.1:4780. With TLS,
     /// other machines reach it by https
     #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR")]
     pub(crate) http: Option<String>,
+    /// Let web pages of these origins call the HTTP API, such as `https://app.example.com`
+    #[arg(long, env = "QUORATE_HTTP_ORIGIN", value_name = "URL,...", value_delimiter = ',')]
+    #[arg(value_parser = quorate_http::parse_origin)]
+    pub(crate) http_origin: Vec<String>,
+    /// More host names of the HTTP port, such as that of a load balancer. Without TLS, it takes changes only under these,
+    /// the names in --cluster, localhost and IP addresses
+    #[arg(long, env = "QUORATE_HTTP_HOST", value_name = "NAME,...", value_delimiter = ',')]
+    #[arg(value_parser = quorate_http::parse_host)]
+    pub(crate) http_host: Vec<String>,
     /// Answer etcd's clients here, such as 127.0.0.1:2379
     #[arg(long, env = "QUORATE_ETCD", value_name = "ADDR")]
     pub(crate) etcd: Option<String>,

@@ -101,6 +101,8 @@ fn node_options(args: &args::NodeOptions) -> NodeOptions {
     NodeOptions {
         public_address: args.advertise_clients.clone(),
         http: args.http.as_deref().map(|at| with_port(at, quorate_http::PORT)),
+        http_origins: args.http_origin.clone(),
+        http_hosts: args.http_host.clone(),
         etcd: args.etcd.as_deref().map(|at| with_port(at, ETCD_PORT)),
         log_segment_bytes: args.log_segment_bytes,
         layers: layers(args),

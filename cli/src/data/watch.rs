@@ -32,7 +32,7 @@ pub(crate) async fn history(client: &Router, args: args::History) -> Result<(), 
     if let Some(key) = key {
         let now = client.query(Txn::get(key.as_str()), options).await?.result;
         report_dropped(
-            Changes::history(client, &key, &now, |changes| print(&changes, request)).await?,
+            Changes::history(client, &key.into(), &now, |changes| print(&changes, request)).await?,
         );
         return Ok(());
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_protocol::command::{
     Get, Item, KeyChange, Range, TxnResult, WatchPosition, WatchScope,
 };
-use quorate_protocol::ids::Revision;
+use quorate_protocol::ids::{Revision, ShardId};
 use quorate_protocol::record::Key;
 use quorate_protocol::rpc::kv::{Watch, WatchReply};
 
@@ -54,11 +54,11 @@ impl Changes {
     /// `now` is a read of the key: it has the last change even if the history no longer does.
     pub async fn history<E: From<Error>>(
         router: &Router,
-        key: &str,
+        key: &Key,
         now: &TxnResult,
         mut each: impl FnMut(Vec<KeyChange>) -> Result<(), E>,
     ) -> Result<Option<Revision>, E> {
-        let range = || Range::Key(key.into());
+        let range = || Range::Key(key.clone());
         // Revision 1 is the empty state, so there are no changes before it.
         let mut changes = Self::new(router, range(), Revision(1));
         let (mut dropped, mut last) = (None, Revision(0));
@@ -92,12 +92,27 @@ impl Changes {
         Ok(dropped)
     }
 
-    pub(crate) fn after_cut(self, cut: &Cut) -> Self {
+    /// Begins after a cut that covers the range, instead of after one revision. The router must be sharded.
+    #[must_use]
+    pub fn after_cut(self, cut: &Cut) -> Self {
         Self { polls: Some(Polls::after_cut(cut)), ..self }
     }
 
-    pub(crate) fn of_own_cluster(self) -> Self {
+    /// Says that the first revision is one of the cluster of the router's addresses, which was not sharded then.
+    #[must_use]
+    pub fn of_own_cluster(self) -> Self {
         Self { is_local: true, ..self }
+    }
+
+    /// For each part of the range, its shard and the last revision that [`poll`](Self::poll) has returned completely. A
+    /// cluster that is not sharded counts as the first shard, which it may become.
+    #[must_use]
+    pub fn cut(&self) -> Cut {
+        let Watch { range, after, .. } = &self.watch;
+        match &self.polls {
+            Some(polls) => polls.cut(),
+            None => Cut(vec![(range.clone(), ShardId::FIRST, after.revision)]),
+        }
     }
 
     /// Also returns the old value of each change.
@@ -174,8 +189,8 @@ impl Changes {
         (self.polls, self.held) = (None, Vec::new());
     }
 
-    /// Polls the nodes until one answers, perhaps without changes.
-    pub(crate) async fn poll(&mut self, timeout: Duration) -> Result<Vec<KeyChange>, Error> {
+    /// Polls the nodes until one answers, perhaps without changes. All changes of one call come from one shard.
+    pub async fn poll(&mut self, timeout: Duration) -> Result<Vec<KeyChange>, Error> {
         if !self.held.is_empty() {
             return Ok(std::mem::take(&mut self.held));
         }

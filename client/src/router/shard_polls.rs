@@ -81,6 +81,10 @@ impl Polls {
         self.watcher.position()
     }
 
+    pub(crate) fn cut(&self) -> Cut {
+        self.watcher.cut()
+    }
+
     /// The shard that has answered last, if it has returned only a part of this revision.
     pub(crate) fn shard_within(&self, revision: Revision) -> Option<ShardId> {
         self.watcher.is_within(self.last, revision).then_some(self.last)

@@ -291,7 +291,7 @@ impl Tls {
 
     /// Starts TLS on a dialed connection, and identifies the peer. It must be a machine or an observer of the same
     /// authority.
-    pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Principal)> {
+    pub async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Principal)> {
         let connector = self.current().connector.clone();
         let name = ServerName::try_from(MACHINE_NAME).expect("a name");
         let mut stream = connector.connect(name, RecordStream::new(stream)).await?;
@@ -449,9 +449,10 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let key = PrivateKeyDer::from_pem_file(path).map_err(|error| unreadable(path, &error))?;
     #[cfg(unix)]
     {
-        use std::os::unix::fs::PermissionsExt as _;
-        let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
-        if mode & 0o077 != 0 {
+        use std::os::unix::fs::MetadataExt as _;
+        // Root may share a key with the group of a service, as Kubernetes does with a Secret.
+        let forbidden = |owner| if owner == 0 { 0o037 } else { 0o077 };
+        if fs::metadata(path).is_ok_and(|found| found.mode() & forbidden(found.uid()) != 0) {
             return Err(TlsError::KeyIsOpen { path: path.to_owned() });
         }
     }

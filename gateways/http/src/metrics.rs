@@ -5,23 +5,99 @@
 //! * `observers`: how far each one is.
 //! * `etcd`: some of the same figures under etcd's names.
 
-pub(super) mod cursors;
-pub(super) mod etcd;
-pub(super) mod shard;
+mod cursors;
+mod etcd;
+mod shard;
 mod observers;
 mod process;
 
-use quorate_admin::ClusterStatus;
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::request::Parts;
+use axum::response::IntoResponse;
 use quorate_admin::health::Health;
 use quorate_admin::json::to_json;
+use quorate_admin::{ClusterStatus, Operator};
+use quorate_client::router::{Cursors, Level, ReadOptions, Router};
+use quorate_gateway::Logins;
 use quorate_metrics::{Buckets, Labels, Scrape};
+use quorate_protocol::access::Principal;
 use quorate_protocol::metrics::QuotaUsage;
 use quorate_protocol::metrics::{BUCKETS_US, Histogram, Metrics, UserCost};
 use quorate_protocol::rpc::kv::{NodeStatus, Role};
+use quorate_transport::boxed;
 use serde::Serialize;
 use serde_json::Value as Json;
 
-pub(super) fn render(
+use crate::CLUSTER_TIMEOUT;
+use crate::caller::Connection;
+use crate::extension::Extension;
+use crate::gateway::Gateway;
+
+/// `/metrics`. It needs no login, but shows more to an administrator.
+pub(crate) async fn serve(
+    State(gateway): State<Arc<Gateway>>,
+    request: Parts,
+) -> impl IntoResponse {
+    let is_administrator = is_administrator(&gateway, &request).await;
+    let _turn = gateway.scrapes.acquire().await;
+    let Gateway { client, config, .. } = &*gateway;
+    let scrape = scrape(client, &config.node, &config.extensions, None, is_administrator).await;
+    ([(CONTENT_TYPE, quorate_metrics::CONTENT_TYPE)], scrape.encode())
+}
+
+async fn is_administrator(gateway: &Gateway, request: &Parts) -> bool {
+    let connection = Connection::of(request);
+    let is_anonymous =
+        matches!(connection.visitor.principal, Principal::Unknown | Principal::Stranger);
+    // Asking for an anonymous scraper would count as a denied request.
+    if is_anonymous && !request.headers.contains_key(AUTHORIZATION) {
+        return false;
+    }
+    let Ok(login) = connection.log_in(gateway, request).await else { return false };
+    let client = gateway.client.on_behalf_of(login.who);
+    let options = ReadOptions::default().level(Level::Weak).timeout(CLUSTER_TIMEOUT);
+    Logins::new(&client).check_administrator(options).await.is_ok()
+}
+
+/// The metrics of this machine, for Prometheus. For the etcd port, give the version of etcd that it
+/// reports: then some figures are there under etcd's names too.
+#[boxed]
+pub async fn scrape(
+    client: &Router,
+    node: &str,
+    extensions: &[Arc<dyn Extension>],
+    etcd_version: Option<&str>,
+    is_administrator: bool,
+) -> Scrape {
+    let metrics = Operator::new(client).metrics_of(node, CLUSTER_TIMEOUT);
+    let own = Operator::new(client).status_of(node, CLUSTER_TIMEOUT);
+    let (own, metrics, cluster) =
+        tokio::join!(own, metrics, Operator::new(client).status(CLUSTER_TIMEOUT));
+    let (own, metrics) = (own.as_ref().ok(), metrics.as_ref().ok());
+    let mut scrape = render(own, metrics, &cluster, is_administrator);
+    if let Some(own) = own.filter(|own| own.cursors.all > 0) {
+        let cursors = Cursors::new(client).list(CLUSTER_TIMEOUT).await.unwrap_or_default();
+        cursors::render(&mut scrape, own, cursors);
+    }
+    if own.is_some_and(|own| own.shard.is_some())
+        && let Ok(at_node) = client.via(node)
+        && let Ok(Some(shard)) = at_node.shard_status(CLUSTER_TIMEOUT).await
+    {
+        shard::render(&mut scrape, &shard);
+    }
+    for extension in extensions {
+        extension.render_metrics(&mut scrape);
+    }
+    if let Some(version) = etcd_version {
+        etcd::render(&mut scrape, version, own, metrics);
+    }
+    scrape
+}
+
+fn render(
     node: Option<&NodeStatus>,
     metrics: Option<&Metrics>,
     cluster: &ClusterStatus,

@@ -151,6 +151,21 @@ impl Watcher {
         self.places.iter().filter_map(|(_, place)| place.as_ref().map(of)).min().unwrap_or(NEVER)
     }
 
+    /// The complete revisions that the watch has returned. [`after_cut`](Self::after_cut) continues from there.
+    ///
+    /// No part spans two tenures. So if the next answer has a change, the watch has all earlier revisions of that
+    /// change's part. That does not hold for a neighbour which has left the shard meanwhile.
+    #[must_use]
+    pub fn cut(&self) -> Cut {
+        let mut parts = Vec::new();
+        for (range, place) in self.places.iter() {
+            let Some(Place { shard, after, .. }) = *place else { continue };
+            let pieces = self.streams[&shard].tenures.cut(&range);
+            parts.extend(pieces.map(|(piece, _)| (piece, shard, after)));
+        }
+        Cut(parts)
+    }
+
     /// Whether a shard has returned only a part of this revision.
     #[must_use]
     pub fn is_within(&self, shard: ShardId, revision: Revision) -> bool {

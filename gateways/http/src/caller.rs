@@ -1,0 +1,342 @@
+//! Finds out who calls, before the body of a request is read, and keeps each user within its limits.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, HttpBody as _};
+use axum::extract::{FromRequestParts, Request, State};
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::http::{Extensions, HeaderValue};
+use axum::middleware::Next;
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use bytes::Bytes;
+use quorate_admin::Access;
+use quorate_client::router::{Denial, Level, ReadOptions, Refused, Router};
+use quorate_client::{Error, ErrorKind};
+use quorate_gateway::Logins;
+use quorate_protocol::access::Principal;
+use quorate_protocol::metrics::now_ms;
+use quorate_transport::audit;
+use quorate_transport::budget::{Budget, Held};
+use quorate_transport::port::Visitor;
+use quorate_transport::sync::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::CLUSTER_TIMEOUT;
+use crate::gateway::Gateway;
+use crate::problem::{Code, Problem};
+
+/// How much the requests of one user may hold here: their bodies, and responses that the client has not read.
+const USER_BYTES_MAX: usize = 64 << 20;
+
+/// What each request or stream counts besides those. So a user has at most 512, on half of the connections.
+const REQUEST_BYTES: usize = 128 << 10;
+
+/// How many requests of one user run at once; others wait. This bounds the responses that are not counted yet.
+const USER_TURNS_MAX: usize = 16;
+
+/// JSON for more data than this is made on another thread: see [`Caller::convert`].
+const INLINE_BYTES_MAX: usize = 4 << 10;
+
+/// A client's connection.
+pub(crate) struct Connection {
+    pub(crate) visitor: Arc<Visitor>,
+    /// The `Authorization` header that was last checked here, and its login. Each connection checks it once: if all
+    /// shared the result, anybody could try passwords against it without the work.
+    login: tokio::sync::Mutex<Option<(HeaderValue, Login)>>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) who: Principal,
+    /// When its token expires.
+    until_ms: u64,
+}
+
+impl Connection {
+    pub(crate) fn new(visitor: Arc<Visitor>) -> Self {
+        Self { visitor, login: tokio::sync::Mutex::default() }
+    }
+
+    pub(crate) fn of(request: &Parts) -> Arc<Self> {
+        request.extensions.get::<Arc<Self>>().expect("each request names its connection").clone()
+    }
+
+    /// The login of a request, if the store lets it in. Without a header, that is the owner of the certificate.
+    pub(crate) async fn log_in(
+        &self,
+        gateway: &Gateway,
+        request: &Parts,
+    ) -> Result<Login, Problem> {
+        let login = match request.headers.get(AUTHORIZATION) {
+            None => Login { who: self.visitor.principal.clone(), until_ms: u64::MAX },
+            Some(header) => {
+                let mut checked = self.login.lock().await;
+                match &*checked {
+                    Some((known, login)) if known == header && now_ms() < login.until_ms => {
+                        login.clone()
+                    }
+                    _ => checked
+                        .insert((header.clone(), self.check(gateway, header).await?))
+                        .1
+                        .clone(),
+                }
+            }
+        };
+        if let Err(denied) = check_admitted(gateway, &login.who).await {
+            *self.login.lock().await = None;
+            return Err(denied.into());
+        }
+        self.visitor.acts_as(&login.who);
+        Ok(login)
+    }
+
+    async fn check(&self, gateway: &Gateway, header: &HeaderValue) -> Result<Login, Problem> {
+        let (logins, from) = (Logins::new(&gateway.client), self.visitor.address.ip());
+        if let Some(token) = credentials(header, "Bearer") {
+            let found = despite_outage(|options| logins.user_of_token(token, options)).await?;
+            let (who, until_ms) = found.ok_or_else(|| {
+                audit::refusal(
+                    &Principal::Stranger,
+                    format_args!("turned {from} away: invalid token"),
+                );
+                let why = "the token is invalid or has expired; get a new one with POST /v1/token";
+                Problem::new(Code::Unauthenticated, why)
+            })?;
+            return Ok(Login { who, until_ms });
+        }
+        let (name, password) = basic(header)?;
+        let found =
+            despite_outage(|options| logins.log_in((&name, &password), from, options)).await?;
+        let (who, ..) = found.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
+        Ok(Login { who, until_ms: u64::MAX })
+    }
+}
+
+/// The user and the password in an `Authorization` header.
+pub(crate) fn basic(header: &HeaderValue) -> Result<(String, String), Problem> {
+    let bytes = credentials(header, "Basic").and_then(|encoded| BASE64.decode(encoded).ok());
+    let text = bytes.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
+    let (name, password) = text.split_once(':').ok_or_else(|| {
+        let why = "send `Authorization: Basic` with a user and a password, as `curl -u` does, or \
+                   `Authorization: Bearer` with a token";
+        Problem::new(Code::Unauthenticated, why)
+    })?;
+    Ok((name.to_owned(), password.to_owned()))
+}
+
+fn credentials<'a>(header: &'a HeaderValue, scheme: &str) -> Option<&'a str> {
+    let (given, credentials) = header.to_str().ok()?.split_once(' ')?;
+    given.eq_ignore_ascii_case(scheme).then_some(credentials.trim())
+}
+
+/// Reads linearizably, so that a new password works at once. During an outage it reads weakly, so that the status and
+/// weak reads still work. The store refuses an old password all the same.
+pub(crate) async fn despite_outage<T, Read: Future<Output = Result<T, Error>>>(
+    read: impl Fn(ReadOptions) -> Read,
+) -> Result<T, Error> {
+    let options = ReadOptions::default().timeout(CLUSTER_TIMEOUT);
+    match read(options).await {
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            read(options.level(Level::Weak)).await
+        }
+        outcome => outcome,
+    }
+}
+
+/// Fails if the store denies this client everything. If no node can tell, it passes: the store checks each request again.
+async fn check_admitted(gateway: &Gateway, who: &Principal) -> Result<(), Error> {
+    let client = gateway.client.on_behalf_of(who.clone());
+    let check = |options| Access::new(&client).check_login(options);
+    let is_denied = |it: &Result<(), Error>| matches!(it, Err(Error::Refused(Refused::Denied(_))));
+    let _turn = match who.name() {
+        None => Some(gateway.anonymous_checks.acquire().await),
+        Some(_) => None,
+    };
+    let mut checked =
+        check(ReadOptions::default().timeout(CLUSTER_TIMEOUT).level(Level::Weak)).await;
+    // That node may not know a new user yet.
+    if is_denied(&checked) && who.name().is_some() {
+        checked = despite_outage(check).await;
+    }
+    if is_denied(&checked) { checked } else { Ok(()) }
+}
+
+/// The sender of a request that [`admit`] has let in.
+#[derive(Clone)]
+pub(crate) struct Caller {
+    /// Has the permissions of the caller.
+    pub(crate) client: Router,
+    pub(crate) gateway: Arc<Gateway>,
+    login: Login,
+    budget: Arc<Budget>,
+    held: Arc<Mutex<Held>>,
+    turn: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+}
+
+/// The middleware of all paths that need a login.
+pub(crate) async fn admit(
+    State(gateway): State<Arc<Gateway>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let (mut head, body) = request.into_parts();
+    let login = Connection::of(&head).log_in(&gateway, &head).await?;
+    // The other ports of such a cluster take no write without a certificate or a login.
+    if gateway.has_tls() && login.who == Principal::Unknown && !head.method.is_safe() {
+        let why = "this cluster uses TLS, so a change needs a login; turn on access control";
+        return Err(Problem::new(Code::Forbidden, why));
+    }
+    let caller = Caller::new(gateway, login).await?;
+    head.extensions.insert(caller.clone());
+    let (head, mut body) = next.run(Request::from_parts(head, body)).await.into_parts();
+    // A stream counts its own parts.
+    if body.size_hint().exact().is_some() {
+        let bytes = axum::body::to_bytes(body, usize::MAX).await.expect("it is in memory");
+        body = Body::from(caller.counted(bytes));
+    }
+    Ok(Response::from_parts(head, body))
+}
+
+impl Caller {
+    pub(crate) fn of(request: &Extensions) -> Self {
+        request.get::<Self>().expect("the route has the middleware").clone()
+    }
+
+    async fn new(gateway: Arc<Gateway>, login: Login) -> Result<Self, Problem> {
+        let (who, is_limited) = (&login.who, login.who.is_limited());
+        let budget = match is_limited {
+            true => gateway.budgets.get(who.account(), || Budget::new(USER_BYTES_MAX)),
+            false => Arc::new(Budget::new(usize::MAX)),
+        };
+        let held = budget.try_hold(REQUEST_BYTES).ok_or_else(over_budget)?;
+        let mut turn = None;
+        if is_limited {
+            let turns = gateway.turns.get(who.account(), || Semaphore::new(USER_TURNS_MAX));
+            turn = turns.acquire_owned().await.ok();
+            // The requests before this one have made their responses meanwhile.
+            if budget.held() > USER_BYTES_MAX {
+                return Err(over_budget());
+            }
+        }
+        let client = gateway.client.on_behalf_of(who.clone());
+        let (held, turn) = (Arc::new(Mutex::new(held)), Arc::new(Mutex::new(turn)));
+        Ok(Self { client, gateway, login, budget, held, turn })
+    }
+
+    /// Counts the part of the request's body that has arrived.
+    pub(crate) fn hold_body(&self, bytes: usize) -> Result<(), Problem> {
+        self.held.lock().grow_to(REQUEST_BYTES.max(bytes)).then_some(()).ok_or_else(over_budget)
+    }
+
+    /// Waits until no other request of a limited user runs that can return megabytes. Such a request cannot be refused
+    /// after it has run, because it may have changed keys.
+    pub(crate) async fn begin_large_request(
+        &self,
+    ) -> Result<Option<OwnedSemaphorePermit>, Problem> {
+        if !self.login.who.is_limited() {
+            return Ok(None);
+        }
+        let permits =
+            self.gateway.large_requests.get(self.login.who.account(), || Semaphore::new(1));
+        let permit = permits.acquire_owned().await.ok();
+        self.check_budget().map(|()| permit)
+    }
+
+    /// Converts about so many bytes from or to JSON. All requests share one thread, so large conversions run on others,
+    /// where users take turns.
+    pub(crate) async fn convert<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let turn = self.turn_to_convert(bytes).await;
+        run_in_turn(turn, work).await
+    }
+
+    /// The same for the response to a read. That is refused while the user leaves too much unread.
+    pub(crate) async fn convert_read<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        self.check_budget()?;
+        let waiting = self.budget.hold(bytes);
+        let turn = self.turn_to_convert(bytes).await;
+        drop(waiting);
+        self.check_budget()?;
+        Ok(run_in_turn(turn, work).await)
+    }
+
+    /// `None` if the work is too small to wait for. Each user has only one place in the queue for the threads.
+    async fn turn_to_convert(&self, bytes: usize) -> Option<[OwnedSemaphorePermit; 2]> {
+        if bytes <= INLINE_BYTES_MAX {
+            return None;
+        }
+        let own =
+            self.gateway.conversions_of_user.get(self.login.who.account(), || Semaphore::new(1));
+        let own = own.acquire_owned().await.ok()?;
+        Some([own, self.gateway.conversions.clone().acquire_owned().await.ok()?])
+    }
+
+    /// Fails if the user leaves too much unread.
+    fn check_budget(&self) -> Result<(), Problem> {
+        let is_over = self.login.who.is_limited() && self.budget.held() > USER_BYTES_MAX;
+        if is_over { Err(over_budget()) } else { Ok(()) }
+    }
+
+    /// Counts these bytes against the user until they are sent.
+    pub(crate) fn counted(&self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Counted { _held: self.budget.hold(bytes.len()), bytes })
+    }
+
+    /// Lets the user's other requests run while this one waits. Returns the router to wait with.
+    pub(crate) fn begin_waiting(&self) -> Router {
+        self.turn.lock().take();
+        self.gateway.waiter.on_behalf_of(self.login.who.clone())
+    }
+
+    /// The time until the caller's token expires. The store notices every other end of a login.
+    pub(crate) fn login_time_left(&self) -> Duration {
+        Duration::from_millis(self.login.until_ms.saturating_sub(now_ms()))
+    }
+}
+
+impl<S: Sync> FromRequestParts<S> for Caller {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self::of(&request.extensions))
+    }
+}
+
+async fn run_in_turn<T: Send + 'static>(
+    turn: Option<[OwnedSemaphorePermit; 2]>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let Some(turn) = turn else { return work() };
+    // The thread has the turn, so that a client cannot get another by hanging up.
+    let running = tokio::task::spawn_blocking(move || (work(), turn));
+    running.await.expect("converting does not panic").0
+}
+
+fn over_budget() -> Problem {
+    let why = "this user has too many requests and watches open at this machine, or reads their \
+               responses too slowly; close some, and try again";
+    Problem::new(Code::TooManyRequests, why)
+}
+
+struct Counted {
+    bytes: Bytes,
+    _held: Held,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}

@@ -1,0 +1,105 @@
+//! Accepts connections of HTTP/1 and HTTP/2, and closes those that have no request under way for too long.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::BodyExt as _;
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use quorate_transport::Tls;
+use quorate_transport::port::{Visitor, serve_each};
+use quorate_transport::tls::Socket;
+use quorate_transport::wrong_port::HelloGuard;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tower_service::Service as _;
+
+use crate::caller::Connection;
+
+/// Beyond this, the user with the most connections loses one.
+const CONNECTIONS_MAX: usize = 1_024;
+
+/// The longest head of a request, and the most that is buffered of bodies that nobody reads yet.
+const HEAD_BYTES_MAX: u32 = 64 << 10;
+
+/// How many requests one connection may have in flight.
+const STREAMS_MAX: u32 = 32;
+
+/// A new connection must send a request within this time.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Longer than common clients and proxies keep an idle connection, so that they do not send a write into a closing one.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a closing connection may finish a request that has just arrived.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) async fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    routes: axum::Router,
+) -> Infallible {
+    let serve = |socket, visitor| serve_one(socket, visitor, routes.clone());
+    serve_each(listener, tls, CONNECTIONS_MAX, serve).await
+}
+
+async fn serve_one(socket: Socket, visitor: Arc<Visitor>, routes: axum::Router) {
+    let connection = Arc::new(Connection::new(visitor));
+    let (counter, in_flight) = watch::channel(0);
+    let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+        request.extensions_mut().insert(connection.clone());
+        let (counted, responding) = (InFlight::new(&counter), routes.clone().call(request));
+        async move {
+            // The closure only ties `counted` to the body, so that a stream counts until it ends.
+            let count = move |error| {
+                let _ = &counted;
+                error
+            };
+            responding.await.map(|response| response.map(|body| body.map_err(count)))
+        }
+    });
+    // TLS offers both versions of HTTP, and most clients then choose the second.
+    let mut server = auto::Builder::new(TokioExecutor::new());
+    server.http1().max_buf_size(HEAD_BYTES_MAX as usize);
+    server
+        .http2()
+        .initial_connection_window_size(HEAD_BYTES_MAX)
+        .max_concurrent_streams(STREAMS_MAX);
+    let socket = TokioIo::new(HelloGuard::new(socket, *b"HTTP"));
+    let mut serving = pin!(server.serve_connection(socket, service));
+    tokio::select! {
+        _ = serving.as_mut() => return,
+        () = until_idle(in_flight) => {}
+    }
+    serving.as_mut().graceful_shutdown();
+    let _ = timeout(CLOSE_TIMEOUT, serving).await;
+}
+
+async fn until_idle(mut in_flight: watch::Receiver<usize>) {
+    let mut limit = FIRST_REQUEST_TIMEOUT;
+    while let Ok(Ok(())) = timeout(limit, in_flight.changed()).await {
+        drop(in_flight.wait_for(|count| *count == 0).await);
+        limit = IDLE_TIMEOUT;
+    }
+}
+
+/// Counts a request until it is dropped.
+struct InFlight(watch::Sender<usize>);
+
+impl InFlight {
+    fn new(counter: &watch::Sender<usize>) -> Self {
+        counter.send_modify(|count| *count += 1);
+        Self(counter.clone())
+    }
+}
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.send_modify(|count| *count -= 1);
+    }
+}

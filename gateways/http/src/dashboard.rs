@@ -1,0 +1,130 @@
+//! The private paths of the dashboard, below `/api/`. They only read, with the permissions of the page's user, and may
+//! change with any release. For keys the page uses the API.
+//!
+//! * `leases`: leases, and the locks and elections that rest on them.
+//! * `admin`: users, roles and settings.
+//! * `cursors`: the positions of readers.
+//! * `events`, `charts`: what this machine records, also while no page is open.
+
+mod leases;
+mod admin;
+mod cursors;
+mod events;
+mod charts;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::Uri;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::IntoResponse;
+use quorate_admin::Operator;
+use quorate_admin::health::{Health, ShardsHealth};
+use quorate_admin::json::to_json;
+use quorate_client::Error;
+use quorate_client::router::{ReadOptions, Router};
+use quorate_protocol::metrics::{Metrics, now_ms};
+use quorate_transport::sync::Mutex;
+use serde_json::Value as Json;
+use tokio::time::timeout;
+
+use self::charts::{Charts, Sample};
+use self::events::Events;
+use crate::caller::Caller;
+use crate::problem::{Code, Problem};
+use crate::{CLUSTER_TIMEOUT, metrics};
+
+/// How long all calls for one request may take together.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often the cluster is polled for events, and for a point of the charts. Each poll wakes every machine.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The recent past of the cluster.
+#[derive(Default)]
+pub(crate) struct Recorder {
+    events: Mutex<Events>,
+    charts: Mutex<Charts>,
+}
+
+impl Recorder {
+    /// Polls the cluster forever, for the events and the charts.
+    pub(crate) async fn run(&self, client: &Router) -> Infallible {
+        loop {
+            let health = Health::take(client, CLUSTER_TIMEOUT).await;
+            self.events.lock().observe(&health);
+            let sample = sample(client, &health).await;
+            self.charts.lock().add(now_ms(), sample, health.outage().is_none());
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// The state of all machines, for the dashboard.
+pub(crate) async fn cluster(
+    caller: Caller,
+    axum::Extension(recorder): axum::Extension<Arc<Recorder>>,
+) -> impl IntoResponse {
+    let client = &caller.client;
+    let health = Health::take(client, CLUSTER_TIMEOUT).await;
+    let sample = sample(client, &health).await;
+    let nodes = health.found.nodes.iter();
+    let mut all = health.json();
+    all["metrics"] = nodes.map(|it| sample.get(&it.address).map(metrics::as_json)).collect();
+    all["outage"] = to_json(health.outage());
+    if let Some(shards) = ShardsHealth::take(client, &health, CLUSTER_TIMEOUT).await {
+        shards.put(&mut all);
+    }
+    all["events"] = recorder.events.lock().json();
+    // The charts are made of metrics, which not every user may see.
+    all["points"] = to_json((!sample.is_empty()).then(|| recorder.charts.lock().json()));
+    respond(&all)
+}
+
+/// The data of any other section, which may be that of a layer.
+pub(crate) async fn section(caller: Caller, uri: Uri) -> Result<impl IntoResponse, Problem> {
+    let _turn = caller.gateway.surveys.acquire().await;
+    let late = |_| Problem::new(Code::Unavailable, "the cluster took too long");
+    let found = timeout(REQUEST_TIMEOUT, read(&caller, &uri)).await.map_err(late)??;
+    Ok(respond(&found.ok_or_else(|| Problem::new(Code::NotFound, "there is no such section"))?))
+}
+
+async fn read(caller: &Caller, uri: &Uri) -> Result<Option<Json>, Error> {
+    let client = &caller.client;
+    Ok(Some(match uri.path() {
+        "/api/leases" => leases::all(client).await?,
+        "/api/cursors" => cursors::all(client).await?,
+        "/api/users" => admin::users(client).await?,
+        "/api/settings" => admin::settings(client).await?,
+        path => {
+            let query = uri.query().unwrap_or_default();
+            let parameters: Json = form_urlencoded::parse(query.as_bytes()).collect();
+            let mut extensions = caller.gateway.config.extensions.iter();
+            let reading = extensions.find_map(|it| it.read(client, path, &parameters));
+            let Some(reading) = reading else { return Ok(None) };
+            reading.await?
+        }
+    }))
+}
+
+fn respond(json: &Json) -> impl IntoResponse + use<> {
+    ([(CONTENT_TYPE, "application/json")], json.to_string())
+}
+
+fn options() -> ReadOptions {
+    ReadOptions::default().timeout(CLUSTER_TIMEOUT)
+}
+
+/// The metrics of all nodes that answer, as far as this client may see them.
+async fn sample(client: &Router, health: &Health) -> Sample {
+    let mut sample = Sample::new();
+    for node in health.found.nodes.iter().filter(|node| node.status.is_ok()) {
+        let found = Operator::new(client).metrics_of(&node.address, CLUSTER_TIMEOUT).await.ok();
+        // All but administrators get empty ones.
+        if let Some(metrics) = found.filter(|metrics| *metrics != Metrics::default()) {
+            sample.insert(node.address.clone(), metrics);
+        }
+    }
+    sample
+}

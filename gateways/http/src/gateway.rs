@@ -1,0 +1,88 @@
+//! The state that all requests share.
+
+use std::sync::Arc;
+
+use quorate_client::ConnectError;
+use quorate_client::router::Router;
+use quorate_protocol::access::Name;
+use quorate_transport::KnownCluster;
+use quorate_transport::budget::{Budget, PerKey};
+use quorate_transport::progress::Progress;
+use tokio::sync::Semaphore;
+
+use crate::extension::Extension;
+
+/// How many requests for the metrics or for the status run at once. Each asks all machines.
+const SURVEYS_MAX: usize = 4;
+
+/// How many threads convert large bodies from and to JSON.
+const CONVERSIONS_MAX: usize = 2;
+
+/// How many requests without a login are checked at once.
+const ANONYMOUS_CHECKS_MAX: usize = 256;
+
+/// The machine that this port belongs to.
+pub struct Config {
+    /// The servers of the cluster.
+    pub servers: Vec<String>,
+    /// The address of this machine's node.
+    pub node: String,
+    /// What that node knows of its cluster.
+    pub cluster: KnownCluster,
+    /// The metrics and the sections that layers add.
+    pub extensions: Vec<Arc<dyn Extension>>,
+    pub progress: Progress,
+    /// The web pages that may call the API, as [`parse_origin`](crate::parse_origin) returns them.
+    pub origins: Vec<String>,
+    /// The host names of this port, as [`parse_host`](crate::parse_host) returns them.
+    pub hosts: Vec<String>,
+}
+
+pub(crate) struct Gateway {
+    pub(crate) config: Config,
+    /// Has the permissions of this machine.
+    pub(crate) client: Router,
+    /// The same, for watches and locks. Their long polls would use up the calls in flight of `client`.
+    pub(crate) waiter: Router,
+    pub(crate) is_loopback: bool,
+    pub(crate) scrapes: Semaphore,
+    pub(crate) surveys: Semaphore,
+    pub(crate) anonymous_checks: Semaphore,
+    pub(crate) budgets: PerKey<Option<Name>, Budget>,
+    pub(crate) turns: PerKey<Option<Name>, Semaphore>,
+    pub(crate) large_requests: PerKey<Option<Name>, Semaphore>,
+    pub(crate) conversions: Arc<Semaphore>,
+    pub(crate) conversions_of_user: PerKey<Option<Name>, Semaphore>,
+}
+
+impl Gateway {
+    pub(crate) fn new(
+        config: Config,
+        in_process: &Router,
+        is_loopback: bool,
+    ) -> Result<Self, ConnectError> {
+        // The node can say which cluster this is even while the servers are down.
+        let servers = config.servers.iter().filter(|server| **server != config.node);
+        let credentials = config.cluster.credentials().clone();
+        Ok(Self {
+            client: Router::open(servers.chain([&config.node]), credentials)?,
+            // Not pinned, so that it reaches all shards.
+            waiter: Router::new(in_process.connection().clone()),
+            config,
+            is_loopback,
+            scrapes: Semaphore::new(SURVEYS_MAX),
+            surveys: Semaphore::new(SURVEYS_MAX),
+            anonymous_checks: Semaphore::new(ANONYMOUS_CHECKS_MAX),
+            budgets: PerKey::default(),
+            turns: PerKey::default(),
+            large_requests: PerKey::default(),
+            conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)),
+            conversions_of_user: PerKey::default(),
+        })
+    }
+
+    /// Whether the cluster uses TLS. On loopback, this port does not.
+    pub(crate) fn has_tls(&self) -> bool {
+        self.config.cluster.credentials().tls.is_some()
+    }
+}

@@ -1,0 +1,227 @@
+//! Reads the parameters and the body of a request. A parameter that is unknown or repeated is an error, because ignoring
+//! a mistyped condition would change data.
+
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{FromRequest, FromRequestParts, Request};
+use axum::http::header::{CONTENT_ENCODING, CONTENT_RANGE, CONTENT_TYPE};
+use axum::http::request::Parts;
+use axum::http::{StatusCode, Uri};
+use bytes::{Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use percent_encoding::percent_decode_str;
+use quorate_protocol::command::COMMAND_BYTES_MAX;
+use quorate_protocol::units::{self, TIMES};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value as Json};
+use tokio::time::timeout;
+use utoipa::ToSchema;
+
+use crate::caller::Caller;
+use crate::problem::{Code, Problem};
+
+/// How long the whole body may take to arrive.
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The most keys or changes of one response.
+const LIMIT_MAX: u32 = 10_000;
+
+/// The longest time to live, as on the command line.
+const TIME_MAX: Duration = Duration::from_secs(3_650 * 24 * 3_600);
+
+/// The query parameters. Fields of the type [`Bytes`] also take what is not UTF-8.
+pub(crate) struct Query<T>(pub(crate) T);
+
+/// The parameters of a path that has none.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct NoParameters {}
+
+impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for Query<T> {
+    type Rejection = Problem;
+
+    async fn from_request_parts(request: &mut Parts, _: &S) -> Result<Self, Problem> {
+        let decode = |text: &str| percent_decode_str(&text.replace('+', " ")).collect::<Vec<u8>>();
+        let mut fields = Map::new();
+        for pair in request.uri.query().unwrap_or_default().split('&').filter(|it| !it.is_empty()) {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            let name = String::from_utf8_lossy(&decode(name)).into_owned();
+            let value = String::from_utf8(decode(value))
+                .map_or_else(|it| it.into_bytes().into(), Json::String);
+            if fields.insert(name.clone(), value).is_some() {
+                return Err(Problem::malformed(format!(
+                    "the parameter {name} is repeated; give it once"
+                )));
+            }
+        }
+        let parsed = serde_json::from_value(fields.into());
+        parsed
+            .map(Self)
+            .map_err(|why| Problem::malformed(format!("invalid query parameters: {why}")))
+    }
+}
+
+/// The decoded path after its first two segments, such as the key in `/v1/kv/KEY`. `None` if that is empty.
+pub(crate) fn path_rest(uri: &Uri) -> Option<Bytes> {
+    let rest = uri.path().splitn(4, '/').nth(3).filter(|rest| !rest.is_empty())?;
+    Some(percent_decode_str(rest).collect())
+}
+
+/// The body, as it is.
+pub(crate) struct Upload(pub(crate) Bytes);
+
+impl<S: Sync> FromRequest<S> for Upload {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Problem> {
+        let (head, body) = request.into_parts();
+        if [CONTENT_ENCODING, CONTENT_RANGE].iter().any(|name| head.headers.contains_key(name)) {
+            let why = "send the whole body as it is, without Content-Encoding and Content-Range";
+            return Err(Problem::malformed(why).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        let caller = Caller::of(&head.extensions);
+        let late = |_| {
+            let why = format!("the body did not arrive within {BODY_TIMEOUT:?}; send it again");
+            Problem::malformed(why).with_status(StatusCode::REQUEST_TIMEOUT)
+        };
+        timeout(BODY_TIMEOUT, read_body(body, &caller)).await.map_err(late)?.map(Self)
+    }
+}
+
+async fn read_body(mut body: Body, caller: &Caller) -> Result<Bytes, Problem> {
+    let mut bytes = BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let frame =
+            frame.map_err(|_| Problem::malformed("the body is incomplete; send it again"))?;
+        bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        if bytes.len() > COMMAND_BYTES_MAX {
+            let why = format!("the body has more than {} MiB; split it", COMMAND_BYTES_MAX >> 20);
+            return Err(Problem::new(Code::Invalid, why).with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        }
+        caller.hold_body(bytes.len())?;
+    }
+    Ok(bytes.freeze())
+}
+
+/// A body that is a JSON object.
+pub(crate) struct JsonBody<T>(pub(crate) T);
+
+impl<T: DeserializeOwned + Send + 'static, S: Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Problem> {
+        // A form cannot send this type, and another page's script needs our consent for it.
+        let kind = request.headers().get(CONTENT_TYPE).and_then(|it| it.to_str().ok());
+        let kind = kind.and_then(|kind| kind.split(';').next()).unwrap_or_default();
+        if !kind.trim().eq_ignore_ascii_case("application/json") {
+            let why = "send the header Content-Type: application/json, as `curl --json` does";
+            return Err(Problem::malformed(why).with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        let caller = Caller::of(request.extensions());
+        let Upload(bytes) = Upload::from_request(request, state).await?;
+        if !bytes.trim_ascii_start().starts_with(b"{") {
+            return Err(Problem::malformed("the body must be a JSON object"));
+        }
+        let parsed = caller.convert(bytes.len(), move || serde_json::from_slice(&bytes)).await;
+        parsed.map(Self).map_err(|why| Problem::malformed(format!("invalid body: {why}")))
+    }
+}
+
+/// A time with its unit, such as `500ms`, `30s`, `5m`, `1h30m` or `7d`. A bare number is seconds.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+#[schema(value_type = String, pattern = "^([0-9]+|([0-9]+ *(ms|s|m|h|d))+)$", example = "30s")]
+pub(crate) struct Time(pub(crate) Duration);
+
+impl TryFrom<String> for Time {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let unit = if is_digits(&text) { "s" } else { "" };
+        match units::parse(&format!("{text}{unit}"), TIMES).map(Duration::from_millis) {
+            Some(time) => Ok(Self(time)),
+            // Out of range, which the request's own check explains.
+            None if is_too_long(&text, unit) => Ok(Self(Duration::MAX)),
+            None => Err(format!("'{text}' is not a time; write one such as 500ms, 30s or 5m")),
+        }
+    }
+}
+
+/// Whether a time is well-formed, apart from the size of its numbers.
+fn is_too_long(text: &str, unit: &str) -> bool {
+    let zeros = text.replace(|letter: char| letter.is_ascii_digit(), "0");
+    units::parse(&format!("{zeros}{unit}"), TIMES).is_some()
+}
+
+impl Time {
+    /// This time as the time to live of a lease.
+    pub(crate) fn ttl(self) -> Result<Duration, Problem> {
+        if self.0.is_zero() || self.0 > TIME_MAX {
+            return Err(Problem::new(Code::Invalid, "ttl must be from 1ms to 3650d"));
+        }
+        Ok(self.0)
+    }
+}
+
+/// Parses a number that has only digits.
+pub(crate) fn number(text: &str) -> Option<u64> {
+    text.parse().ok().filter(|_| is_digits(text))
+}
+
+fn is_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// A revision. Revisions only rise, and fit into a JavaScript number.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+#[schema(as = Revision, value_type = u64, maximum = 9_007_199_254_740_991_u64)]
+pub(crate) struct RevisionParameter(pub(crate) quorate_client::Revision);
+
+impl TryFrom<String> for RevisionParameter {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let revision = number(&text).filter(|it| *it < 1 << 53).map(quorate_client::Revision);
+        revision
+            .map(Self)
+            .ok_or_else(|| format!("'{text}' is not a revision, such as the number in an ETag"))
+    }
+}
+
+/// The most results of a response.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+#[schema(minimum = 1, maximum = 10_000)]
+pub(crate) struct Limit(pub(crate) u32);
+
+impl TryFrom<String> for Limit {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let limit = number(&text).and_then(|it| u32::try_from(it).ok());
+        let limit = limit.filter(|it| (1..=LIMIT_MAX).contains(it));
+        limit.map(Self).ok_or_else(|| format!("limit must be a number from 1 to {LIMIT_MAX}"))
+    }
+}
+
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(try_from = "String")]
+pub(crate) struct Flag(bool);
+
+impl TryFrom<String> for Flag {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let flag = text.to_ascii_lowercase().parse();
+        flag.map(Self).map_err(|_| {
+            format!("a flag is true or false, as in keys_only=true; it is not '{text}'")
+        })
+    }
+}
+
+pub(crate) fn is_set(flag: Option<Flag>) -> bool {
+    flag.is_some_and(|Flag(is_set)| is_set)
+}

@@ -1,0 +1,157 @@
+//! Errors as `application/problem+json` (RFC 9457).
+
+use axum::http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::{HeaderValue, StatusCode};
+use axum::response::{IntoResponse, Response};
+use quorate_admin::json::to_json;
+use quorate_client::router::command::CommandError;
+use quorate_client::router::{Denial, Refused};
+use quorate_client::{Error, ErrorKind};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+pub(crate) const CONTENT_TYPE_PROBLEM: &str = "application/problem+json";
+
+/// An error.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub(crate) struct Problem {
+    /// The name of the HTTP status.
+    title: &'static str,
+    status: u16,
+    /// What went wrong, and what to do. The wording may change; programs use `code`.
+    detail: String,
+    code: Code,
+    outcome: Outcome,
+}
+
+/// The kind of an error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Code {
+    Invalid,
+    Unauthenticated,
+    Forbidden,
+    NotFound,
+    ConditionFailed,
+    LeaseEnded,
+    LockHeld,
+    Compacted,
+    TooManyRequests,
+    StoreFull,
+    Unavailable,
+    OutcomeUnknown,
+}
+
+/// Whether a failed request has changed anything.
+#[derive(Clone, Copy, Debug, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum Outcome {
+    NotApplied,
+    Unknown,
+}
+
+impl Code {
+    fn status(self) -> StatusCode {
+        match self {
+            Self::Invalid => StatusCode::UNPROCESSABLE_ENTITY,
+            Self::Unauthenticated => StatusCode::UNAUTHORIZED,
+            Self::Forbidden => StatusCode::FORBIDDEN,
+            Self::NotFound => StatusCode::NOT_FOUND,
+            Self::ConditionFailed => StatusCode::PRECONDITION_FAILED,
+            Self::LeaseEnded | Self::LockHeld => StatusCode::CONFLICT,
+            Self::Compacted => StatusCode::GONE,
+            Self::TooManyRequests => StatusCode::TOO_MANY_REQUESTS,
+            Self::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
+            Self::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+            Self::OutcomeUnknown => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
+
+impl Problem {
+    pub(crate) fn new(code: Code, detail: impl Into<String>) -> Self {
+        let outcome =
+            if code == Code::OutcomeUnknown { Outcome::Unknown } else { Outcome::NotApplied };
+        Self { title: "", status: 0, detail: detail.into(), code, outcome }
+            .with_status(code.status())
+    }
+
+    /// A request that does not match the OpenAPI document. One that matches, and is invalid all the same, gets 422.
+    pub(crate) fn malformed(detail: impl Into<String>) -> Self {
+        Self::new(Code::Invalid, detail).with_status(StatusCode::BAD_REQUEST)
+    }
+
+    pub(crate) fn with_status(self, status: StatusCode) -> Self {
+        Self {
+            title: status.canonical_reason().unwrap_or_default(),
+            status: status.as_u16(),
+            ..self
+        }
+    }
+
+    pub(crate) fn code(&self) -> Code {
+        self.code
+    }
+
+    fn of_denial(denial: &Denial) -> Self {
+        let why = denial.brief();
+        match denial {
+            Denial::NoRight { .. } => Self::new(
+                Code::Forbidden,
+                format!("{why}; root can grant permissions with `quorate role allow`"),
+            ),
+            Denial::Observer { .. } => Self::new(Code::Forbidden, why),
+            _ => Self::new(
+                Code::Unauthenticated,
+                format!(
+                    "{why}; log in with a user and its password, a token, or a user's certificate"
+                ),
+            ),
+        }
+    }
+}
+
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        if let Error::Refused(Refused::Denied(denial)) = &error {
+            return Self::of_denial(denial);
+        }
+        let code = match error.kind() {
+            ErrorKind::Invalid => Code::Invalid,
+            ErrorKind::StoreFull => Code::StoreFull,
+            ErrorKind::Conflict => Code::ConditionFailed,
+            ErrorKind::LeaseEnded => Code::LeaseEnded,
+            ErrorKind::Compacted => Code::Compacted,
+            ErrorKind::OutcomeUnknown => Code::OutcomeUnknown,
+            _ => Code::Unavailable,
+        };
+        match error {
+            Error::Refused(Refused::InvalidValue { is_too_large: true, .. }) => {
+                Self::new(code, error.to_string()).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+            }
+            Error::Failed(CommandError::NoLease { .. }) => Self::new(
+                code,
+                format!("{error}. With shards, name a key of that shard when you create the lease"),
+            ),
+            Error::Failed(CommandError::NoKey { key }) => {
+                Self::new(Code::NotFound, format!("there is no key {key}"))
+            }
+            _ => Self::new(code, error.to_string()),
+        }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let status = StatusCode::from_u16(self.status).expect("it was a status code");
+        let body = format!("{}\n", to_json(&self));
+        let mut response = (status, [(CONTENT_TYPE, CONTENT_TYPE_PROBLEM)], body).into_response();
+        let (name, value) = match self.code {
+            Code::Unauthenticated => (WWW_AUTHENTICATE, "Basic realm=\"Quorate\""),
+            Code::Unavailable | Code::TooManyRequests => (RETRY_AFTER, "1"),
+            _ => return response,
+        };
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+        response
+    }
+}

@@ -1,0 +1,55 @@
+//! All paths of the port.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE};
+use axum::http::{Method, StatusCode, Uri};
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{any, get};
+use axum::{Extension, Router};
+
+use crate::dashboard::Recorder;
+use crate::gateway::Gateway;
+use crate::problem::{Code, Problem};
+use crate::{caller, dashboard, guard, health, metrics, page, v1};
+
+/// The page loads nothing from elsewhere, runs no inline script, and cannot be framed.
+const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+    connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
+
+pub(crate) fn all(gateway: &Arc<Gateway>, recorder: Arc<Recorder>) -> Router {
+    let api = v1::Api::new();
+    let document = ([(CONTENT_TYPE, "application/json")], bytes::Bytes::from(api.document));
+    api.with_login
+        .route("/api/cluster", get(dashboard::cluster).layer(Extension(recorder)))
+        .route("/api/{section}", get(dashboard::section))
+        .route_layer(from_fn_with_state(gateway.clone(), caller::admit))
+        .merge(api.without_login)
+        .route("/v1/openapi.json", get(move || std::future::ready(document.clone())))
+        // Load balancers check with GET, HEAD or OPTIONS.
+        .route("/healthz", any(health::healthz))
+        .route("/readyz", any(health::readyz))
+        .route("/metrics", any(metrics::serve))
+        .method_not_allowed_fallback(wrong_method)
+        .fallback(file)
+        .layer(from_fn_with_state(gateway.clone(), guard::check))
+        .with_state(gateway.clone())
+}
+
+async fn wrong_method(method: Method) -> Problem {
+    let why = format!(
+        "this path does not take {method}; use a method of the header Allow. A write is a PUT"
+    );
+    Problem::new(Code::Invalid, why).with_status(StatusCode::METHOD_NOT_ALLOWED)
+}
+
+async fn file(State(gateway): State<Arc<Gateway>>, uri: Uri) -> Response {
+    let Some((text, kind)) = page::file(uri.path(), &gateway.config.extensions) else {
+        let why = "there is no such path; a key is at /v1/kv/KEY, a list at /v1/kv?prefix=PREFIX, and \
+                   /v1/openapi.json describes the rest. There is also /, /healthz, /readyz and /metrics";
+        return Problem::new(Code::Invalid, why).with_status(StatusCode::NOT_FOUND).into_response();
+    };
+    ([(CONTENT_TYPE, kind), (CONTENT_SECURITY_POLICY, PAGE_POLICY)], text).into_response()
+}

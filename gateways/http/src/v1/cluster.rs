@@ -1,0 +1,70 @@
+//! The status of the cluster, and tokens for its users.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use axum::response::Response;
+use quorate_admin::Usage;
+use quorate_admin::health::{Health, ShardsHealth};
+use quorate_client::Error;
+use quorate_client::router::Denial;
+use quorate_gateway::Logins;
+use quorate_protocol::metrics::now_ms;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::json::respond;
+use crate::CLUSTER_TIMEOUT;
+use crate::caller::{Caller, Connection, basic, despite_outage};
+use crate::gateway::Gateway;
+use crate::input::{NoParameters, Query};
+use crate::problem::{Code, Problem};
+
+/// Read the status of the cluster
+///
+/// The response is what `quorate status --json` prints. It is 200 also during an outage: check `serves`.
+#[utoipa::path(get, path = "/v1/status", tag = "Cluster",
+    responses((status = 200, description = "The status.", body = Object)),
+)]
+pub(super) async fn status(caller: Caller, _: Query<NoParameters>) -> Response {
+    let _turn = caller.gateway.surveys.acquire().await;
+    let health = Health::diagnose(&caller.client, CLUSTER_TIMEOUT).await;
+    let usage = Usage::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
+    let shards = ShardsHealth::take(&caller.client, &health, CLUSTER_TIMEOUT).await;
+    respond(&usage.status_json(&health, shards.as_ref()))
+}
+
+#[derive(Serialize, ToSchema)]
+struct Token {
+    /// For the header `Authorization: Bearer TOKEN`, at any machine.
+    token: String,
+    /// A new password ends it earlier.
+    remaining_ms: u64,
+}
+
+/// Exchange a password for a token
+///
+/// Checking a password is slow on purpose, and is done for each new connection. Checking a token is fast.
+#[utoipa::path(post, path = "/v1/token", tag = "Cluster", security(("password" = [])),
+    responses(
+        (status = 200, description = "A token that is valid for a day.", body = Token),
+        (status = 401, description = "The user or the password is wrong."),
+    ),
+)]
+pub(super) async fn token(
+    State(gateway): State<Arc<Gateway>>,
+    _: Query<NoParameters>,
+    request: Parts,
+) -> Result<Response, Problem> {
+    let missing =
+        || Problem::new(Code::Unauthenticated, "send a user and a password, as `curl -u` does");
+    let (name, password) = basic(request.headers.get(AUTHORIZATION).ok_or_else(missing)?)?;
+    let (logins, from) =
+        (Logins::new(&gateway.client), Connection::of(&request).visitor.address.ip());
+    let issued =
+        despite_outage(|options| logins.issue_token((&name, &password), from, options)).await?;
+    let (token, until_ms) = issued.ok_or(Error::Refused(Denial::WrongPassword.into()))?;
+    Ok(respond(&Token { token, remaining_ms: until_ms.saturating_sub(now_ms()) }))
+}

@@ -1,0 +1,96 @@
+//! The past changes of a key.
+
+use std::collections::VecDeque;
+
+use axum::http::Uri;
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_client::router::command::Txn;
+use quorate_client::router::{Changes, ReadOptions};
+use quorate_client::{DEFAULT_TIMEOUT, Error};
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use utoipa::{IntoParams, ToSchema};
+
+use super::json::{Change, respond, size};
+use super::parameters::key_of;
+use crate::caller::Caller;
+use crate::input::{Limit, Query, RevisionParameter};
+use crate::problem::{Code, Problem};
+
+const LIMIT_DEFAULT: Limit = Limit(100);
+
+/// The older changes are left out beyond this size.
+const RESPONSE_BYTES_MAX: usize = 4 << 20;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct HistoryParameters {
+    #[param(ignore)]
+    #[param(value_type = Option<String>)]
+    key: Option<Bytes>,
+    /// The most changes. The default is 100.
+    limit: Option<Limit>,
+    /// Only the changes before this revision. Pass that of the oldest change so far to get the next page.
+    before: Option<RevisionParameter>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct History {
+    /// The newest first. The last write of an existing key is there even if the history no longer has it.
+    changes: Vec<Change>,
+    /// Whether there is another page.
+    more: bool,
+    /// Whether older changes of any key have left the history.
+    compacted: bool,
+}
+
+/// Read the past changes of a key
+#[utoipa::path(get, path = "/v1/history/{*key}", tag = "Changes",
+    params(("key" = String, Path, description = "The key. It may contain slashes."), HistoryParameters),
+    responses((status = 200, description = "The changes.", body = History)),
+)]
+pub(super) async fn history(
+    caller: Caller,
+    uri: Uri,
+    Query(HistoryParameters { key, limit, before }): Query<HistoryParameters>,
+) -> Result<Response, Problem> {
+    let (key, Limit(limit)) = (key_of(&uri, key)?, limit.unwrap_or(LIMIT_DEFAULT));
+    let _turn = caller.begin_large_request().await?;
+    let now = caller.client.query(Txn::get(&key), ReadOptions::default()).await?.result;
+    let (mut newest, mut bytes, mut more) = (VecDeque::new(), 0, false);
+    let reading = Changes::history(&caller.client, &key, &now, |changes| {
+        for change in
+            changes.into_iter().filter(|it| before.is_none_or(|before| it.revision < before.0))
+        {
+            bytes += size(&change);
+            newest.push_front(change);
+            while newest.len() > limit as usize || (newest.len() > 1 && bytes > RESPONSE_BYTES_MAX)
+            {
+                bytes -= newest.pop_back().as_ref().map_or(0, size);
+                more = true;
+            }
+        }
+        Ok::<_, Error>(())
+    });
+    let late = |_| Problem::new(Code::Unavailable, "reading the history took too long; try again");
+    let compacted = timeout(DEFAULT_TIMEOUT, reading).await.map_err(late)??.is_some();
+    let changes = move || newest.iter().map(Change::from).collect();
+    caller
+        .convert_read(bytes, move || respond(&History { changes: changes(), more, compacted }))
+        .await
+}
+
+/// Read the past changes of a key that does not survive in a path
+#[utoipa::path(get, path = "/v1/history", tag = "Changes",
+    params(("key" = String, Query, description = "The key, percent-encoded."), HistoryParameters),
+    responses((status = 200, description = "The changes.", body = History)),
+)]
+pub(super) async fn history_of_named(
+    caller: Caller,
+    uri: Uri,
+    parameters: Query<HistoryParameters>,
+) -> Result<Response, Problem> {
+    history(caller, uri, parameters).await
+}

@@ -1,0 +1,326 @@
+//! Reads, writes and deletes one key.
+
+use axum::http::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
+use axum::http::{HeaderMap, HeaderName, StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use quorate_client::router::command::{
+    Compare, Get, Operation, Put, Range, Relation, Target, Txn, TxnResult,
+};
+use quorate_client::router::{ChangeOptions, Leases, Router};
+use quorate_client::{Key, Revision};
+use serde::Deserialize;
+use utoipa::IntoParams;
+
+use super::json::{Applied, RawValue, respond};
+use super::leases::new_lease;
+use super::parameters::{Consistency, LeaseName, key_of, read_options};
+use crate::caller::Caller;
+use crate::input::{Flag, Query, RevisionParameter, Time, Upload, is_set, number};
+use crate::problem::{Code, Problem};
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ReadParameters {
+    /// Reads the key as it was at this revision.
+    pub(super) at: Option<RevisionParameter>,
+    pub(super) level: Option<Consistency>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct WriteParameters {
+    #[param(ignore)]
+    #[param(value_type = Option<String>)]
+    key: Option<Bytes>,
+    /// Deletes the key after this time.
+    ttl: Option<Time>,
+    /// Deletes the key when this lease ends.
+    lease: Option<LeaseName>,
+    /// Lets an existing key keep its lease or time to live. Without any of these three, the key becomes permanent.
+    keep_lease: Option<Flag>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct DeleteParameters {
+    /// Only for a better error.
+    prefix: Option<Bytes>,
+    key: Option<Bytes>,
+}
+
+/// Read a key
+#[utoipa::path(get, path = "/v1/kv/{*key}", tag = "Keys",
+    params(
+        ("key" = String, Path, description = "The key. It may contain slashes."),
+        ReadParameters,
+        ("If-None-Match" = Option<String>, Header, nullable = false, pattern = r#"^(\*|(W/)?"[0-9]{1,19}"|[0-9]{1,19})$"#,
+            description = "An ETag. The response is 304 if the key still has it."),
+    ),
+    responses(
+        (status = 200, description = "The value.", body = RawValue, content_type = "application/octet-stream",
+            headers(("ETag" = String, description = "The revision of the key, in quotes."))),
+        (status = 304, description = "The key has not changed."),
+        (status = 404, description = "There is no such key."),
+        (status = 410, description = "The history no longer has the revision `at`."),
+    ),
+)]
+pub(super) async fn read(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    Query(parameters): Query<ReadParameters>,
+) -> Result<Response, Problem> {
+    read_key(&caller.client, key_of(&uri, None)?, &headers, parameters).await
+}
+
+pub(super) async fn read_key(
+    client: &Router,
+    key: Key,
+    headers: &HeaderMap,
+    ReadParameters { at, level }: ReadParameters,
+) -> Result<Response, Problem> {
+    let (wanted, known) = (Tag::of(headers, &IF_MATCH)?, Tag::of(headers, &IF_NONE_MATCH)?);
+    let get = Get { at: at.map(|it| it.0), ..Get::of(Range::Key(key.clone())) };
+    let (mut got, _) = client.get(get, read_options(level)).await?;
+    let item = got.items.pop().ok_or_else(|| no_such_key(&key))?;
+    if wanted.is_some_and(|tag| !tag.matches(item.modified)) {
+        return Err(condition_failed(Some(item.modified)));
+    }
+    if known.is_some_and(|tag| tag.matches(item.modified)) {
+        return Ok((StatusCode::NOT_MODIFIED, etag(item.modified)).into_response());
+    }
+    let kind = [(CONTENT_TYPE, "application/octet-stream")];
+    Ok((kind, etag(item.modified), item.value.as_bytes().to_vec()).into_response())
+}
+
+/// Write a key
+///
+/// The body is stored as it is, whatever its `Content-Type`.
+#[utoipa::path(put, path = "/v1/kv/{*key}", tag = "Keys",
+    params(("key" = String, Path, description = "The key. It may contain slashes."), WriteParameters, IfMatch, IfAbsent),
+    request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
+    responses(
+        (status = 200, description = "The key was written.", body = Applied,
+            headers(("ETag" = String, description = "The new revision of the key, in quotes."))),
+        (status = 409, description = "The lease has ended."),
+        (status = 412, description = "A condition does not hold."),
+        (status = 413, description = "The value is too large."),
+    ),
+)]
+pub(super) async fn write(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    Query(WriteParameters { key, ttl, lease, keep_lease }): Query<WriteParameters>,
+    Upload(value): Upload,
+) -> Result<Response, Problem> {
+    let key = key_of(&uri, key)?;
+    let compares = conditions(&key, &headers)?;
+    let mut put = Put::of(key.clone(), value.into());
+    match (ttl, lease, is_set(keep_lease)) {
+        (None, None, false) => {}
+        (Some(ttl), None, false) => {
+            put.lease = Some(new_lease(&caller.client, ttl, Some(key.clone())).await?.id);
+        }
+        (None, Some(lease), false) => put.lease = Some(lease.id),
+        (None, None, true) => put.lease = None,
+        _ => return Err(Problem::new(Code::Invalid, "give only one of ttl, lease and keep_lease")),
+    }
+    let own_lease = put.lease.filter(|_| ttl.is_some());
+    let written = apply(&caller.client, &key, compares, Txn::of([Operation::Put(put)])).await;
+    if let (Some(lease), Err(problem)) = (own_lease, &written)
+        && !matches!(problem.code(), Code::OutcomeUnknown | Code::Unavailable)
+    {
+        // The lease has no key. If this fails, it expires by itself.
+        let _ = Leases::of_key(&caller.client, &key).revoke(lease, ChangeOptions::default()).await;
+    }
+    let revision = written?.revision;
+    Ok((etag(revision), respond(&Applied { revision: revision.0 })).into_response())
+}
+
+/// Write a key that does not survive in a path
+#[utoipa::path(put, path = "/v1/kv", tag = "Keys",
+    params(("key" = String, Query, description = "The key, percent-encoded."), WriteParameters, IfMatch, IfAbsent),
+    request_body(content = Option<RawValue>, content_type = "application/octet-stream"),
+    responses((status = 200, description = "As for `PUT /v1/kv/{key}`.", body = Applied)),
+)]
+pub(super) async fn write_named(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    parameters: Query<WriteParameters>,
+    value: Upload,
+) -> Result<Response, Problem> {
+    write(caller, uri, headers, parameters, value).await
+}
+
+/// Delete a key
+///
+/// A transaction can delete a prefix.
+#[utoipa::path(delete, path = "/v1/kv/{*key}", tag = "Keys",
+    params(("key" = String, Path, description = "The key. It may contain slashes."), IfMatch),
+    responses(
+        (status = 200, description = "The key was deleted.", body = Applied),
+        (status = 404, description = "There is no such key."),
+        (status = 412, description = "The condition does not hold."),
+    ),
+)]
+pub(super) async fn delete(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    Query(DeleteParameters { key, prefix }): Query<DeleteParameters>,
+) -> Result<Response, Problem> {
+    if prefix.is_some() {
+        let why =
+            r#"to delete a prefix, POST {"then": [{"delete": {"prefix": "app/"}}]} to /v1/txn"#;
+        return Err(Problem::malformed(why));
+    }
+    let key = key_of(&uri, key)?;
+    let result =
+        apply(&caller.client, &key, conditions(&key, &headers)?, Txn::delete(&key)).await?;
+    if result.deleted() == 0 {
+        return Err(no_such_key(&key));
+    }
+    Ok(respond(&Applied { revision: result.revision.0 }))
+}
+
+/// Delete a key that does not survive in a path
+#[utoipa::path(delete, path = "/v1/kv", tag = "Keys",
+    params(("key" = String, Query, description = "The key, percent-encoded."), IfMatch),
+    responses((status = 200, description = "As for `DELETE /v1/kv/{key}`.", body = Applied)),
+)]
+pub(super) async fn delete_named(
+    caller: Caller,
+    uri: Uri,
+    headers: HeaderMap,
+    parameters: Query<DeleteParameters>,
+) -> Result<Response, Problem> {
+    delete(caller, uri, headers, parameters).await
+}
+
+/// Runs a change of one key if the conditions hold.
+async fn apply(
+    client: &Router,
+    key: &Key,
+    compares: Vec<Compare>,
+    mut txn: Txn,
+) -> Result<TxnResult, Problem> {
+    // Without a condition, the permission to write is enough.
+    if !compares.is_empty() {
+        let current = Get { keys_only: true, ..Get::of(Range::Key(key.clone())) };
+        (txn.compares, txn.otherwise) = (compares, vec![Operation::Get(current)]);
+    }
+    let result = client.txn(txn).await?.result;
+    if result.succeeded {
+        Ok(result)
+    } else {
+        Err(condition_failed(result.item().map(|it| it.modified)))
+    }
+}
+
+fn no_such_key(key: &Key) -> Problem {
+    let hint = match key.as_bytes().ends_with(b"/") {
+        true => "; GET /v1/kv?prefix= lists the keys below it, and POST /v1/txn can delete them",
+        false => "",
+    };
+    Problem::new(Code::NotFound, format!("there is no key {key}{hint}"))
+}
+
+fn condition_failed(current: Option<Revision>) -> Problem {
+    quorate_client::Error::Conflict { current }.into()
+}
+
+fn etag(revision: Revision) -> [(HeaderName, String); 1] {
+    [(ETAG, format!("\"{}\"", revision.0))]
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
+struct IfMatch {
+    /// An ETag: the key must still have this revision. `*`: the key must exist.
+    #[param(
+        rename = "If-Match",
+        nullable = false,
+        pattern = r#"^(\*|(W/)?"[0-9]{1,19}"|[0-9]{1,19})$"#
+    )]
+    tag: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Header)]
+#[expect(dead_code, reason = "it only describes a header in the OpenAPI document")]
+struct IfAbsent {
+    /// `*`: the key must not exist. An ETag: the key must not have this revision.
+    #[param(
+        rename = "If-None-Match",
+        nullable = false,
+        pattern = r#"^(\*|(W/)?"[0-9]{1,19}"|[0-9]{1,19})$"#
+    )]
+    tag: Option<String>,
+}
+
+/// The value of `If-Match` or `If-None-Match`. No tag matches a missing key.
+#[derive(Clone, Copy)]
+enum Tag {
+    Any,
+    Revision(Revision),
+}
+
+impl Tag {
+    fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Self>, Problem> {
+        let values: Vec<_> =
+            headers.get_all(name).iter().map(|it| it.to_str().unwrap_or_default()).collect();
+        let tag = match values[..] {
+            [] => return Ok(None),
+            ["*"] => Some(Self::Any),
+            [text] => {
+                // A proxy that compresses responses marks their tags as weak.
+                let quoted = text.strip_prefix("W/").unwrap_or(text).strip_prefix('"');
+                let digits = quoted.and_then(|it| it.strip_suffix('"')).unwrap_or(text);
+                number(digits).filter(|_| digits.len() < 20).map(|it| Self::Revision(Revision(it)))
+            }
+            _ => None,
+        };
+        let why = || format!("the header {name} takes * or one ETag, such as \"42\"");
+        tag.map(Some).ok_or_else(|| Problem::malformed(why()))
+    }
+
+    fn matches(self, current: Revision) -> bool {
+        !matches!(self, Self::Revision(revision) if revision != current)
+    }
+}
+
+fn conditions(key: &Key, headers: &HeaderMap) -> Result<Vec<Compare>, Problem> {
+    if headers.contains_key(IF_UNMODIFIED_SINCE) {
+        return Err(Problem::malformed(
+            "If-Unmodified-Since is not supported; use If-Match with an ETag",
+        ));
+    }
+    let revision_is = |relation, revision| Compare {
+        range: Range::Key(key.clone()),
+        relation,
+        target: Target::Modified(revision),
+    };
+    // A missing key has the revision zero.
+    let missing = Revision(0);
+    let mut compares = Vec::new();
+    if let Some(tag) = Tag::of(headers, &IF_MATCH)? {
+        compares.push(revision_is(Relation::NotEqual, missing));
+        if let Tag::Revision(revision) = tag {
+            compares.push(revision_is(Relation::Equal, revision));
+        }
+    }
+    match Tag::of(headers, &IF_NONE_MATCH)? {
+        Some(Tag::Any) => compares.push(revision_is(Relation::Equal, missing)),
+        Some(Tag::Revision(revision)) if revision != missing => {
+            compares.push(revision_is(Relation::NotEqual, revision));
+        }
+        _ => {}
+    }
+    Ok(compares)
+}

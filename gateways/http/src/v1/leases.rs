@@ -1,0 +1,167 @@
+//! Leases. The gateway never renews one: a lease must end when its client is gone, not when its gateway is.
+
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
+use quorate_client::router::command::Command;
+use quorate_client::router::{ChangeOptions, Leases, Router, ShardId};
+use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId};
+use quorate_protocol::time::Millis;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::json::{KeyFields, respond};
+use super::parameters::LeaseName;
+use crate::caller::Caller;
+use crate::input::{JsonBody, NoParameters, Query, Time, path_rest};
+use crate::problem::{Code, Problem};
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NewLease {
+    /// How long the lease lives after each renewal.
+    ttl: Time,
+    /// With shards, the lease lives in the shard of this key, and can have only keys of that shard. For the lock NAME,
+    /// give `locks/NAME/`. The default is the first shard.
+    key: Option<String>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Lease {
+    id: String,
+    /// The lease lives at least this long after the request was sent.
+    remaining_ms: u64,
+    /// Its keys that the caller may read. Only `GET` returns them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<KeyFields>>,
+}
+
+/// Create a lease
+///
+/// Its keys are deleted when it ends. Renew it after about a third of its time.
+#[utoipa::path(post, path = "/v1/leases", tag = "Leases and locks",
+    request_body = NewLease,
+    responses((status = 201, description = "The new lease.", body = Lease)),
+)]
+pub(super) async fn grant(
+    caller: Caller,
+    _: Query<NoParameters>,
+    JsonBody(NewLease { ttl, key }): JsonBody<NewLease>,
+) -> Result<Response, Problem> {
+    let id = new_lease(&caller.client, ttl, key.map(Key::from)).await?.to_string();
+    let lease = Lease { id, remaining_ms: ttl.0.as_millis() as u64, keys: None };
+    Ok((StatusCode::CREATED, respond(&lease)).into_response())
+}
+
+pub(super) async fn new_lease(
+    client: &Router,
+    ttl: Time,
+    key: Option<Key>,
+) -> Result<LeaseName, Problem> {
+    let ttl = Millis(ttl.ttl()?.as_millis() as u64);
+    // Zero means no lease. The highest bit is zero, for etcd's clients.
+    let id = LeaseId((getrandom::u64().expect("the system gives out randomness") >> 1).max(1));
+    let lease = LeaseName { id, key };
+    let grant = Command::Grant { lease: id, ttl, key: lease.key.clone() };
+    match home(client, &lease).await?.command(grant, ChangeOptions::default()).await {
+        Ok(_) => Ok(lease),
+        // Nobody will learn its id, so such a lease expires without any effect.
+        Err(error) if error.kind() == ErrorKind::OutcomeUnknown => {
+            Err(Problem::new(Code::Unavailable, "the cluster has not answered in time; try again"))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Read a lease
+#[utoipa::path(get, path = "/v1/leases/{id}", tag = "Leases and locks",
+    params(("id" = LeaseName, Path)),
+    responses(
+        (status = 200, description = "The lease.", body = Lease),
+        (status = 404, description = "The lease has ended."),
+    ),
+)]
+pub(super) async fn describe(
+    caller: Caller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let lease = lease_of(&uri)?;
+    let home = home(&caller.client, &lease).await?;
+    let leases = Leases::of_key(&home, lease.key.as_ref());
+    let _turn = caller.begin_large_request().await?;
+    let found =
+        leases.list(Some(lease.id), DEFAULT_TIMEOUT).await?.pop().ok_or_else(|| ended(&lease))?;
+    let ends = leases.ends(lease.id, DEFAULT_TIMEOUT).await?;
+    let bytes = found.keys.iter().map(|key| size_of::<Key>() + key.len()).sum();
+    let keys = move || found.keys.iter().map(KeyFields::from).collect();
+    caller.convert_read(bytes, move || report(&lease, ends, Some(keys()))).await?
+}
+
+/// Renew a lease
+#[utoipa::path(post, path = "/v1/leases/{id}/renew", tag = "Leases and locks",
+    params(("id" = LeaseName, Path)),
+    responses(
+        (status = 200, description = "The lease has its full time again.", body = Lease),
+        (status = 404, description = "The lease has ended, and its locks are lost."),
+    ),
+)]
+pub(super) async fn renew(
+    caller: Caller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let lease = lease_of(&uri)?;
+    let home = home(&caller.client, &lease).await?;
+    report(
+        &lease,
+        Leases::of_key(&home, lease.key.as_ref()).keep_alive(lease.id, DEFAULT_TIMEOUT).await?,
+        None,
+    )
+}
+
+/// End a lease
+///
+/// Deletes its keys, and releases its locks.
+#[utoipa::path(delete, path = "/v1/leases/{id}", tag = "Leases and locks",
+    params(("id" = LeaseName, Path)),
+    responses((status = 204, description = "The lease has ended, now or earlier.")),
+)]
+pub(super) async fn revoke(
+    caller: Caller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<StatusCode, Problem> {
+    let lease = lease_of(&uri)?;
+    let home = home(&caller.client, &lease).await?;
+    Leases::of_key(&home, lease.key.as_ref()).revoke(lease.id, ChangeOptions::default()).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn lease_of(uri: &Uri) -> Result<LeaseName, Problem> {
+    let rest = path_rest(uri).unwrap_or_default();
+    let id = String::from_utf8_lossy(rest.strip_suffix(b"/renew").unwrap_or(&rest));
+    id.into_owned().try_into().map_err(Problem::malformed)
+}
+
+/// The router that reaches a lease. One without a key is in the first shard, whichever machine is asked.
+async fn home(client: &Router, lease: &LeaseName) -> Result<Router, Error> {
+    if lease.key.is_none() && client.shard_status(DEFAULT_TIMEOUT).await?.is_some() {
+        return client.shard(ShardId::FIRST);
+    }
+    Ok(client.clone())
+}
+
+fn report(
+    lease: &LeaseName,
+    ends: Option<Instant>,
+    keys: Option<Vec<KeyFields>>,
+) -> Result<Response, Problem> {
+    let remaining = ends.ok_or_else(|| ended(lease))?.saturating_duration_since(Instant::now());
+    Ok(respond(&Lease { id: lease.to_string(), remaining_ms: remaining.as_millis() as u64, keys }))
+}
+
+fn ended(lease: &LeaseName) -> Problem {
+    let why = format!("the lease {lease} has ended; create another with POST /v1/leases");
+    Problem::new(Code::LeaseEnded, why).with_status(StatusCode::NOT_FOUND)
+}

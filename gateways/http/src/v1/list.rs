@@ -1,0 +1,138 @@
+//! Lists the keys with a prefix, in pages that all show one moment.
+
+use axum::http::HeaderMap;
+use axum::response::Response;
+use bytes::Bytes;
+use quorate_client::router::Listing;
+use quorate_client::router::command::{self, CommandError, Get, Range};
+use quorate_client::{Error, Key};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::json::{Item, RawValue, respond};
+use super::keys::{ReadParameters, read_key};
+use super::parameters::{Consistency, read_options};
+use super::position::{Position, Scope};
+use crate::caller::Caller;
+use crate::input::{Flag, Limit, Query, RevisionParameter, is_set};
+use crate::problem::{Code, Problem};
+
+const LIMIT_DEFAULT: Limit = Limit(1_000);
+
+/// A page ends early once it has this size.
+const PAGE_BYTES: usize = 512 << 10;
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ListParameters {
+    /// Lists the keys that begin with this. The default is all keys.
+    #[param(value_type = Option<String>)]
+    prefix: Option<Bytes>,
+    /// Leaves out the keys before this one.
+    #[param(value_type = Option<String>)]
+    from: Option<Bytes>,
+    /// The most keys of this page. The default is 1,000. A page with large values has fewer.
+    limit: Option<Limit>,
+    /// Leaves the values out.
+    keys_only: Option<Flag>,
+    /// The field `next` of the previous page.
+    page: Option<String>,
+    /// Lists the keys as they were at this revision.
+    at: Option<RevisionParameter>,
+    level: Option<Consistency>,
+    /// Instead of a list, reads this key as `GET /v1/kv/{key}` does. For keys that do not survive in a path.
+    #[param(value_type = Option<String>)]
+    key: Option<Bytes>,
+}
+
+/// A page of keys, in the order of their bytes.
+#[derive(Serialize, ToSchema)]
+struct Page {
+    items: Vec<Item>,
+    /// The parameter `page` for the next page; `null` on the last one.
+    next: Option<String>,
+    /// The moment of this list, for the parameter `after` of a watch with the same prefix.
+    position: String,
+}
+
+/// List keys
+///
+/// All pages show the keys as they were at the first one.
+#[utoipa::path(get, path = "/v1/kv", tag = "Keys",
+    params(ListParameters),
+    responses(
+        (status = 200, description = "A page; with `key`, the value.",
+            content((Page = "application/json"), (RawValue = "application/octet-stream"))),
+        (status = 410, description = "The history no longer has the moment of the first page. Begin again."),
+    ),
+)]
+pub(super) async fn list(
+    caller: Caller,
+    headers: HeaderMap,
+    Query(parameters): Query<ListParameters>,
+) -> Result<Response, Problem> {
+    let ListParameters { prefix, from, limit, keys_only, page, at, level, key } = parameters;
+    let client = &caller.client;
+    if let Some(key) = key {
+        if prefix.or(from).is_some() || limit.is_some() || keys_only.is_some() || page.is_some() {
+            return Err(Problem::new(
+                Code::Invalid,
+                "?key= reads one key, and takes only at and level",
+            ));
+        }
+        return read_key(client, key.into(), &headers, ReadParameters { at, level }).await;
+    }
+    let whole = Range::prefix(&prefix.unwrap_or_default().into());
+    let scope =
+        Scope::new(client, caller.gateway.config.cluster.id(), whole.clone(), false).await?;
+    let (options, keys_only) = (read_options(level), is_set(keys_only));
+    let mut position = match page {
+        Some(page) => Position::decode(&page, scope)?,
+        None => {
+            // The moment is that of the whole prefix, so that a watch can continue from it.
+            let get = Get { limit: Some(0), at: at.map(|it| it.0), ..Get::of(whole.clone()) };
+            let mut listing = Listing::new(client, get, options);
+            listing.next().await?;
+            let newest = listing.first().expect("a page was read").result.revision;
+            Position::new(scope, listing.cut(), at.map_or(newest, |it| it.0))
+        }
+    };
+    let first = position.next_key.take().into_iter().chain(from.map(Key::from)).max();
+    let range = whole.remaining(first.unwrap_or_default().max(whole.first().clone()), false);
+    let get = Get { limit: Some(limit.unwrap_or(LIMIT_DEFAULT).0), keys_only, ..Get::of(range) };
+    let (items, has_more) = if get.range.is_empty() {
+        (Vec::new(), false)
+    } else if client.is_sharded() {
+        read_page(Listing::new(client, get, options).as_of(position.cut())).await?
+    } else {
+        let at = position.unsharded_revision()?;
+        read_page(Listing::new(client, Get { at: Some(at), ..get }, options.at_least(at))).await?
+    };
+    let moment = position.encode();
+    position.next_key = items.last().filter(|_| has_more).map(|last| last.key.successor());
+    let next = position.next_key.is_some().then(|| position.encode());
+    let bytes = items.iter().map(command::Item::bytes).sum();
+    let items = move || items.iter().map(|item| Item::new(item, !keys_only)).collect();
+    caller
+        .convert_read(bytes, move || respond(&Page { items: items(), next, position: moment }))
+        .await
+}
+
+/// Returns the items of a page, and whether more may follow.
+async fn read_page(mut listing: Listing) -> Result<(Vec<command::Item>, bool), Problem> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    while bytes < PAGE_BYTES {
+        let next = listing.next().await.map_err(|error| match error {
+            Error::Failed(CommandError::Moved(_)) => Problem::new(
+                Code::Compacted,
+                "some keys have moved to another shard; list them again",
+            ),
+            error => error.into(),
+        });
+        let Some(next) = next? else { break };
+        bytes += next.iter().map(command::Item::bytes).sum::<usize>();
+        items.extend(next);
+    }
+    Ok((items, listing.more() || !listing.is_complete()))
+}

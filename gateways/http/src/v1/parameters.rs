@@ -1,0 +1,94 @@
+//! The parameters that several requests share.
+
+use std::fmt;
+
+use axum::http::Uri;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
+use bytes::Bytes;
+use quorate_client::router::{Level, ReadOptions};
+use quorate_client::{Key, LeaseId};
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+use crate::input::{number, path_rest};
+use crate::problem::{Code, Problem};
+
+/// The key of a request: in its path, or in its parameter `key`.
+pub(super) fn key_of(uri: &Uri, parameter: Option<Bytes>) -> Result<Key, Problem> {
+    match (path_rest(uri), parameter) {
+        (Some(key), None) | (None, Some(key)) => Ok(key.into()),
+        (Some(_), Some(_)) => {
+            Err(Problem::new(Code::Invalid, "name the key in the path or with ?key=, not both"))
+        }
+        (None, None) => {
+            Err(Problem::new(Code::Invalid, "name a key: add /KEY to the path, or ?key=KEY"))
+        }
+    }
+}
+
+/// `majority` and `nearby` are linearizable. `weak` may be stale, and works without a majority.
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = Level)]
+pub(super) enum Consistency {
+    Majority,
+    Nearby,
+    Weak,
+}
+
+pub(super) fn read_options(level: Option<Consistency>) -> ReadOptions {
+    ReadOptions::default().level(match level {
+        None | Some(Consistency::Majority) => Level::Majority,
+        Some(Consistency::Nearby) => Level::Nearby,
+        Some(Consistency::Weak) => Level::Weak,
+    })
+}
+
+/// The id of a lease, as `POST /v1/leases` has returned it.
+#[derive(Clone, Deserialize)]
+#[serde(try_from = "String")]
+pub(super) struct LeaseName {
+    pub(super) id: LeaseId,
+    /// The lease lives in the shard of this key, and otherwise in the first shard.
+    pub(super) key: Option<Key>,
+}
+
+impl utoipa::PartialSchema for LeaseName {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        utoipa::openapi::ObjectBuilder::new()
+            .schema_type(utoipa::openapi::Type::String)
+            .description(Some("The id of a lease, as `POST /v1/leases` has returned it."))
+            .pattern(Some(r"^l[1-9][0-9]{0,18}(\.([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?)?$"))
+            .into()
+    }
+}
+
+impl ToSchema for LeaseName {}
+
+impl TryFrom<String> for LeaseName {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let parse = || {
+            let (id, key) = match text.split_once('.') {
+                Some((id, key)) => (id, Some(BASE64.decode(key).ok()?.into())),
+                None => (text.as_str(), None),
+            };
+            let digits = id.strip_prefix('l').filter(|digits| !digits.starts_with('0'))?;
+            Some(Self { id: LeaseId(number(digits)?), key })
+        };
+        parse().ok_or_else(|| {
+            format!("'{text}' is not the id of a lease; get one with POST /v1/leases")
+        })
+    }
+}
+
+impl fmt::Display for LeaseName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.key {
+            Some(key) => write!(f, "{}.{}", self.id, BASE64.encode(key)),
+            None => self.id.fmt(f),
+        }
+    }
+}
