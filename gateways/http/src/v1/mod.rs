@@ -11,8 +11,11 @@
 mod keys;
 mod list;
 mod history;
+mod watch;
 mod position;
+mod txn;
 mod leases;
+mod locks;
 mod cluster;
 mod json;
 mod parameters;
@@ -40,9 +43,12 @@ impl Api {
             .routes(routes!(list::list, keys::write_named, keys::delete_named))
             .routes(routes!(history::history))
             .routes(routes!(history::history_of_named))
+            .routes(routes!(watch::watch))
+            .routes(routes!(txn::txn))
             .routes(routes!(leases::grant))
             .routes(routes!(leases::describe, leases::revoke))
             .routes(routes!(leases::renew))
+            .routes(routes!(locks::holder, locks::lock, locks::unlock))
             .routes(routes!(cluster::status))
             .split_for_parts();
         let (without_login, more) =

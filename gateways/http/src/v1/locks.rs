@@ -1,0 +1,239 @@
+//! Locks. They have the same queues as those of `quorate lock`: see [`LockQueue`].
+
+use std::time::Duration;
+
+use axum::http::{StatusCode, Uri};
+use axum::response::Response;
+use quorate_client::router::command::{Get, Operation, Put, Range, Txn};
+use quorate_client::router::{Leases, LockQueue, Router, held_condition};
+use quorate_client::{DEFAULT_TIMEOUT, Error, ErrorKind, Key, LeaseId, Revision};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use utoipa::{IntoParams, ToSchema};
+
+use super::json::{KeyFields, ValueFields, respond};
+use super::parameters::LeaseName;
+use crate::caller::Caller;
+use crate::input::{NoParameters, Query, Time, path_rest};
+use crate::problem::{Code, Problem};
+
+/// The prefix of all locks, as on the command line.
+const LOCKS: &[u8] = b"locks/";
+
+/// Each contender reads the whole queue, so its values must be short.
+const VALUE_BYTES_MAX: usize = 1_024;
+
+/// The longest wait of one request.
+const WAIT_MAX: Duration = Duration::from_secs(3_600);
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct LockParameters {
+    /// The caller's lease. The lock is released when it ends, so keep renewing it, also while waiting.
+    lease: LeaseName,
+    /// How long to wait for the lock, at most 1h. The default is not at all.
+    wait: Option<Time>,
+    /// What others see of the holder, such as its host name.
+    value: Option<String>,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct UnlockParameters {
+    /// The lease with which the lock was taken.
+    lease: LeaseName,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Lock {
+    /// The holder's key. It exists for as long as the lock is held.
+    #[serde(flatten)]
+    key: KeyFields,
+    /// The fencing token: higher than that of every holder before.
+    token: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Holder {
+    #[serde(flatten)]
+    lock: Lock,
+    #[serde(flatten)]
+    value: ValueFields,
+    /// How many others wait.
+    waiting: usize,
+}
+
+/// See who holds a lock
+#[utoipa::path(get, path = "/v1/locks/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path)),
+    responses(
+        (status = 200, description = "The holder.", body = Holder),
+        (status = 404, description = "Nobody holds the lock."),
+    ),
+)]
+pub(super) async fn holder(
+    caller: Caller,
+    uri: Uri,
+    _: Query<NoParameters>,
+) -> Result<Response, Problem> {
+    let _turn = caller.begin_large_request().await?;
+    let (queue, _) = LockQueue::new(&caller.client, queue_name(&uri)).read().await?;
+    let first =
+        queue.first().ok_or_else(|| Problem::new(Code::NotFound, "nobody holds this lock"))?;
+    let lock = Lock { key: (&first.key).into(), token: first.created.0 };
+    let holder = Holder { lock, value: (&first.value).into(), waiting: queue.len() - 1 };
+    caller.convert_read(first.value.len(), move || respond(&holder)).await
+}
+
+/// Take a lock
+///
+/// Repeating the request with the same lease is safe: it returns the same token, or keeps the place in the queue. That
+/// place also stays if the connection breaks, until the lease ends or the lock is released.
+#[utoipa::path(post, path = "/v1/locks/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path), LockParameters),
+    responses(
+        (status = 200, description = "The caller holds the lock.", body = Lock),
+        (status = 409, description = "Another client holds the lock, or the lease has ended. The caller is not in the queue."),
+    ),
+)]
+pub(super) async fn lock(
+    caller: Caller,
+    uri: Uri,
+    Query(LockParameters { lease, wait, value }): Query<LockParameters>,
+) -> Result<Response, Problem> {
+    let wait = wait.map_or(Duration::ZERO, |wait| wait.0);
+    if wait > WAIT_MAX {
+        return Err(Problem::new(Code::Invalid, "wait must be at most 1h"));
+    }
+    if value.as_ref().is_some_and(|value| value.len() > VALUE_BYTES_MAX) {
+        return Err(Problem::new(Code::Invalid, format!("value may have {VALUE_BYTES_MAX} bytes")));
+    }
+    let until = Instant::now() + wait.min(caller.login_time_left());
+    let name = queue_name(&uri);
+    let key = key_in_queue(&name, lease.id);
+    let token = enqueue(&caller.client, &key, lease.id, value.unwrap_or_default()).await?;
+    let client = caller.begin_waiting();
+    let queue = LockQueue::new(&client, &name);
+    let outcome = async {
+        if !wait.is_zero() {
+            // The verdict is read below, because the queue may change until we have left it.
+            queue.wait_for_turn(&key, token, Some(until)).await?;
+        }
+        hold_or_leave(&client, &queue, &key, (lease.id, token)).await
+    };
+    match outcome.await {
+        Ok(Standing::Holds) => Ok(respond(&Lock { key: (&key).into(), token: token.0 })),
+        Ok(Standing::Left) => Err(Problem::new(
+            Code::LockHeld,
+            "another client holds this lock; wait for it with ?wait=30s",
+        )),
+        Ok(Standing::LeaseEnded) => {
+            Err(Problem::new(Code::LeaseEnded, "the lease has ended; renew it while waiting"))
+        }
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(error.into()),
+        Err(error) => Err(Problem::new(
+            Code::OutcomeUnknown,
+            format!(
+                "the lease may hold the lock or wait for it; repeat the request, or end the lease: {error}"
+            ),
+        )),
+    }
+}
+
+/// Release a lock, or leave its queue
+#[utoipa::path(delete, path = "/v1/locks/{*name}", tag = "Leases and locks",
+    params(("name" = String, Path), UnlockParameters),
+    responses(
+        (status = 204, description = "The lock was released."),
+        (status = 404, description = "This lease neither holds the lock nor waits for it."),
+    ),
+)]
+pub(super) async fn unlock(
+    caller: Caller,
+    uri: Uri,
+    Query(UnlockParameters { lease }): Query<UnlockParameters>,
+) -> Result<StatusCode, Problem> {
+    match caller
+        .client
+        .txn(Txn::delete(key_in_queue(&queue_name(&uri), lease.id)))
+        .await?
+        .result
+        .deleted()
+    {
+        0 => {
+            Err(Problem::new(Code::NotFound, "this lease neither holds the lock nor waits for it"))
+        }
+        _ => Ok(StatusCode::NO_CONTENT),
+    }
+}
+
+fn queue_name(uri: &Uri) -> Vec<u8> {
+    [LOCKS, &path_rest(uri).unwrap_or_default()].concat()
+}
+
+fn key_in_queue(name: &[u8], lease: LeaseId) -> Key {
+    [name, format!("/{:016x}", lease.0).as_bytes()].concat().into()
+}
+
+/// Joins the queue, unless the lease is in it already. Returns the fencing token.
+async fn enqueue(
+    client: &Router,
+    key: &Key,
+    lease: LeaseId,
+    value: String,
+) -> Result<Revision, Problem> {
+    let txn = Txn {
+        compares: vec![held_condition(key.clone(), Revision(0))],
+        then: vec![Operation::Put(Put {
+            lease: Some(lease),
+            ..Put::of(key.clone(), value.into())
+        })],
+        otherwise: vec![Operation::Get(Get::of(Range::Key(key.clone())))],
+    };
+    let result = client.txn(txn).await?.result;
+    match result.item() {
+        None => Ok(result.revision),
+        Some(item) if item.lease == lease => Ok(item.created),
+        Some(_) => Err(Problem::new(
+            Code::Invalid,
+            format!("{key} exists without this lease; use another lease"),
+        )),
+    }
+}
+
+enum Standing {
+    Holds,
+    Left,
+    LeaseEnded,
+}
+
+/// Leaves the queue, unless `key` holds the lock. It leaves only while the key before it exists. So it never takes the
+/// lock from a repeated request that has just got it.
+async fn hold_or_leave(
+    client: &Router,
+    queue: &LockQueue<'_>,
+    key: &Key,
+    (lease, token): (LeaseId, Revision),
+) -> Result<Standing, Error> {
+    loop {
+        let (items, _) = queue.read().await?;
+        let before = match items.iter().position(|it| it.key == *key && it.created == token) {
+            // Another request with this lease may have left the queue.
+            None => {
+                let ends = Leases::of_key(client, key).ends(lease, DEFAULT_TIMEOUT).await?;
+                return Ok(if ends.is_some() { Standing::Left } else { Standing::LeaseEnded });
+            }
+            Some(0) => return Ok(Standing::Holds),
+            Some(at) => &items[at - 1],
+        };
+        let compares = vec![
+            held_condition(before.key.clone(), before.created),
+            held_condition(key.clone(), token),
+        ];
+        if client.txn(Txn { compares, ..Txn::delete(key) }).await?.result.succeeded {
+            return Ok(Standing::Left);
+        }
+    }
+}

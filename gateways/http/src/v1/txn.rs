@@ -1,0 +1,258 @@
+//! Transactions as JSON.
+
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use quorate_client::router::ReadOptions;
+use quorate_client::router::command::{
+    self, Compare, Delete, Get, OPERATIONS_MAX, OperationResult, Publish, Put, Range, Relation,
+    Target, Txn, TxnResult,
+};
+use quorate_client::{Key, LeaseId, Revision, Value};
+use quorate_protocol::list;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use super::json::{Item, respond};
+use super::parameters::LeaseName;
+use crate::caller::Caller;
+use crate::input::{JsonBody, NoParameters, Query};
+use crate::problem::{Code, Problem};
+
+/// If all conditions hold, `then` runs, and otherwise `else`. A key may change only once.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({
+    "if": [{ "key": "stock", "value": "1" }],
+    "then": [{ "write": { "key": "stock", "value": "0" } }],
+    "else": [{ "read": { "key": "stock" } }]
+})))]
+pub(super) struct Transaction {
+    #[serde(rename = "if", default, deserialize_with = "list::at_most::<_, _, OPERATIONS_MAX>")]
+    conditions: Vec<Condition>,
+    #[serde(default, deserialize_with = "list::at_most::<_, _, OPERATIONS_MAX>")]
+    then: Vec<Operation>,
+    #[serde(rename = "else", default, deserialize_with = "list::at_most::<_, _, OPERATIONS_MAX>")]
+    otherwise: Vec<Operation>,
+}
+
+/// A key, and exactly one test of it.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Condition {
+    key: Option<String>,
+    key_base64: Option<String>,
+    exists: Option<bool>,
+    /// The revision of its last write; 0 for a missing key.
+    #[schema(maximum = 9_007_199_254_740_991_u64)]
+    revision: Option<u64>,
+    /// The revision that created it. With the `key` and the `token` of a lock: the lock is still held.
+    #[schema(maximum = 9_007_199_254_740_991_u64)]
+    created: Option<u64>,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+/// Exactly one of these fields.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Operation {
+    read: Option<Keys>,
+    write: Option<Write>,
+    delete: Option<Keys>,
+    /// An event for watchers, which changes no key.
+    publish: Option<Write>,
+}
+
+/// One key, or all keys with a prefix.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Keys {
+    key: Option<String>,
+    key_base64: Option<String>,
+    prefix: Option<String>,
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct Write {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    lease: Option<LeaseName>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct TransactionResult {
+    /// Whether all conditions held.
+    held: bool,
+    revision: u64,
+    /// One for each operation of the branch that ran.
+    results: Vec<OperationJson>,
+}
+
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[schema(as = OperationResult)]
+enum OperationJson {
+    Items(Vec<Item>),
+    Written(bool),
+    Deleted(u64),
+    Published(bool),
+}
+
+/// Run a transaction
+///
+/// The response is 200 whether or not the conditions held: check `held`. A transaction across shards has no `else`.
+#[utoipa::path(post, path = "/v1/txn", tag = "Keys",
+    request_body = Transaction,
+    responses((status = 200, description = "The transaction ran.", body = TransactionResult)),
+)]
+pub(super) async fn txn(
+    caller: Caller,
+    _: Query<NoParameters>,
+    JsonBody(Transaction { conditions, then, otherwise }): JsonBody<Transaction>,
+) -> Result<Response, Problem> {
+    let branch = |all: Vec<_>| all.into_iter().map(Operation::convert).collect::<Result<_, _>>();
+    let compares = conditions.into_iter().map(Condition::convert).collect::<Result<_, _>>()?;
+    let txn = Txn { compares, then: branch(then)?, otherwise: branch(otherwise)? };
+    let reads: Vec<_> =
+        txn.footprints().filter(|it| it.reads).map(|it| it.range.into_owned()).take(2).collect();
+    let _turn = match reads[..] {
+        [] | [Range::Key(_)] => None,
+        _ => caller.begin_large_request().await?,
+    };
+    let result = match txn.is_read() {
+        true => caller.client.query(txn, ReadOptions::default()).await?.result,
+        false => caller.client.txn(txn).await?.result,
+    };
+    let bytes = result.results.iter().map(|result| match result {
+        OperationResult::Get(got) => got.items.iter().map(command::Item::bytes).sum(),
+        _ => size_of::<OperationJson>(),
+    });
+    Ok(caller.convert(bytes.sum(), move || respond(&describe(&result))).await)
+}
+
+fn describe(result: &TxnResult) -> TransactionResult {
+    let results = result.results.iter().filter_map(|result| match result {
+        OperationResult::Get(got) => {
+            Some(OperationJson::Items(got.items.iter().map(|it| Item::new(it, true)).collect()))
+        }
+        OperationResult::Put { .. } => Some(OperationJson::Written(true)),
+        OperationResult::Delete { count, .. } => Some(OperationJson::Deleted(*count)),
+        OperationResult::Publish => Some(OperationJson::Published(true)),
+        OperationResult::Txn { .. } | OperationResult::Cursor(_) => None,
+    });
+    TransactionResult {
+        held: result.succeeded,
+        revision: result.revision.0,
+        results: results.collect(),
+    }
+}
+
+impl Condition {
+    fn convert(self) -> Result<Compare, Problem> {
+        let key: Key = required("key", self.key, self.key_base64)?;
+        let equal = |target| (Relation::Equal, target);
+        let presence = |exists| if exists { Relation::NotEqual } else { Relation::Equal };
+        let tests = [
+            self.exists.map(|exists| (presence(exists), Target::Modified(Revision(0)))),
+            self.revision.map(|it| equal(Target::Modified(Revision(it)))),
+            self.created.map(|it| equal(Target::Created(Revision(it)))),
+            optional("value", self.value, self.value_base64)?.map(|it| equal(Target::Value(it))),
+        ];
+        if self.revision.max(self.created) >= Some(1 << 53) {
+            return Err(invalid("no revision is that high"));
+        }
+        let mut tests = tests.into_iter().flatten();
+        let (Some((relation, target)), None) = (tests.next(), tests.next()) else {
+            return Err(invalid(
+                "a condition needs exactly one of exists, revision, created and value",
+            ));
+        };
+        Ok(Compare { range: Range::Key(key), relation, target })
+    }
+}
+
+impl Operation {
+    fn convert(self) -> Result<command::Operation, Problem> {
+        Ok(match (self.read, self.write, self.delete, self.publish) {
+            (Some(keys), None, None, None) => command::Operation::Get(Get::of(keys.range()?)),
+            (None, None, Some(keys), None) => command::Operation::Delete(Delete::of(keys.range()?)),
+            (None, Some(write), None, None) => {
+                let lease = write.lease.as_ref().map_or(LeaseId::NONE, |lease| lease.id);
+                let (key, value) = write.key_and_value()?;
+                command::Operation::Put(Put { lease: Some(lease), ..Put::of(key, value) })
+            }
+            (None, None, None, Some(Write { lease: Some(_), .. })) => {
+                return Err(invalid("an event has no lease"));
+            }
+            (None, None, None, Some(event)) => {
+                let (key, value) = event.key_and_value()?;
+                command::Operation::Publish(Publish::of(key, value))
+            }
+            _ => {
+                return Err(invalid(
+                    "an operation is an object with exactly one of read, write, delete and publish",
+                ));
+            }
+        })
+    }
+}
+
+impl Keys {
+    fn range(self) -> Result<Range, Problem> {
+        match (optional("key", self.key, self.key_base64)?, self.prefix) {
+            (Some(key), None) => Ok(Range::Key(key)),
+            // An empty variable must not delete everything.
+            (None, Some(prefix)) if prefix.is_empty() => {
+                Err(invalid("the prefix is empty; name one"))
+            }
+            (None, Some(prefix)) => Ok(Range::prefix(&prefix.into())),
+            _ => Err(invalid("a read or a delete needs either a key or a prefix")),
+        }
+    }
+}
+
+impl Write {
+    fn key_and_value(self) -> Result<(Key, Value), Problem> {
+        Ok((
+            required("key", self.key, self.key_base64)?,
+            required("value", self.value, self.value_base64)?,
+        ))
+    }
+}
+
+/// The field `name`, or the field `name_base64`.
+fn optional<T: From<Vec<u8>>>(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<Option<T>, Problem> {
+    let bytes = match (text, base64) {
+        (text, None) => text.map(String::into_bytes),
+        (None, Some(encoded)) => Some(BASE64.decode(encoded).map_err(|_| {
+            invalid(format!(
+                "{name}_base64 is not valid base64; use the standard alphabet, padded with ="
+            ))
+        })?),
+        (Some(_), Some(_)) => {
+            return Err(invalid(format!("give {name} or {name}_base64, not both")));
+        }
+    };
+    Ok(bytes.map(T::from))
+}
+
+fn required<T: From<Vec<u8>>>(
+    name: &str,
+    text: Option<String>,
+    base64: Option<String>,
+) -> Result<T, Problem> {
+    optional(name, text, base64)?
+        .ok_or_else(|| invalid(format!("the field {name} is missing; add it")))
+}
+
+fn invalid(why: impl Into<String>) -> Problem {
+    Problem::new(Code::Invalid, why)
+}

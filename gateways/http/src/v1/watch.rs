@@ -1,0 +1,222 @@
+//! Changes as server-sent events. Each event's id is the [`Position`] behind it.
+
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::http::HeaderMap;
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use quorate_client::Revision;
+use quorate_client::router::command::{Get, KeyChange, Range};
+use quorate_client::router::{Changes, Cut, Listing, ReadOptions, Router};
+use quorate_client::shards::core::one_revision;
+use serde::Deserialize;
+use tokio::time::timeout;
+use utoipa::IntoParams;
+
+use super::json::{self, Change};
+use super::position::{Position, Scope};
+use crate::caller::Caller;
+use crate::input::{Flag, Query, is_set, number};
+use crate::problem::{Code, Problem};
+
+/// An idle stream gets a new id this often. That also keeps proxies from closing it.
+const POLL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stream ends if no poll is answered for this long, so that its client can try another machine.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// How long the response waits for an error that a status code can still report.
+const FIRST_POLL_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The id of the last event of a stream that cannot continue. A client that resumes with it gets 410.
+const GONE: &str = "gone";
+
+/// Browsers reconnect after half a second.
+const RETRY: &str = "retry: 500\n";
+
+#[derive(Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub(super) struct WatchParameters {
+    /// Watches the keys that begin with this. The default is all keys.
+    #[param(value_type = Option<String>)]
+    prefix: Option<Bytes>,
+    /// Watches only this key.
+    #[param(value_type = Option<String>)]
+    key: Option<Bytes>,
+    /// Begins after the `position` of a list, the id of an event, or a revision. The default is now.
+    after: Option<String>,
+    /// Also sends published events.
+    events: Option<Flag>,
+}
+
+/// Watch keys
+///
+/// The first event is `ready`. Then each change is an event without a name, whose data is a `Change`. If the stream
+/// cannot continue, its last event is `end`, whose data is a `Problem`. A client that reconnects to any machine with the
+/// last id misses and repeats nothing.
+#[utoipa::path(get, path = "/v1/watch", tag = "Changes",
+    params(
+        WatchParameters,
+        ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Replaces `after`. Browsers send it when they reconnect."),
+    ),
+    responses(
+        (status = 200, description = "A stream of server-sent events.", content_type = "text/event-stream"),
+        (status = 410, description = "The history no longer has the next changes. List the keys, and watch from there."),
+    ),
+)]
+pub(super) async fn watch(
+    caller: Caller,
+    headers: HeaderMap,
+    Query(mut parameters): Query<WatchParameters>,
+) -> Result<Response, Problem> {
+    let last_id = headers.get("last-event-id").map(|id| String::from_utf8_lossy(id.as_bytes()));
+    let last_id = last_id.filter(|id| !id.is_empty()).map(String::from);
+    let is_reconnect = last_id.is_some();
+    parameters.after = last_id.or(parameters.after);
+    let (watching, first) = match Watching::begin(caller, parameters).await {
+        // A browser never reconnects after an error status.
+        Err(problem) if is_reconnect && problem.code() == Code::Unavailable => {
+            return Ok(respond(stream::iter([format!("{RETRY}{}", last_event(&problem)).into()])));
+        }
+        begun => begun?,
+    };
+    let rest = stream::unfold(Some(watching), |watching| async {
+        let mut watching = watching?;
+        Some(match watching.next().await {
+            Ok(events) => (watching.caller.counted(events.into()), Some(watching)),
+            Err(problem) => (last_event(&problem).into(), None),
+        })
+    });
+    Ok(respond(stream::iter([first]).chain(rest)))
+}
+
+fn respond(events: impl Stream<Item = Bytes> + Send + 'static) -> Response {
+    // The second header keeps nginx from buffering the events.
+    let headers = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
+    (headers, Body::from_stream(events.map(Ok::<_, Infallible>))).into_response()
+}
+
+fn last_event(problem: &Problem) -> String {
+    let id =
+        if problem.code() == Code::Compacted { format!("id: {GONE}\n") } else { String::new() };
+    format!("event: end\n{id}data: {}\n\n", json::text(problem))
+}
+
+struct Watching {
+    caller: Caller,
+    changes: Changes,
+    position: Position,
+}
+
+impl Watching {
+    /// Also returns the first events.
+    async fn begin(caller: Caller, parameters: WatchParameters) -> Result<(Self, Bytes), Problem> {
+        let WatchParameters { prefix, key, after, events } = parameters;
+        let range = match (prefix, key) {
+            (prefix, None) => Range::prefix(&prefix.unwrap_or_default().into()),
+            (None, Some(key)) => Range::Key(key.into()),
+            _ => return Err(Problem::new(Code::Invalid, "give prefix or key, not both")),
+        };
+        let client = caller.begin_waiting();
+        let scope =
+            Scope::new(&client, caller.gateway.config.cluster.id(), range, is_set(events)).await?;
+        let position = match after.as_deref() {
+            None => start(&client, scope, None).await?,
+            Some(GONE) => {
+                let why = "the history no longer has the next changes; list the keys, and watch from there";
+                return Err(Problem::new(Code::Compacted, why));
+            }
+            Some(text) => match number(text) {
+                Some(revision) => start(&client, scope, Some(Revision(revision))).await?,
+                None => Position::decode(text, scope)?,
+            },
+        };
+        let mut events = format!("{RETRY}event: ready\nid: {}\ndata: {{}}\n\n", position.encode());
+        let mut watching = Self { caller, changes: position.changes(&client)?, position };
+        if after.is_some()
+            && let Ok(first) = timeout(FIRST_POLL_TIMEOUT, watching.poll()).await
+        {
+            events += &watching.events_of(first?).await?;
+        }
+        let events = watching.caller.counted(events.into());
+        Ok((watching, events))
+    }
+
+    async fn next(&mut self) -> Result<String, Problem> {
+        let changes = self.poll().await?;
+        self.events_of(changes).await
+    }
+
+    /// Cancel safe.
+    async fn poll(&mut self) -> Result<Vec<KeyChange>, Problem> {
+        let time_left = self.caller.login_time_left();
+        let polled = timeout(STALL_TIMEOUT.min(time_left), self.changes.poll(POLL_TIMEOUT)).await;
+        if self.caller.login_time_left().is_zero() {
+            return Err(Problem::new(
+                Code::Unauthenticated,
+                "the token has expired; get a new one, and resume",
+            ));
+        }
+        let stalled = |_| {
+            Problem::new(
+                Code::Unavailable,
+                "this machine cannot follow the cluster; resume at another",
+            )
+        };
+        Ok(polled.map_err(stalled)??)
+    }
+
+    /// The events of the last poll.
+    async fn events_of(&mut self, changes: Vec<KeyChange>) -> Result<String, Problem> {
+        let (mut position, cut) = (self.position.clone(), self.changes.cut());
+        let bytes = changes.iter().map(|change| json::size(change) + position.size()).sum();
+        let converted = self.caller.convert_read(bytes, move || {
+            let mut events = String::new();
+            for change in &changes {
+                if let Some(change) = position.take(change) {
+                    let (id, data) = (position.encode(), json::text(&Change::from(change)));
+                    let _ = write!(events, "id: {id}\ndata: {data}\n\n");
+                }
+            }
+            position.advance(cut);
+            if events.is_empty() {
+                // Without a newer id, the history could overtake a watch that has missed nothing.
+                events = format!("id: {}\n\n", position.encode());
+            }
+            (events, position)
+        });
+        let (events, position) = converted.await?;
+        self.position = position;
+        Ok(events)
+    }
+}
+
+/// The position of now, or of a revision.
+async fn start(
+    client: &Router,
+    scope: Scope,
+    after: Option<Revision>,
+) -> Result<Position, Problem> {
+    let get = Get { limit: Some(0), ..Get::of(scope.range.clone()) };
+    let mut listing = Listing::new(client, get, ReadOptions::default());
+    listing.next().await?;
+    let newest = listing.first().expect("a page was read").result.revision;
+    let now = Position::new(scope.clone(), listing.cut(), newest);
+    let Some(after) = after else { return Ok(now) };
+    let [(range, shard, newest)] = &now.cut().0[..] else {
+        return Err(one_revision(&scope.range).into());
+    };
+    if after > *newest {
+        let why =
+            format!("the newest revision is {}; is {} one of another cluster?", newest.0, after.0);
+        return Err(Problem::new(Code::Invalid, why));
+    }
+    // Revision 1 is the empty state.
+    let cut = Cut(vec![(range.clone(), *shard, after.max(Revision(1)))]);
+    Ok(Position::new(scope, Some(&cut), after))
+}
