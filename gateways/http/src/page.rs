@@ -1,7 +1,7 @@
 //! The files of the dashboard. They are served as they are written: there is no build step.
 //!
 //! To add a section, write a module in `page/sections/`, and list it here and in `page/main.js`. That file says what a
-//! section must export. Its data comes from [`crate::api`]. A layer adds its section through an [`Extension`] instead.
+//! section must export. Its data comes from the API or from [`crate::dashboard`]. A layer adds its section through an [`Extension`] instead.
 
 use std::sync::Arc;
 
@@ -18,6 +18,7 @@ const FILES: &[(&str, &str)] = files![
     "dashboard.css",
     "main.js",
     "ui.js",
+    "store.js",
     "picture.js",
     "chart.js",
     "value.js",

@@ -81,27 +81,9 @@ fn up() -> (Detached, String) {
     (cluster, address.expect(&said).1.trim_end_matches('/').to_owned())
 }
 
-const AS_JSON: &str = "Content-Type: application/json\r\n";
-
 #[test]
-fn an_edit_needs_the_dashboards_own_page_the_revision_and_the_right() {
+fn the_dashboard_has_the_permissions_of_its_user() {
     let (cluster, http) = up();
-    let edit = |headers: &str, key: &str, revision: u64| {
-        let body = json!({ "key": key, "value": "edited", "revision": revision }).to_string();
-        request(&http, "POST /api/key", headers, &body)[9..12].to_owned()
-    };
-    assert_eq!(edit(&format!("{AS_JSON}Origin: http://evil.example\r\n"), "app/a", 0), "403");
-    assert_eq!(edit("Content-Type: text/plain\r\n", "app/a", 0), "415");
-    assert_eq!(edit(AS_JSON, "app/a", 7), "409");
-    assert_eq!(edit(AS_JSON, "app/a", 0), "200");
-    assert_eq!(edit(AS_JSON, "app/a", 0), "409");
-    for answer in [
-        request(&http, "GET /api/key?key_base64=!", "", ""),
-        request(&http, "POST /api/key", AS_JSON, r#"{"key_base64":"!","value":"","revision":0}"#),
-    ] {
-        assert!(answer.contains(" 400 ") && answer.contains("key is not valid base64"), "{answer}");
-    }
-
     let call = |args: &[&str]| {
         let mut command = quorate(cluster.dir(), args);
         let output = command.env("QUORATE_NEW_PASSWORD", "pw").output().unwrap();
@@ -111,12 +93,8 @@ fn an_edit_needs_the_dashboards_own_page_the_revision_and_the_right() {
     call(&["user", "add", "ann"]);
     call(&["user", "grant", "ann", "app"]);
     call(&["user", "add", "root"]);
-    let as_ann = format!("{AS_JSON}Authorization: Basic YW5uOnB3\r\n");
-    assert_eq!(edit(AS_JSON, "app/b", 0), "401");
-    assert_eq!(edit(&as_ann, "other", 0), "403");
-    assert_eq!(edit(&as_ann, "app/b", 0), "200");
-    let get = |path| request(&http, &format!("GET /api/{path}"), &as_ann, "");
-    assert!(get("history?key=app/b").contains(r#""user":"ann""#));
+    let get =
+        |path| request(&http, &format!("GET /api/{path}"), "Authorization: Basic YW5uOnB3\r\n", "");
     assert!(get("users").starts_with("HTTP/1.1 403"));
     assert!(get("cluster").contains(r#""points":null"#));
 }
@@ -266,8 +244,7 @@ fn the_dashboard_browses_and_edits_keys() {
     let run = |args: &[&str]| run_ok(cluster.dir(), args);
     // More keys in one folder than one read of the tree fetches.
     for at in 0..110 {
-        let body = json!({ "key": format!("a/{at}"), "value": "", "revision": 0 }).to_string();
-        request(&http, "POST /api/key", AS_JSON, &body);
+        request(&http, &format!("PUT /v1/kv/a/{at}"), "", "");
     }
     run(&["write", "app/db/main", r#"{"id":12345678901234567890,"host":"<b>db-1"}"#]);
     let Some(mut browser) = open(&http, "keys") else { return };
@@ -309,6 +286,16 @@ fn the_dashboard_browses_and_edits_keys() {
     see(browser, ".leaf[aria-current]", "key");
     assert_eq!(run(&["read", "new/key"]).trim(), "fresh");
 
+    // A key that is not UTF-8.
+    request(&http, "PUT /v1/kv/odd%FF", "", "first");
+    press(browser, ".leaf", "odd");
+    see(browser, "pre.value", "first");
+    press(browser, "button", "Edit");
+    enter(browser, "textarea", "second");
+    press(browser, "button", "Save");
+    see(browser, ".added", "second");
+    assert!(request(&http, "GET /v1/kv/odd%FF", "", "").ends_with("second"));
+
     // A huge value makes few elements.
     for (digit, count) in [("1", 7_000), ("2", 7_000), ("3", 60_000)] {
         std::fs::write(cluster.dir().join("big"), format!("[{}]", vec![digit; count].join(",")))
@@ -337,8 +324,12 @@ fn the_dashboard_browses_and_edits_keys() {
     see(browser, "tr", "shopread and write shop/*");
     press(browser, "nav a", "Settings");
     see(browser, "td", "key_pattern");
-    // The browser logs the edit that was refused.
-    let problems = browser.problems().iter().filter(|it| !it.to_string().contains("(Conflict)"));
+    // The browser logs the edit that was refused, and the check of the deleted key.
+    let is_expected = |it: &str| {
+        it.contains("(Precondition Failed)")
+            || it.contains("(Not Found)") && it.contains("v1/kv?key=")
+    };
+    let problems = browser.problems().iter().filter(|it| !is_expected(&it.to_string()));
     assert_eq!(problems.collect::<Vec<_>>(), [&Json::Null; 0]);
 }
 
@@ -409,7 +400,7 @@ fn the_dashboard_shows_devices_their_messages_and_cursors() {
     assert!(get("devices").starts_with("HTTP/1.1 403"), "{}", get("devices"));
     assert!(!get("messages?filter=%23&after=1").contains("battery"));
     assert!(get("messages?filter=lamp/%2B&after=1").contains("<i>on"));
-    assert!(get("messages?filter=a%23").starts_with("HTTP/1.1 400"));
+    assert!(get("messages?filter=a%23").starts_with("HTTP/1.1 422"));
     assert!(!get("cursors").contains("quorate.mqtt"));
 }
 

@@ -80,10 +80,10 @@ fn a_cluster_with_tls_takes_no_edit_without_a_login() {
     run_ok(fleet.dir(), &["certs", "init"]);
     run_ok(fleet.dir(), &["certs", "issue", "machine"]);
     let http = start(&mut fleet, &["--tls", "quorate-certs/machine"]);
-    let edit = b"POST /api/key HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+    let edit = b"POST /v1/txn HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
         Content-Type: application/json\r\nContent-Length: 0\r\n\r\n";
     let answer = std::io::read_to_string(send(&http, edit)).unwrap();
-    assert!(answer.contains("editing needs a login"), "{answer}");
+    assert!(answer.contains("a change needs a login"), "{answer}");
 }
 
 #[tokio::test]
@@ -104,13 +104,10 @@ async fn only_administrators_see_the_prefixes_of_quotas() {
 }
 
 #[tokio::test]
-async fn an_edit_beyond_a_quota_gets_507() {
+async fn a_write_beyond_a_quota_gets_507() {
     let machine = Machine::with_passwords().await;
     machine.run_ok("root", &["quota", "set", "app/", "1KiB"]);
-    let headers = web::basic("alice", PASSWORD) + "Content-Type: application/json\r\n";
-    let edit = serde_json::json!({ "key": "app/k", "value": "v".repeat(2_000), "revision": 0 });
-    let mut connection = web::Connection::open(&machine.http);
-    connection.send("POST /api/key", &headers, &edit.to_string());
-    let (code, text) = connection.response();
+    let login = web::basic("alice", PASSWORD);
+    let (code, text) = web::call(&machine.http, "PUT /v1/kv/app/k", &login, &"v".repeat(2_000));
     assert!(code == 507 && text.contains("quota"), "{text}");
 }

@@ -38,7 +38,7 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
     for finding in ["ok  shard 2: all 1 servers answer", "ok  all 2 shards serve"] {
         assert!(doctor.contains(finding), "{doctor}");
     }
-    assert!(get(&http, "/api/key?key=b/k").contains(r#""value":"v""#));
+    assert!(get(&http, "/v1/kv/b/k").ends_with("\r\n\r\nv"));
 
     cluster.fleet_mut(2).kill(0);
     let attempt = Attempt { id: AttemptId(7), home: ShardId(2), born: EntryId::ZERO };

@@ -64,13 +64,14 @@ export const revisionOf = cluster => Math.max(0, ...cluster.nodes.map(node => no
 // Changes when a key of any shard does.
 export const revisionsOf = cluster => [revisionOf(cluster), ...(cluster.shards ?? []).map(it => it.revision)].join()
 
-async function call(path, options) {
-  const answer = await fetch('api/' + path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
-  if (answer.ok) return answer.json()
-  throw Object.assign(new Error((await answer.text()).trim()), { status: answer.status })
+// Throws an error with the HTTP `status`, or without one if there was no answer.
+export async function call(path, options) {
+  const answer = await fetch(path, { ...options, signal: AbortSignal.timeout(TIMEOUT_MS) })
+  if (answer.ok) return answer
+  // The error of a proxy is not JSON.
+  const problem = await answer.json().catch(() => ({ detail: answer.statusText }))
+  throw Object.assign(new Error(problem.detail), { status: answer.status })
 }
 
-// Both throw an error with the HTTP `status`, or without one if there was no answer.
-export const ask = (path, parameters = {}) => call(`${path}?${new URLSearchParams(parameters)}`)
-export const send = (path, body) =>
-  call(path, { method: 'POST', headers: { 'Content-Type': 'application/json' }, body: JSON.stringify(body) })
+// Reads one of the dashboard's private paths.
+export const ask = async (path, parameters = {}) => (await call(`api/${path}?${new URLSearchParams(parameters)}`)).json()

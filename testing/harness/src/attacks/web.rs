@@ -1,13 +1,14 @@
-//! HTTP by hand, for the dashboard and for etcd's JSON gateway.
+//! HTTP by hand, for the HTTP API, the dashboard and etcd's JSON gateway.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
+use std::time::Instant;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 
-use crate::wait::SHORT_TIMEOUT;
+use crate::wait::{SHORT_TIMEOUT, TIMEOUT};
 
 /// The status code, and the whole response.
 pub type Response = (u16, String);
@@ -48,7 +49,7 @@ impl Connection {
             assert!(self.0.read_line(&mut text).unwrap() > 0, "it hung up after: {text}");
         }
         let length = text.lines().find_map(|line| line.strip_prefix("content-length: "));
-        let length = length.unwrap().parse().unwrap();
+        let length = length.map_or(0, |length| length.parse().unwrap());
         (&mut self.0).take(length).read_to_string(&mut text).unwrap();
         (text.split(' ').nth(1).unwrap().parse().unwrap(), text)
     }
@@ -64,6 +65,90 @@ pub fn get(address: &str, path: &str, headers: &str) -> Response {
     let mut connection = Connection::open(address);
     connection.send(&format!("GET {path}"), headers, "");
     connection.response()
+}
+
+/// Sends one request on a new connection.
+pub fn call(address: &str, method_and_path: &str, headers: &str, body: &str) -> Response {
+    let mut connection = Connection::open(address);
+    connection.send(method_and_path, headers, body);
+    connection.response()
+}
+
+/// Posts JSON.
+pub fn post(address: &str, path: &str, headers: &str, body: &Json) -> Response {
+    let headers = format!("{headers}Content-Type: application/json\r\n");
+    call(address, &format!("POST {path}"), &headers, &body.to_string())
+}
+
+/// The body of a response.
+pub fn body((_, text): &Response) -> &str {
+    text.split_once("\r\n\r\n").unwrap().1
+}
+
+/// The body of a response that must have this status.
+#[track_caller]
+pub fn json(response: &Response, status: u16) -> Json {
+    assert_eq!(response.0, status, "{}", response.1);
+    serde_json::from_str(body(response)).unwrap_or_default()
+}
+
+/// A stream of server-sent events.
+pub struct Events {
+    lines: BufReader<TcpStream>,
+    /// The id to resume with.
+    pub last_id: String,
+}
+
+impl Events {
+    /// Watches with these query parameters. `None` unless the response is 200.
+    pub fn open(address: &str, query: &str, headers: &str, last_id: &str) -> Option<Self> {
+        let mut stream = TcpStream::connect(address).ok()?;
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        // This version has no chunks.
+        let head =
+            format!("GET /v1/watch?{query} HTTP/1.0\r\nLast-Event-ID: {last_id}\r\n{headers}\r\n");
+        stream.write_all(head.as_bytes()).ok()?;
+        let (mut lines, mut head) = (BufReader::new(stream), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            lines.read_line(&mut head).ok().filter(|bytes| *bytes > 0)?;
+        }
+        head.contains(" 200 ").then(|| Self { lines, last_id: last_id.to_owned() })
+    }
+
+    /// The next change. `None` if the stream ends first.
+    pub fn change(&mut self) -> Option<Json> {
+        self.find(|(name, _)| name.is_empty()).map(|(_, data)| data)
+    }
+}
+
+impl Iterator for Events {
+    /// The name of an event, and its data.
+    type Item = (String, Json);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let (mut name, mut id, mut data) = (String::new(), None, None);
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            // An idle stream keeps sending ids, so the timeout of the socket is not enough.
+            assert!(Instant::now() < deadline, "no event came after {}", self.last_id);
+            let mut line = String::new();
+            self.lines.read_line(&mut line).ok()?;
+            match line.strip_suffix('\n')?.split_once(": ") {
+                Some(("event", text)) => text.clone_into(&mut name),
+                Some(("id", text)) => id = Some(text.to_owned()),
+                Some(("data", text)) => data = Some(serde_json::from_str(text).unwrap()),
+                Some(_) => {}
+                None => {
+                    if let Some(id) = id.take() {
+                        self.last_id = id;
+                    }
+                    if let Some(data) = data {
+                        return Some((name, data));
+                    }
+                }
+            }
+        }
+    }
 }
 
 /// Calls etcd's API.

@@ -51,7 +51,7 @@ fn a_new_password_ends_every_login_with_the_old_one() {
 
         let mut dashboard = Connection::open(&machine.http);
         let mut browse = |password| {
-            dashboard.send("GET /api/keys?prefix=app/", &web::basic("alice", password), "");
+            dashboard.send("GET /v1/kv?prefix=app/", &web::basic("alice", password), "");
             dashboard.response().0
         };
         assert_eq!(browse(PASSWORD), 200);

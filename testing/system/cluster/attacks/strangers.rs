@@ -24,7 +24,7 @@ fn no_web_page_can_use_the_ports_on_loopback() {
             ["Origin: http://evil.example\r\n", "Origin: null\r\n", "Host: evil.example\r\n"]
         {
             assert_eq!(put("POST", page), 403, "{page}");
-            assert_eq!(web::get(&machine.http, "/api/keys", page).0, 403, "{page}");
+            assert_eq!(web::get(&machine.http, "/v1/kv", page).0, 403, "{page}");
         }
         assert_eq!(put("POST", "Content-Type: text/plain\r\n"), 400);
         assert_eq!(put("GET", ""), 400);
@@ -32,7 +32,7 @@ fn no_web_page_can_use_the_ports_on_loopback() {
 
         // As `curl -d` sends it.
         assert_eq!(put("POST", "Content-Type: application/x-www-form-urlencoded\r\n"), 200);
-        assert_eq!(web::get(&machine.http, "/api/keys", "Origin: http://localhost\r\n").0, 200);
+        assert_eq!(web::get(&machine.http, "/v1/kv", "Origin: http://localhost\r\n").0, 200);
         let (_, page) = web::get(&machine.http, "/", "");
         assert!(page.contains("content-security-policy: default-src 'none'"), "{page}");
     });
@@ -112,7 +112,7 @@ fn a_stranger_gets_no_body_read_and_no_name_logged() {
         assert!(log_in(8_000).contains("request is too large"));
         assert!(log_in(3_000).contains("authentication failed"));
         let long = web::basic(&"x".repeat(20_000), "wrong");
-        assert_eq!(web::get(&machine.http, "/api/keys", &long).0, 401);
+        assert_eq!(web::get(&machine.http, "/v1/kv", &long).0, 401);
         let log = machine.log();
         assert!(log.contains("wrong password for user") && !log.contains(&"x".repeat(40)), "{log}");
     });

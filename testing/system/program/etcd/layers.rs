@@ -15,7 +15,7 @@ use super::calls::{Watches, connect, delete, http, range, write};
 
 /// `\xff\xff~layer/key`, for JSON and for a query.
 const KEY_BASE64: &str = "//9+bGF5ZXIva2V5";
-const KEY_IN_QUERY: &str = "%2F%2F9%2BbGF5ZXIva2V5";
+const KEY_IN_QUERY: &str = "%FF%FF~layer/key";
 
 #[tokio::test]
 async fn no_gateway_reaches_the_keys_of_layers() {
@@ -61,13 +61,14 @@ async fn no_gateway_reaches_the_keys_of_layers() {
     let last = write(&channel, "last", "").await;
     assert_eq!(watches.revisions_through(last).await, [last]);
 
-    for path in ["key?key", "history?key", "keys?prefix"] {
-        let (_, body) = http(web, "GET", &format!("/api/{path}_base64={KEY_IN_QUERY}"), "");
+    for path in ["kv?key", "history?key", "kv?prefix", "watch?prefix"] {
+        let (_, body) = http(web, "GET", &format!("/v1/{path}={KEY_IN_QUERY}"), "");
         assert!(body.contains("belong to the store itself"), "{path}: {body}");
     }
-    let body = format!(r#"{{"key_base64":"{KEY_BASE64}","value":"forged","revision":2}}"#);
+    let body =
+        format!(r#"{{"then":[{{"write":{{"key_base64":"{KEY_BASE64}","value":"forged"}}}}]}}"#);
     let mut edit = TcpStream::connect(&web_address).unwrap();
-    let head = "POST /api/key HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json";
+    let head = "POST /v1/txn HTTP/1.0\r\nHost: localhost\r\nContent-Type: application/json";
     write!(edit, "{head}\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
     let answer = std::io::read_to_string(edit).unwrap();
     assert!(answer.contains("belong to the store itself"), "{answer}");

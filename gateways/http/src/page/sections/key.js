@@ -1,17 +1,19 @@
 // One key: its value, its history, and the editor. An edit applies only if the key is still as the user saw it.
 
-import { ask, bytes, count, empty, fill, h, pill, send, sentence, time } from '../ui.js'
+import * as store from '../store.js'
+import { bytes, count, empty, fill, h, pill, sentence, time } from '../ui.js'
 import { differences, isJson, value } from '../value.js'
 
-// `select({ key })` is called when a key was created.
+// `select(key)` is called when a key was created.
 export function keyPane(select) {
   const head = h('div'), body = h('div'), past = h('div', { id: 'history' })
   // `item` is `undefined` until the key was read, and `null` if it does not exist.
   let key = null, title, item, editing = false, failed = false, reads = 0
   fill(body, empty('Choose a key to see its value and its history.'))
 
-  function show(...chosen) {
-    [key, title] = chosen
+  function show(chosen) {
+    key = chosen
+    title = store.textOfKey(key)
     item = undefined
     editing = false
     head.replaceChildren(h('h2.path', title))
@@ -21,20 +23,19 @@ export function keyPane(select) {
   }
 
   async function refresh() {
-    if (!key) return
+    if (key == null) return
     const turn = ++reads
     try {
-      const now = await ask('key', key)
-      if (!failed && item !== undefined && now?.revision === item?.revision) return
-      const history = await ask('history', key)
+      if (!failed && item && await store.isUnchanged(key, item.revision)) return
+      const history = await store.history(key)
       if (turn !== reads) return
-      item = now
+      item = history.now
       failed = false
-      fill(past, drawHistory(history, now, restore))
+      fill(past, drawHistory(history, restore))
       if (!editing) view()
     } catch (error) {
       if (turn !== reads) return
-      failed = error.status !== 400 && error.status !== 403
+      failed = error.status !== 422 && error.status !== 403
       fill(past, h('p.problem', sentence(error.message)))
     }
   }
@@ -50,11 +51,11 @@ export function keyPane(select) {
     body.replaceChildren(h('p.facts',
       pill('info', item.value == null ? 'binary' : isJson(item.value) ? 'JSON' : 'text'),
       item.expires && pill('warn', 'has a lease'),
-      h('span', `revision ${item.revision}`), time(item.at_ms), h('span', count(item.changes, 'write')),
+      h('span', `revision ${item.revision}`), item.time && time(item.time), h('span', count(item.writes, 'write')),
       h('span', bytes(item.bytes) + (item.cut ? ', shown in part' : ''))), value(item))
   }
 
-  // A form that sends `change()`, on the condition that the key has this revision.
+  // A form that calls `change()`, which has the condition that the key has this revision.
   function form({ fields, action, note, revision, change, done, cancel = view }) {
     editing = true
     const problem = h('p.problem', { hidden: true, role: 'alert' })
@@ -65,7 +66,7 @@ export function keyPane(select) {
       event.preventDefault()
       submit.disabled = true
       try {
-        await send('key', { ...change(), revision })
+        await change()
         if (element.isConnected) done()
       } catch (error) {
         problem.textContent = explain(error, revision)
@@ -78,14 +79,14 @@ export function keyPane(select) {
   }
 
   const textArea = text => h('textarea', { rows: 10, spellcheck: 'false', 'aria-label': 'Value', placeholder: 'Value' }, text)
-  const reload = () => show(key, title)
+  const reload = () => show(key)
 
   function edit({ revision, value }) {
     const text = textArea(value)
     head.replaceChildren(h('h2.path', title))
     form({
       fields: text, action: 'Save', note: `Only if the key is still at revision ${revision}.`,
-      revision, change: () => ({ ...key, value: text.value }), done: reload,
+      revision, change: () => store.write(key, revision, { value: text.value }), done: reload,
     })
   }
 
@@ -93,7 +94,7 @@ export function keyPane(select) {
     head.replaceChildren(h('h2.path', title))
     form({
       fields: value(seen), action: 'Delete', note: `Only if the key is still at revision ${seen.revision}.`,
-      revision: seen.revision, change: () => ({ ...key, delete: true }), done: reload,
+      revision: seen.revision, change: () => store.remove(key, seen.revision), done: reload,
     })
   }
 
@@ -103,7 +104,7 @@ export function keyPane(select) {
     form({
       fields: differences(item, old), action: 'Restore', revision, done: reload,
       note: item ? `Only if the key is still at revision ${revision}.` : 'Only if the key still does not exist.',
-      change: () => ({ ...key, value: old.value, value_base64: old.value_base64 }),
+      change: () => store.write(key, revision, old),
     })
   }
 
@@ -116,8 +117,8 @@ export function keyPane(select) {
     fill(past)
     form({
       fields: [name, text], action: 'Create', note: 'Only if the key does not exist.', revision: 0,
-      change: () => ({ key: name.value, value: text.value }),
-      done: () => select({ key: name.value }),
+      change: () => store.write(store.keyOfText(name.value), 0, { value: text.value }),
+      done: () => select(store.keyOfText(name.value)),
       cancel() {
         fill(head)
         fill(body, empty('Choose a key to see its value and its history.'))
@@ -130,18 +131,18 @@ export function keyPane(select) {
 
 function explain(error, revision) {
   if (!error.status) return 'There was no answer, so the change may or may not have been applied. Check the history.'
-  if (error.status !== 409) return sentence(error.message)
+  if (error.status !== 412) return sentence(error.message)
   if (!revision) return 'Not applied: this key exists already.'
   return 'Not applied: the key has changed in the meantime. The history below shows how. Cancel to start from the new value.'
 }
 
-function drawHistory({ changes, more }, now, restore) {
+function drawHistory({ now, changes, more }, restore) {
   // The page has only a part of a long value, and a value that was meant to expire must not come back permanently.
   const isRestorable = old => old && old.revision !== now?.revision && !old.cut && !old.expires
-  const drawChange = ({ revision, at_ms, user, item }, at) => {
-    const before = changes[at + 1]?.item, isNew = item?.changes === 1
+  const drawChange = ({ revision, time: written, user, item }, at) => {
+    const before = changes[at + 1]?.item, isNew = item?.writes === 1
     return h('li', h('p.facts', h('b', !item ? 'Deleted' : isNew ? 'Created' : 'Changed'),
-      user && h('span', 'by ', h('b', user)), h('span', `revision ${revision}`), time(at_ms),
+      user && h('span', 'by ', h('b', user)), h('span', `revision ${revision}`), written && time(written),
       (item?.cut || before?.cut) && h('span', 'compared in part'),
       isRestorable(item) && h('button.restore', { onclick: () => restore(item) }, 'Restore this version')),
     before || isNew ? differences(before, item) : item && value(item))

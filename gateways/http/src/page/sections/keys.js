@@ -1,13 +1,13 @@
 // The keys as a tree, with `/` between its levels. Only open folders are read, and again whenever the revision changes.
 
-import { ask, empty, h, revisionsOf, sentence } from '../ui.js'
+import { keyOfText, level as readKeys, textOfKey } from '../store.js'
+import { empty, h, revisionsOf, sentence } from '../ui.js'
 import { keyPane } from './key.js'
 
 const TYPING_MS = 200
 
-// How the API names an entry, under the parameter `name`.
-const named = (name, entry) => entry.key != null ? { [name]: entry.key } : { [name + '_base64']: entry.key_base64 }
-const idOf = entry => String(new URLSearchParams(named('key', entry)))
+// How the address of the page names a key.
+const idOf = key => String(new URLSearchParams(keyOfText(textOfKey(key)) === key ? { key: textOfKey(key) } : { key_base64: btoa(key) }))
 
 function open(root, parameters) {
   const opened = new Set(), tree = h('div.tree'), pane = keyPane(select)
@@ -23,24 +23,24 @@ function open(root, parameters) {
   root.append(h('section.card', h('div.tools', prefix, create), tree), pane.element)
 
   // Shows a key, opens the folders above it, and puts it into the address.
-  function select(entry) {
-    selected = idOf(entry)
+  function select(key) {
+    selected = idOf(key)
     history.replaceState(null, '', '#keys?' + selected)
-    for (const slash of (entry.key ?? '').matchAll(/\//g)) opened.add(idOf({ key: entry.key.slice(0, slash.index + 1) }))
-    pane.show(named('key', entry), entry.key ?? entry.name)
+    for (const slash of key.matchAll(/\//g)) opened.add(idOf(key.slice(0, slash.index + 1)))
+    pane.show(key)
     load()
   }
 
   function toggle(entry) {
-    if (!opened.delete(idOf(entry))) opened.add(idOf(entry))
+    if (!opened.delete(idOf(entry.key))) opened.add(idOf(entry.key))
     load()
   }
 
   async function readLevel(folder) {
     try {
-      const level = await ask('keys', named('prefix', folder))
+      const level = await readKeys(folder)
       for (const entry of level.entries) {
-        if (entry.folder && opened.has(idOf(entry))) entry.level = await readLevel(entry)
+        if (entry.folder && opened.has(idOf(entry.key))) entry.level = await readLevel(entry.key)
       }
       return level
     } catch (error) {
@@ -56,12 +56,12 @@ function open(root, parameters) {
     if (!entries.length) return empty(prefix.value ? 'No key begins with this.' : 'There are no keys yet.')
     return h('ul', entries.map(entry => h('li',
       h(entry.folder ? 'button.folder' : 'button.leaf', {
-        'data-id': idOf(entry),
+        'data-id': idOf(entry.key),
         'aria-expanded': entry.folder && String(Boolean(entry.level)),
-        'aria-current': !entry.folder && idOf(entry) === selected,
+        'aria-current': !entry.folder && idOf(entry.key) === selected,
         onclick() {
           if (entry.folder) return toggle(entry)
-          select(entry)
+          select(entry.key)
           pane.element.scrollIntoView({ block: 'nearest' })
         },
       }, above + entry.name || '(no name)'),
@@ -70,7 +70,7 @@ function open(root, parameters) {
   }
 
   async function load() {
-    const turn = ++loads, typed = prefix.value, level = await readLevel({ key: typed })
+    const turn = ++loads, typed = prefix.value, level = await readLevel(keyOfText(typed))
     const state = JSON.stringify([level, selected, typed])
     if (turn !== loads || state === shownTree) return
     shownTree = state
@@ -79,8 +79,8 @@ function open(root, parameters) {
     if (focused) [...tree.querySelectorAll('button')].find(it => it.dataset.id === focused)?.focus({ preventScroll: true })
   }
 
-  if (parameters.has('key')) select({ key: parameters.get('key') })
-  else if (parameters.has('key_base64')) select({ key_base64: parameters.get('key_base64'), name: parameters.get('key_base64') + ' (base64)' })
+  if (parameters.has('key')) select(keyOfText(parameters.get('key')))
+  else if (parameters.has('key_base64')) select(atob(parameters.get('key_base64')))
   return async cluster => {
     // During an outage, keep what was last read.
     if (!cluster.serves && shownTree) return
