@@ -5,6 +5,7 @@
 //! what a certificate allows.
 
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -18,6 +19,9 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SerialNumber,
 };
+use x509_cert::Certificate;
+use x509_cert::ext::pkix::SubjectAltName;
+use x509_cert::ext::pkix::name::GeneralName;
 
 use crate::AdminError;
 
@@ -68,10 +72,12 @@ pub fn init(directory: &Path) -> Result<(), AdminError> {
     write(directory, AUTHORITY, &certificate.pem())
 }
 
-/// Writes a new key and certificate to the subdirectory `name` of the authority.
+/// Writes a new key and certificate to the subdirectory `name` of the authority. The certificate of a machine or an
+/// observer is also valid for the host names and addresses in `also`.
 pub fn issue(
     authority: &Path,
     name: &str,
+    also: &[String],
     holder: Holder,
     days: u32,
 ) -> Result<Issued, AdminError> {
@@ -91,16 +97,24 @@ pub fn issue(
             "'{name}' is not a valid name; use letters, digits, -, _ and ."
         )));
     }
+    let is_host = |host: &str| !host.is_empty() && host.bytes().all(is_name) && !is_reserved(host);
+    let is_valid =
+        |it: &&String| it.parse::<IpAddr>().is_ok() || is_host(it.strip_prefix("*.").unwrap_or(it));
+    if let Some(wrong) = also.iter().find(|it| !is_valid(it)) {
+        return Err(AdminError::invalid(format!(
+            "'{wrong}' cannot be in a certificate; give an IP address or a host name, without a port"
+        )));
+    }
     let directory = authority.join(name);
     if directory.join(CERTIFICATE).exists() {
         return Err(AdminError::invalid(format!(
             "{0} has a certificate already; replace it with `quorate certs renew {0}`. If it is \
-             revoked, remove the directory first",
+             revoked or needs other names, remove the directory first",
             directory.display()
         )));
     }
     create_directory(&directory)?;
-    sign(authority, &directory, &owner, serial, days)?;
+    sign(authority, &directory, (&owner, serial), also, days)?;
     Ok(Issued { directory, owner, serial })
 }
 
@@ -109,7 +123,29 @@ pub fn issue(
 pub fn renew(authority: &Path, directory: &Path, days: u32) -> Result<(), AdminError> {
     let (owner, serial) =
         read_certificate(&directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
-    sign(authority, directory, &owner, serial, days)
+    sign(authority, directory, (&owner, serial), &other_names(directory)?, days)
+}
+
+/// The names in Quorate's own domain say who the holder is.
+fn is_reserved(name: &str) -> bool {
+    format!(".{}", name.to_ascii_lowercase()).ends_with(".quorate.internal")
+}
+
+/// The names and addresses in a certificate, after that of its directory.
+fn other_names(directory: &Path) -> Result<Vec<String>, AdminError> {
+    let text = fs::read(directory.join(CERTIFICATE)).map_err(AdminError::invalid)?;
+    let chain = Certificate::load_pem_chain(&text).map_err(AdminError::invalid)?;
+    let names = chain.first().and_then(|it| it.tbs_certificate.get::<SubjectAltName>().ok()?);
+    let names = names.into_iter().flat_map(|(_, names)| names.0).filter_map(|name| match name {
+        GeneralName::DnsName(name) => Some(name.to_string()).filter(|it| !is_reserved(it)),
+        GeneralName::IpAddress(bytes) => {
+            let ipv4 = <[u8; 4]>::try_from(bytes.as_bytes()).map(IpAddr::from);
+            let ip = ipv4.or_else(|_| <[u8; 16]>::try_from(bytes.as_bytes()).map(IpAddr::from));
+            Some(ip.ok()?.to_string())
+        }
+        _ => None,
+    });
+    Ok(names.skip(1).collect())
 }
 
 fn random<const N: usize>() -> Result<[u8; N], AdminError> {
@@ -123,8 +159,8 @@ fn random<const N: usize>() -> Result<[u8; N], AdminError> {
 fn sign(
     authority_dir: &Path,
     directory: &Path,
-    owner: &Principal,
-    serial: Serial,
+    (owner, serial): (&Principal, Serial),
+    also: &[String],
     days: u32,
 ) -> Result<(), AdminError> {
     let read = |name| {
@@ -148,7 +184,8 @@ fn sign(
         // Browsers and etcd's clients check the host name or address that they connect to.
         None => vec![MACHINE_NAME.to_owned(), name.clone()],
     };
-    let mut params = CertificateParams::new(names).map_err(AdminError::invalid)?;
+    let mut params =
+        CertificateParams::new([&names, also].concat()).map_err(AdminError::invalid)?;
     params.distinguished_name.push(DnType::CommonName, name);
     // All authorities have the same name. OpenSSL needs this to pick the right one, and requires it in strict mode.
     params.use_authority_key_identifier_extension = true;
@@ -214,7 +251,7 @@ mod tests {
     fn a_renewed_certificate_keeps_its_owner_and_its_serial() {
         let dir = tempfile::tempdir().unwrap();
         let issued = |name: &str, client| {
-            issue(dir.path(), name, if client { Holder::User } else { Holder::Machine }, 1)
+            issue(dir.path(), name, &[], if client { Holder::User } else { Holder::Machine }, 1)
         };
         init(dir.path()).unwrap();
         assert!(issued("Ann.B", true).unwrap_err().to_string().contains("not a valid name"));
@@ -228,6 +265,22 @@ mod tests {
             renew(dir.path(), &directory, 2).unwrap();
             assert_ne!(fs::read(&file).unwrap(), text);
             assert_eq!(read_certificate(&file).unwrap(), first);
+        }
+    }
+
+    #[test]
+    fn more_names_survive_a_renewal_and_cannot_change_the_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        init(dir.path()).unwrap();
+        let also = ["*.db.example", "10.0.0.1", "::1"].map(String::from);
+        let issued = issue(dir.path(), "db", &also, Holder::Machine, 1).unwrap();
+        renew(dir.path(), &issued.directory, 1).unwrap();
+        assert_eq!(other_names(&issued.directory).unwrap(), also);
+        for wrong in ["root.user.quorate.internal", "*.quorate.internal", "db:4747", ""] {
+            assert!(
+                issue(dir.path(), "other", &[wrong.to_owned()], Holder::Observer, 1).is_err(),
+                "{wrong}"
+            );
         }
     }
 

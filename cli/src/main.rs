@@ -55,6 +55,7 @@ fn run(command: Command) -> Result<Code, Failure> {
         Command::Node(args) => daemon::node(args),
         Command::Sink(command) => quorate_sink::run(&command),
         Command::Observe(args) => daemon::observe(args),
+        Command::Ready(args) => block_on(daemon::ready(&args)),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);

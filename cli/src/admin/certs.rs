@@ -35,7 +35,7 @@ pub(crate) fn issue(args: &Issue) -> Result<Code, Failure> {
     };
     for name in &args.names {
         let Issued { directory, owner, serial } =
-            certificates::issue(&args.authority.authority, name, holder, args.days)?;
+            certificates::issue(&args.authority.authority, name, &args.also, holder, args.days)?;
         let directory = directory.display();
         print_message(&format!(
             "{directory} is for {owner}: use it with --tls. Its serial is {serial}"

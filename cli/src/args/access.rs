@@ -35,6 +35,9 @@ pub(crate) struct Issue {
     /// connect to one that is named after its host name or address
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,
+    /// More host names and addresses for each of these certificates, such as that of a load balancer, or *.example.com
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', conflicts_with = "client")]
+    pub(crate) also: Vec<String>,
     /// For users, who then need no password
     #[arg(long)]
     pub(crate) client: bool,

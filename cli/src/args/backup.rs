@@ -15,6 +15,10 @@ pub(crate) struct Backup {
     /// Overwrite the file if it exists
     #[arg(long)]
     pub(crate) force: bool,
+    /// FILE is a directory: write and verify a backup there that is named after the time, then delete all but the newest N
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
+    #[arg(conflicts_with_all = ["force", "checkpoint", "prefix", "at"])]
+    pub(crate) keep: Option<u16>,
     /// Read an observer's data directory, or a checkpoint file in it, instead of asking a cluster
     #[arg(long, value_name = "DIR | FILE", conflicts_with_all = ["at", "via", "max_age"])]
     pub(crate) checkpoint: Option<PathBuf>,

@@ -8,6 +8,7 @@ use quorate_admin::membership::Machine;
 use quorate_client::parse_address;
 use quorate_node::LOG_SEGMENT_BYTES_DEFAULT;
 use quorate_node::log::disk::{SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN};
+use quorate_protocol::rpc::registry::SERVERS_MAX;
 
 use quorate_cli_common::args::{ClusterArgs, OperatorArgs, ProcessArgs, TlsArgs, parse_node};
 
@@ -114,6 +115,11 @@ pub(crate) struct Serve {
     /// [default: one machine, at 127.0.0.1:4747]
     #[arg(long, env = "QUORATE_CLUSTER", value_name = "ADDR,...", value_delimiter = ',')]
     pub(crate) cluster: Vec<String>,
+    /// --cluster is one DNS name with the addresses of all machines. A new machine waits until it has this many. Those
+    /// addresses must stay the same
+    #[arg(long, env = "QUORATE_CLUSTER_SIZE", value_name = "N", requires = "cluster")]
+    #[arg(value_parser = value_parser!(u8).range(1..=SERVERS_MAX as i64))]
+    pub(crate) cluster_size: Option<u8>,
     /// Hold a seat of the registry and no data, as the third machine beside two with data. If one of those is away,
     /// writes are on one disk only
     #[arg(long, env = "QUORATE_WITNESS", value_parser = FalseyValueParser::new())]
@@ -215,6 +221,15 @@ pub(crate) struct Observe {
     pub(crate) secure: TlsArgs,
     #[command(flatten)]
     pub(crate) process: ProcessArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Ready {
+    /// The HTTP port of the machine
+    #[arg(long, env = "QUORATE_HTTP", value_name = "ADDR", default_value = "127.0.0.1:4780")]
+    pub(crate) http: String,
+    #[command(flatten)]
+    pub(crate) secure: TlsArgs,
 }
 
 #[derive(Debug, Subcommand)]

@@ -15,7 +15,10 @@ const GROUPS: [(&str, &str); 9] = [
     ),
     ("Locks, leaders and services", "lock elect register"),
     ("Backups and history", "backup verify restore export import sink"),
-    ("Run a cluster", "serve server node observe status doctor settings machine shard upgrade"),
+    (
+        "Run a cluster",
+        "serve server node observe ready status doctor settings machine shard upgrade",
+    ),
     ("Recover from a disaster", "rebuild abandon-data"),
     ("Machines that may lie", "ledger"),
     ("Access", "context certs auth user role quota device"),

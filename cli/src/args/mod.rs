@@ -39,7 +39,7 @@ pub(crate) use at::At;
 pub(crate) use backup::{Backup, FromEtcd, Restore};
 pub(crate) use bench::{Bench, Workload};
 pub(crate) use cluster::{
-    MachineCommand, Node, NodeOptions, Observe, Rebuild, Serve, Server, UpgradeCommand,
+    MachineCommand, Node, NodeOptions, Observe, Ready, Rebuild, Serve, Server, UpgradeCommand,
 };
 pub(crate) use data::{
     Add, CursorCommand, Data, Delete, Elect, Expire, History, Keep, KeyArgs, LeaseTime, List, Lock,
@@ -91,6 +91,8 @@ pub(crate) enum Command {
         after_help = "Examples:\n  quorate observe 10.0.0.1,10.0.0.2 --tls certs/office --listen 0.0.0.0\n  quorate read --server 127.0.0.1:4770 --max-age 2s KEY"
     )]
     Observe(Observe),
+    /// Check that one machine can serve requests, as /readyz does. Exits with 5 if it cannot
+    Ready(Ready),
     #[command(flatten)]
     Data(Box<Data>),
     /// Publish each line of standard input exactly once and in order; lines wait on the disk while offline
@@ -396,7 +398,7 @@ mod tests {
                             certificate read write key break resign of all-of from-etcd skip-refused \
                             etcd-cacert etcd-cert etcd-key etcd-user initial events cursor allow \
                             status position-key via checkpoint observer shard into replaces name \
-                            dry-run batches missing-only check check-interval";
+                            dry-run batches missing-only check check-interval also keep";
                 let what = command.get_name() != "bench" && what.split(' ').any(|it| it == long);
                 if flag.is_hide_set() || never || what {
                     continue;

@@ -1,23 +1,32 @@
-//! The commands that a service manager types: `serve`, `server`, `node` and `observe`.
+//! The commands that a service manager types: `serve`, `server`, `node`, `observe` and `ready`.
 //!
 //! They only turn their arguments into a configuration for [`quorate_machine`].
 
 mod addresses;
+mod placement;
 
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_cli_common::address::{ETCD_PORT, OBSERVER_PORT, server_address, with_port};
 use quorate_cli_common::args::{ProcessArgs, TlsArgs};
 use quorate_cli_common::connect::{Target, nearest_dir};
 use quorate_cli_common::exit::{Code, Failure};
 use quorate_cli_common::logging;
-use quorate_cli_common::output::print_message;
+use quorate_cli_common::output::{print_data, print_message};
 use quorate_client::DEFAULT_PORT;
 use quorate_machine::{Layer, Machine, Mode, Node, NodeOptions, Observer, Options, Server};
+use quorate_process::port::is_loopback;
 use quorate_protocol::settings::Settings;
+use quorate_transport::Tls;
+use tokio::time::timeout;
 
-use self::addresses::{own_address, own_seat, seats, seats_of_machine};
+use self::addresses::{own_seat, seats};
+use self::placement::{Placement, wait_for_placement};
 use crate::args;
+
+/// Longer than the checks of `/readyz` take together.
+const READY_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The layers of every machine and observer. This is the only place that plugs them in.
 fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
@@ -25,14 +34,14 @@ fn layers(args: &args::NodeOptions) -> Vec<Box<dyn Layer>> {
 }
 
 pub(crate) fn serve(args: &args::Serve) -> Result<Code, Failure> {
-    let cluster = seats_of_machine(args)?;
     if args.witness && args.options.mqtt.mqtt.is_some() {
         print_message("warning: a witness has no node, so --mqtt has no effect");
     }
-    // Before looking for this machine in the list, so that a wrong list is reported as such.
-    quorate_machine::check_ports(&cluster)?;
+    let Some(Placement { cluster, address }) = wait_for_placement(args)? else {
+        return Ok(Code::Done);
+    };
     let machine = Machine {
-        address: own_address(args, &cluster)?,
+        address,
         listen: args.listen.clone(),
         cluster,
         data: args.data.clone(),
@@ -95,6 +104,22 @@ pub(crate) fn observe(args: args::Observe) -> Result<Code, Failure> {
     };
     observer.run(mode(&args.process))?;
     Ok(Code::Done)
+}
+
+/// Asks `/readyz`, for a container without `curl`.
+pub(crate) async fn ready(args: &args::Ready) -> Result<Code, Failure> {
+    let address = with_port(&args.http, quorate_http::PORT);
+    let tls = args.secure.tls.as_deref().filter(|_| !is_loopback(&address));
+    let tls = tls.map(Tls::open).transpose().map_err(Failure::usage)?;
+    // Linux connects a wildcard address to this machine.
+    let asked = timeout(READY_TIMEOUT, quorate_http::ask_ready(&address, tls.as_deref())).await;
+    match asked.unwrap_or_else(|late| Err(late.into())) {
+        Ok(None) => print_data("ready\n").map(|()| Code::Done),
+        Ok(Some(why)) => Err(Failure::unavailable(format!("not ready: {why}"))),
+        Err(error) => Err(Failure::unavailable(format!(
+            "no answer at {address}: {error}; give the same --http and --tls as to the machine"
+        ))),
+    }
 }
 
 fn node_options(args: &args::NodeOptions) -> NodeOptions {

@@ -1,6 +1,7 @@
 //! `quorate backup`, `verify` and `restore`, `export` and `import`.
 
 use std::path::Path;
+use std::{fs, io};
 
 use quorate_admin::backup::{AsOf, Backup};
 use quorate_admin::json::BytesField;
@@ -29,6 +30,48 @@ pub(crate) async fn backup(
     args: args::Backup,
     is_plain: bool,
 ) -> Result<(), Failure> {
+    let Some(keep) = args.keep else { return write(client, args, is_plain).await };
+    let directory = args.file.clone();
+    if is_plain {
+        return Err(Failure::usage("--keep is for `backup`, not for `export`"));
+    }
+    if !directory.is_dir() {
+        return Err(Failure::usage(format!(
+            "{} is not a directory; create it first",
+            directory.display()
+        )));
+    }
+    let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
+    let (file, format) =
+        (directory.join(format!("quorate-{time}.jsonl")), args.common.request.format());
+    write(client, args::Backup { file: file.clone(), ..args }, false).await?;
+    // A damaged backup must never displace an older one.
+    verify(&file, format).inspect_err(|_| drop(fs::remove_file(&file)))?;
+    delete_older(&directory, &file, keep.into()).map_err(Failure::cannot("delete an old backup"))
+}
+
+/// Leaves `newest` and the backups just before it. Also deletes what killed runs have left.
+fn delete_older(directory: &Path, newest: &Path, keep: usize) -> io::Result<()> {
+    let mut older = Vec::new();
+    for entry in fs::read_dir(directory)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let pattern = name.replace(|letter: char| letter.is_ascii_digit(), "0");
+        match pattern.strip_prefix("quorate-00000000T000000Z.jsonl") {
+            Some("") if entry.path() != newest => older.push(entry.path()),
+            Some(rest) if rest.ends_with("0.partial") => fs::remove_file(entry.path())?,
+            _ => {}
+        }
+    }
+    older.sort();
+    for file in older.iter().rev().skip(keep - 1) {
+        fs::remove_file(file)?;
+        print_message(&format!("deleted {}", file.display()));
+    }
+    Ok(())
+}
+
+async fn write(client: &Router, args: args::Backup, is_plain: bool) -> Result<(), Failure> {
     let args::Backup { file, force, prefix, at, consistency, common, .. } = args;
     let mut to = BackupFile::create(&file, force)?;
     let options = read_options(common.request, consistency);

@@ -52,7 +52,8 @@ pub(crate) fn load_tls(options: &Options, owner: &Principal) -> Result<Option<Ar
             _ => ("machine", ""),
         };
         return Err(Error::Config(format!(
-            "{} has no {kind} certificate; make one with `quorate certs issue{flag} NAME`",
+            "{} has no {kind} certificate; make one with `quorate certs issue{flag} NAME`. One from \
+             another authority needs the DNS name {kind}.quorate.internal",
             directory.display()
         )));
     }

@@ -7,16 +7,18 @@ use std::sync::OnceLock;
 /// The share of it that a state may take, in percent. The rest is for answers, batches and the system.
 const STATE_PERCENT_MAX: u64 = 60;
 
+/// The limit of a container, on a host with version 1 of control groups.
+const CONTAINER_LIMIT_V1: &str = "/sys/fs/cgroup/memory/memory.limit_in_bytes";
+
 /// How many bytes of memory a state may take here. Unlimited if the system does not say how much there is.
 pub(crate) fn state_bytes_max() -> u64 {
     static BYTES: OnceLock<u64> = OnceLock::new();
     *BYTES.get_or_init(|| {
         let machine = fs::read_to_string("/proc/meminfo").ok().and_then(|text| total(&text));
         let group = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-        let limits = groups(&group).into_iter().filter_map(|path| {
-            let limit = fs::read_to_string(path.join("memory.max")).ok()?;
-            limit.trim().parse().ok()
-        });
+        let files = groups(&group).into_iter().map(|path| path.join("memory.max"));
+        let files = files.chain([PathBuf::from(CONTAINER_LIMIT_V1)]);
+        let limits = files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok());
         let bytes: u64 = machine.into_iter().chain(limits).min().unwrap_or(u64::MAX);
         bytes / 100 * STATE_PERCENT_MAX
     })

@@ -1,0 +1,286 @@
+//! Finds the place of a machine in its cluster, and waits for the host names that this needs.
+//!
+//! Containers often start before their names resolve. A machine must not guess meanwhile: its address is its identity in
+//! the registry.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::time::Duration;
+
+use quorate_cli_common::address::{server_address, with_port};
+use quorate_cli_common::exit::Failure;
+use quorate_cli_common::output::print_message;
+use quorate_cli_common::process::block_on;
+use quorate_cli_common::signals::Signals;
+use quorate_client::DEFAULT_PORT;
+use quorate_process::port::is_loopback;
+use quorate_protocol::rpc::registry::SERVERS_MAX;
+use rustix::process::Signal;
+use tokio::time::timeout;
+
+use super::addresses::seats;
+use crate::args::Serve;
+
+const LOOKUP_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The machines of `--cluster`, and the address of this one.
+#[derive(Debug)]
+pub(super) struct Placement {
+    pub(super) cluster: Vec<String>,
+    pub(super) address: String,
+}
+
+#[derive(Debug)]
+enum Unplaced {
+    /// It may be found later. The text says what is missing.
+    Waits(String),
+    Failed(Failure),
+}
+
+impl From<Failure> for Unplaced {
+    fn from(failure: Failure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+/// Returns `None` if the process is told to stop while it waits.
+pub(super) fn wait_for_placement(args: &Serve) -> Result<Option<Placement>, Failure> {
+    let listed = listed(args)?;
+    // Before looking for this machine in the list, so that a wrong list is reported as such.
+    quorate_machine::check_ports(&listed)?;
+    block_on(async {
+        let (mut signals, mut said) = (None, String::new());
+        loop {
+            match place(args, &listed, &resolve) {
+                Ok(placement) => return Ok(Some(placement)),
+                Err(Unplaced::Failed(failure)) => return Err(failure),
+                Err(Unplaced::Waits(why)) if why == said => {}
+                Err(Unplaced::Waits(why)) => {
+                    // The first process of a container ignores signals that it does not handle.
+                    if signals.is_none() {
+                        signals = Some(Signals::listen(&[Signal::TERM, Signal::INT])?);
+                    }
+                    print_message(&format!("waiting until {why}"));
+                    said = why;
+                }
+            }
+            let signals = signals.as_mut().expect("it has begun to wait");
+            if timeout(LOOKUP_INTERVAL, signals.next()).await.is_ok() {
+                return Ok(None);
+            }
+        }
+    })
+}
+
+/// The `--cluster` list. Without one, the machine is a cluster of its own, on loopback.
+fn listed(args: &Serve) -> Result<Vec<String>, Failure> {
+    if !args.cluster.is_empty() {
+        return seats(&args.cluster);
+    }
+    let own = server_address(args.listen.as_deref().unwrap_or("127.0.0.1"))?;
+    // These options suggest that the machine should join others, so it must not found a cluster.
+    if !is_loopback(&own) || args.process.advertise.is_some() || args.witness {
+        return Err(Failure::usage(
+            "without --cluster, this is a single machine on loopback; to be reached by others, list \
+             the machines in --cluster, even if this is the only one",
+        ));
+    }
+    Ok(vec![own])
+}
+
+type Resolve<'a> = &'a dyn Fn(&str) -> Vec<SocketAddr>;
+
+/// The addresses of a name: those of IPv4 if it has any, because a machine with both kinds is still one machine.
+fn resolve(address: &str) -> Vec<SocketAddr> {
+    let all: BTreeSet<_> = address.to_socket_addrs().into_iter().flatten().collect();
+    let has_ipv4 = all.iter().any(SocketAddr::is_ipv4);
+    all.into_iter().filter(|at| at.is_ipv4() == has_ipv4).collect()
+}
+
+fn place(args: &Serve, listed: &[String], resolve: Resolve<'_>) -> Result<Placement, Unplaced> {
+    let is_new = !args.data.join("server").exists();
+    let mut cluster = match args.cluster_size {
+        Some(size) => expand(listed, size.into(), is_new, resolve)?,
+        None => listed.to_vec(),
+    };
+    let listen = args.listen.as_deref().map(server_address).transpose()?;
+    // Other machines cannot connect to a wildcard such as `0.0.0.0`.
+    let is_wildcard =
+        |at: &String| at.parse::<SocketAddr>().is_ok_and(|at| at.ip().is_unspecified());
+    let address = match (&args.process.advertise, listen.clone().filter(|at| !is_wildcard(at))) {
+        (Some(given), _) => server_address(given)?,
+        (None, Some(given)) => given,
+        (None, None) => find_own(&cluster, is_new, resolve)?,
+    };
+    let listen = listen.unwrap_or_else(|| with_port(&address, DEFAULT_PORT));
+    if resolve(&listen).is_empty() {
+        return Err(Unplaced::Waits(format!("this machine's address {listen} resolves")));
+    }
+    // A cluster may have grown. Then the list only helps to find the others.
+    cluster.truncate(SERVERS_MAX);
+    Ok(Placement { cluster, address })
+}
+
+/// The machines behind one name. New machines must agree on the list, so they wait until it is complete.
+fn expand(
+    listed: &[String],
+    size: usize,
+    is_new: bool,
+    resolve: Resolve<'_>,
+) -> Result<Vec<String>, Unplaced> {
+    let [name] = listed else {
+        return Err(Failure::usage(
+            "with --cluster-size, --cluster takes one name for all machines",
+        )
+        .into());
+    };
+    let found: Vec<_> = resolve(name).iter().map(SocketAddr::to_string).collect();
+    if found.is_empty() || (is_new && found.len() != size) {
+        let count = found.len();
+        return Err(Unplaced::Waits(format!(
+            "{name} has {size} addresses, as --cluster-size says; it has {count}"
+        )));
+    }
+    Ok(if is_new { seats(&found)? } else { found })
+}
+
+/// The local address in the list, or else the address that routes to the others.
+fn find_own(cluster: &[String], is_new: bool, resolve: Resolve<'_>) -> Result<String, Unplaced> {
+    let found: Vec<_> = cluster.iter().map(|name| (name, resolve(name))).collect();
+    let own: Vec<_> =
+        found.iter().filter(|(_, addresses)| addresses.iter().any(is_local)).collect();
+    match own[..] {
+        [] => {}
+        // Each of those machines would found a cluster of its own.
+        [(name, addresses)] if is_new && !addresses.iter().all(is_local) => {
+            return Err(Failure::usage(format!(
+                "{name} also has addresses of other machines; if it stands for all machines, add \
+                 --cluster-size {}. Otherwise say with --advertise where others reach this one",
+                addresses.len()
+            ))
+            .into());
+        }
+        [(name, _)] => return Ok((*name).clone()),
+        _ => {
+            let names: Vec<_> = own.iter().map(|(name, _)| name.as_str()).collect();
+            let why = format!(
+                "{} are all on this machine; say with --listen which of them this process is",
+                names.join(" and ")
+            );
+            return Err(Failure::usage(why).into());
+        }
+    }
+    // A name that does not resolve yet, or still has its old address, may be ours. A machine that has run before does not
+    // wait for others, which may be gone permanently.
+    let other = found.iter().find_map(|(_, addresses)| addresses.first());
+    let may_be_ours = |(name, addresses): &&(&String, Vec<_>)| {
+        has_our_host_name(name) || (addresses.is_empty() && (is_new || other.is_none()))
+    };
+    if let Some((name, _)) = found.iter().find(may_be_ours) {
+        return Err(Unplaced::Waits(format!(
+            "{name} resolves, because it may be this machine; to start without it, say with --advertise \
+             HOST:PORT where others reach this machine"
+        )));
+    }
+    let other = other.expect("otherwise it waits");
+    let ip = local_ip_towards(*other).map_err(|error| {
+        Failure::usage(format!(
+            "none of {} is an address of this machine, and {other} cannot be reached ({error}); say \
+             with --advertise HOST:PORT where others reach this machine",
+            cluster.join(", ")
+        ))
+    })?;
+    Ok(SocketAddr::new(ip, DEFAULT_PORT).to_string())
+}
+
+fn has_our_host_name(address: &str) -> bool {
+    let first_label = |name: &str| name.split(['.', ':']).next().map(str::to_ascii_lowercase);
+    let ours = first_label(&rustix::system::uname().nodename().to_string_lossy());
+    address.parse::<SocketAddr>().is_err() && first_label(address) == ours
+}
+
+fn is_local(address: &SocketAddr) -> bool {
+    UdpSocket::bind((address.ip(), 0)).is_ok()
+}
+
+/// The local address that the system would use to reach another machine. Sends nothing.
+fn local_ip_towards(to: SocketAddr) -> std::io::Result<IpAddr> {
+    let from: SocketAddr = if to.is_ipv4() { ([0; 4], 0).into() } else { ([0; 16], 0).into() };
+    let socket = UdpSocket::bind(from)?;
+    socket.connect(to)?;
+    Ok(socket.local_addr()?.ip())
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::args::{Cli, Command};
+
+    /// The name `all` has three addresses, and `db` is this machine. No machine has those in 198.51.100.0/24.
+    fn fake_resolve(address: &str) -> Vec<SocketAddr> {
+        let found = match address {
+            "all:4747" => vec!["127.0.0.1:4747", "198.51.100.1:4747", "198.51.100.2:4747"],
+            "db:4747" => vec!["127.0.0.1:4747"],
+            other => vec![other],
+        };
+        found.into_iter().filter_map(|at| at.parse().ok()).collect()
+    }
+
+    /// The address of the machine, or why it has none.
+    fn own(line: &str) -> String {
+        let args = Cli::try_parse_from(format!("quorate serve {line}").split_whitespace()).unwrap();
+        let Command::Serve(args) = args.command else { panic!("{args:?}") };
+        match listed(&args).map_err(Unplaced::from).and_then(|it| place(&args, &it, &fake_resolve))
+        {
+            Ok(placement) => format!("{} of {}", placement.address, placement.cluster.len()),
+            Err(Unplaced::Waits(why)) => format!("waits until {why}"),
+            Err(Unplaced::Failed(failure)) => failure.to_string(),
+        }
+    }
+
+    #[test]
+    fn without_a_list_a_machine_stays_on_loopback() {
+        assert_eq!(own(""), "127.0.0.1:4747 of 1");
+        assert_eq!(own("--listen 127.0.0.1:5000"), "127.0.0.1:5000 of 1");
+        for line in ["--listen 0.0.0.0", "--advertise db", "--witness"] {
+            assert!(own(line).contains("--cluster"), "{line}");
+        }
+    }
+
+    #[test]
+    fn a_machine_finds_its_address_in_the_list() {
+        let list = "--cluster 198.51.100.1,127.0.0.1,198.51.100.2:9";
+        assert_eq!(own(list), "127.0.0.1:4747 of 3");
+        assert_eq!(own(&format!("{list} --advertise db")), "db:4747 of 3");
+        assert_eq!(own(&format!("{list} --listen 0.0.0.0")), "127.0.0.1:4747 of 3");
+        let here = "--cluster 127.0.0.1:1,127.0.0.1:3,127.0.0.1:5";
+        assert!(own(here).contains("--listen"));
+        assert_eq!(own(&format!("{here} --listen 127.0.0.1:3")), "127.0.0.1:3 of 3");
+    }
+
+    #[test]
+    fn a_machine_waits_only_for_a_name_that_may_be_its_own() {
+        assert_eq!(own("--cluster later-1,db,later-2"), "db:4747 of 3");
+        assert_eq!(
+            own("--cluster later-1 --advertise later-1 --listen 0.0.0.0"),
+            "later-1:4747 of 1"
+        );
+        for line in
+            ["--cluster 198.51.100.1,later-1,198.51.100.2", "--cluster db --advertise later-1"]
+        {
+            assert!(
+                own(line).starts_with("waits until") && own(line).contains("later-1"),
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn one_name_for_all_machines_needs_their_number() {
+        assert_eq!(own("--cluster all --cluster-size 3"), "127.0.0.1:4747 of 3");
+        assert!(own("--cluster all --cluster-size 5").starts_with("waits until all:4747 has 5"));
+        assert!(own("--cluster all").contains("add --cluster-size 3"));
+    }
+}

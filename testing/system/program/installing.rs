@@ -1,0 +1,65 @@
+//! What containers need: waiting for names, certificates of another authority, a health check, and backups without a shell.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
+
+use quorate_harness::{Fleet, free_address, skip, stderr, succeeds, wait_until};
+use rustix::process::Signal;
+
+#[test]
+fn a_machine_waits_for_its_name_and_still_stops_on_a_signal() {
+    let mut fleet = Fleet::new(1);
+    // A label this long cannot be looked up, so no query leaves this host.
+    let name = format!("{}.invalid", "x".repeat(64));
+    fleet.start_command(0, &mut fleet.command(&["serve", "--cluster", &name]));
+    wait_until("it says why it waits", || fleet.log(0).contains(&format!("waiting until {name}")));
+    fleet.signal(0, Signal::TERM);
+    wait_until("it ends", || fleet.exit_status(0).is_some());
+    assert!(fleet.exit_status(0).unwrap().success());
+}
+
+#[test]
+fn a_machine_uses_a_certificate_of_another_authority() {
+    if Command::new("openssl").arg("version").output().is_err() {
+        return skip("there is no openssl in the path");
+    }
+    let mut fleet = Fleet::new(1);
+    let script = "mkdir tls && cd tls && new='openssl req -x509 -newkey rsa:2048 -nodes -days 1' &&
+        $new -subj /CN=other -keyout ../ca-key.pem -out ca.pem &&
+        $new -subj /CN=db -CA ca.pem -CAkey ../ca-key.pem -keyout key.pem -out cert.pem \
+            -addext basicConstraints=CA:FALSE -addext subjectAltName=DNS:machine.quorate.internal \
+            -addext extendedKeyUsage=serverAuth,clientAuth";
+    succeeds(Command::new("sh").args(["-c", script]).current_dir(fleet.dir()));
+    // Kubernetes lets a group read a key that root owns.
+    let mode = if rustix::process::getuid().is_root() { 0o440 } else { 0o400 };
+    fs::set_permissions(fleet.dir().join("tls/key.pem"), fs::Permissions::from_mode(mode)).unwrap();
+    let http = free_address();
+    let ready = ["ready", "--http", &http, "--tls", "tls"];
+    assert_eq!(fleet.run(&ready).status.code(), Some(5));
+    fleet.start(0, 1, &ready[1..]);
+    wait_until("it is ready", || fleet.run(&ready).status.success());
+    fleet.run_ok(&["write", "k", "v", "--tls", "tls"]);
+}
+
+#[test]
+fn only_a_new_backup_displaces_an_old_one() {
+    let mut fleet = Fleet::founded(1);
+    let dir = fleet.dir().join("backups");
+    fs::create_dir(&dir).unwrap();
+    let others = [
+        "notes",
+        "quorate-20200101T000000Z.jsonl",
+        "quorate-20200102T000000Z.jsonl",
+        "quorate-Z.jsonl",
+    ];
+    for name in others {
+        fs::write(dir.join(name), "").unwrap();
+    }
+    fleet.run_ok(&["backup", "backups", "--keep", "2"]);
+    assert_eq!(others.map(|name| dir.join(name).exists()), [true, false, true, true]);
+    fleet.kill(0);
+    let failed = fleet.run(&["backup", "backups", "--keep", "1"]);
+    assert!(!failed.status.success(), "{}", stderr(&failed));
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
+}
