@@ -1,0 +1,25 @@
+//! Takes the lock `report`, and writes a key on the condition that it still holds the lock.
+
+#![allow(clippy::print_stdout, reason = "it is a command")]
+
+use std::time::Duration;
+
+use quorate_client::{Client, Error};
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let address = std::env::var("QUORATE_SERVER").unwrap_or("127.0.0.1:4747".to_owned());
+    let client = Client::connect(address.split(',')).await?;
+    // The library renews the lease. The command line and the HTTP API call this lock `report`.
+    let lock = client.lock("locks/report", Duration::from_secs(10)).await?;
+    // Pass the token to any other system that the lock protects. It must refuse lower ones than it has seen.
+    let token = lock.token().0;
+    let write = client.transaction(|transaction| {
+        transaction.require(&lock);
+        transaction.write("report/token", token.to_string());
+        async { Ok::<_, Error>(()) }
+    });
+    write.await?;
+    println!("wrote the report with token {token}");
+    Ok(lock.unlock().await?)
+}
