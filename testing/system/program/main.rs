@@ -4,6 +4,7 @@
 //! * [`everyday`], [`context`]: the tree, expiry, `watch --exec` and errors as JSON; saved connections.
 //! * [`machines`], [`locks`]: losing, adding and removing machines; locks whose keys are tampered with.
 //! * [`secure`], [`expiry`]: TLS and users; [`etcd`]: etcd's API; [`dashboard`]: the HTTP port; [`trace`]: traces.
+//! * [`api`]: the HTTP API, and the programs in `examples/`; [`installing`]: what containers need.
 //! * [`import`]: copying a running etcd; [`metrics`]: those of the process, and etcd's.
 //! * [`events`]: events, headers and cursors.
 //! * [`demo`]: the steps of `quorate demo`.
@@ -15,6 +16,7 @@
 
 mod source;
 
+mod api;
 mod bench;
 mod cli;
 mod context;
@@ -28,6 +30,7 @@ mod expiry;
 mod frozen;
 mod http;
 mod import;
+mod installing;
 mod layers;
 mod locks;
 mod machines;

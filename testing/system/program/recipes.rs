@@ -5,7 +5,7 @@ use std::path::Path;
 use quorate_harness::{Detached, quorate, stderr, stdout};
 
 /// Each command in the examples, with its expected output.
-fn examples(text: &str) -> Vec<(String, String)> {
+pub(crate) fn examples(text: &str) -> Vec<(String, String)> {
     let mut examples: Vec<(String, String)> = Vec::new();
     let mut is_inside = false;
     for line in text.lines() {

@@ -11,6 +11,7 @@ mod bank;
 mod capacity;
 mod commands;
 mod gateways;
+mod http;
 mod overview;
 mod operator;
 mod library;
