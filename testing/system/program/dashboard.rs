@@ -275,7 +275,7 @@ fn the_dashboard_browses_and_edits_keys() {
     see(browser, "#history", "Deleted");
     press(browser, "button", "Restore this version");
     press(browser, "form button", "Restore");
-    until(browser, "document.querySelector('#history li b').innerText === 'Created'");
+    until(browser, "document.querySelector('#history li b')?.innerText === 'Created'");
     assert_eq!(run(&["read", "app/db/main"]).trim(), "mine");
     run(&["delete", "app/db/main"]);
     until(browser, &format!("!{}", element(".folder", "db/")));
