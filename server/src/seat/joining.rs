@@ -11,6 +11,7 @@ use quorate_protocol::ids::DiskId;
 use quorate_protocol::rpc::registry::{AdminCommand, SERVERS_MAX};
 use quorate_protocol::time::Millis;
 
+use super::message::PeerStatus;
 use super::record::{Accepted, Step};
 use super::{OtherSeat, Place, Role, Seat};
 use crate::core::effect::StopReason;
@@ -76,6 +77,25 @@ impl Seat {
         if is_empty && self.start.servers.len() == 1 {
             self.found_servers = state.servers.iter().cloned().collect();
         }
+    }
+
+    /// An empty server has heard from another. If that one follows a leader, the node beside this server registers there,
+    /// and then has data of that cluster. So this server must not help to found another, even if that registry is lost.
+    pub(super) fn note_registry(&mut self, seen: &PeerStatus) {
+        let is_empty = self.start.record.accepted.is_none();
+        // The founders have a seat before they have a state.
+        if is_empty && self.start.has_node && seen.leader.is_some() && !seen.has_seat {
+            self.start.node_cluster = self.start.node_cluster.or(seen.cluster);
+        }
+    }
+
+    /// For a server without a state: the cluster of its node, and the address of that cluster's leader.
+    #[must_use]
+    pub fn leader_to_ask(&self) -> Option<(ClusterId, String)> {
+        let cluster = self.start.node_cluster.filter(|_| self.start.record.accepted.is_none())?;
+        let mut seen = self.peers.values().filter_map(|peer| peer.seen.as_ref());
+        let is_only_one = seen.all(|(_, seen)| seen.cluster.is_none_or(|it| it == cluster));
+        Some((cluster, self.leader_address().filter(|_| is_only_one)?))
     }
 
     /// Stops if this server is a registry by itself, at an address that another cluster counts on. It has most likely lost

@@ -448,7 +448,8 @@ impl Seat {
                 if known.is_some_and(|known| *known != place.address) {
                     self.moved.insert(seen.disk_id, place.address.clone());
                 }
-                peer.seen = Some((at, seen));
+                peer.seen = Some((at, seen.clone()));
+                self.note_registry(&seen);
             }
             Ok(PeerResponse::Promised(accepted)) => {
                 let disk_id = place.disk_id;

@@ -10,12 +10,13 @@
 //! The loop never waits for a disk or a peer. All tracing of the core happens here.
 //!
 //! * [`state_file`]: the state on disk, checksummed and replaced as a whole; `disk_thread` writes it.
-//! * `node_calls`, `seat_links`: calls to nodes, and to the other seats.
+//! * `node_calls`, `seat_links`: calls to nodes, and to the other seats; `forward`: those of a server without a seat.
 
 pub mod state_file;
 mod disk_thread;
 mod node_calls;
 mod seat_links;
+mod forward;
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -47,6 +48,7 @@ use tokio::time::sleep_until;
 use tracing::{debug, info, warn};
 
 use self::disk_thread::Disk;
+use self::forward::Forwarder;
 use self::node_calls::{NodeCalls, Place};
 use self::seat_links::{SeatLinks, SeatRequest, SeatResponse};
 use self::state_file::{StateFile, StateFileError};
@@ -205,6 +207,7 @@ async fn run(
     let disk = Disk::start(save, done, progress).map_err(Error::Thread)?;
     let rng = SeededRng::new(getrandom::u64().expect("the system gives out randomness"));
     let mut shell = Shell {
+        forwarder: Forwarder::new(start.servers.clone()),
         seat: Seat::new(start, rng, Moment(0)),
         started: Instant::now(),
         calls: BTreeMap::new(),
@@ -330,6 +333,7 @@ struct Shell {
     last_call: u64,
     nodes: NodeCalls,
     seat_links: SeatLinks,
+    forwarder: Forwarder,
     known: KnownCluster,
     zone: Option<String>,
     disk: Disk,
@@ -367,6 +371,11 @@ impl Shell {
             let for_machines = needed == Authority::Machine;
             return responder
                 .send(refusal(RegistryError::Denied { who: who.to_string(), for_machines }));
+        }
+        if let Some((_, leader)) = self.seat.leader_to_ask().filter(|_| Forwarder::takes(&request))
+        {
+            let is_machine = *who == Principal::Machine;
+            return self.forwarder.forward((leader, &self.known), request, is_machine, responder);
         }
         let what = match &request {
             RegistryRequest::Set { change } => {
@@ -407,6 +416,9 @@ impl Shell {
         self.seat.step(now, event, &mut effects);
         if let Some(event) = happened.filter(|_| !effects.is_empty()) {
             tracing::trace!(event, ?effects, "step");
+        }
+        if let Some((cluster, _)) = self.seat.leader_to_ask() {
+            self.known.set_id(cluster);
         }
         self.log_election();
         self.log_view();

@@ -1,10 +1,10 @@
-//! What containers need: waiting for names, certificates of another authority, a health check, and backups without a shell.
+//! What containers need: waiting for names, certificates of another authority, backups without a shell, and safe scaling.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 
-use quorate_harness::{Fleet, free_address, skip, stderr, succeeds, wait_until};
+use quorate_harness::{Fleet, free_address, skip, stderr, stdout, succeeds, wait_until};
 use rustix::process::Signal;
 
 #[test]
@@ -62,4 +62,48 @@ fn only_a_new_backup_displaces_an_old_one() {
     let failed = fleet.run(&["backup", "backups", "--keep", "1"]);
     assert!(!failed.status.success(), "{}", stderr(&failed));
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
+}
+
+/// One machine has founded a cluster, and two more have joined it without a vote, as after raising a chart's `replicas`.
+fn grown_without_seats() -> Fleet {
+    let mut fleet = Fleet::new(3);
+    fleet.start(0, 1, &[]);
+    fleet.wait_whole(1);
+    fleet.run_ok(&["write", "k", "v"]);
+    for machine in [1, 2] {
+        fleet.start(machine, 3, &[]);
+    }
+    wait_until("all are members", || {
+        fleet.status()["members"].as_array().is_some_and(|it| it.len() == 3)
+    });
+    fleet
+}
+
+#[test]
+fn the_address_of_a_machine_without_a_seat_is_enough() {
+    let fleet = grown_without_seats();
+    let run = |args: &[&str]| fleet.run(&[args, &["--server", &fleet.addresses[2]]].concat());
+    assert_eq!(stdout(&run(&["read", "k"])), "v\n");
+    assert!(stdout(&run(&["status", "--json"])).contains(r#""serves":true"#));
+    let added = run(&["machine", "add", &fleet.addresses[1], &fleet.addresses[2]]);
+    assert!(added.status.success(), "{}", stderr(&added));
+}
+
+#[test]
+fn machines_without_a_seat_found_no_second_cluster_over_their_data() {
+    let mut fleet = grown_without_seats();
+    fleet.kill(0);
+    fleet.wipe(0);
+    fleet.start(0, 3, &[]);
+    // Founding takes a fraction of this time.
+    assert!(!fleet.run(&["write", "other", "v", "--timeout", "3s"]).status.success());
+    assert!((0..3).all(|machine| !fleet.has_ended(machine)), "{}", fleet.log(1));
+    for machine in [1, 2] {
+        fleet.kill(machine);
+    }
+    for machine in [1, 2] {
+        fleet.start(machine, 3, &[]);
+    }
+    wait_until("all nodes answer", || fleet.run(&["rebuild", "--yes"]).status.success());
+    assert_eq!(fleet.run_ok(&["read", "k", "--timeout", "30s"]), "v\n");
 }
