@@ -44,13 +44,29 @@ struct Condition {
     key_base64: Option<String>,
     exists: Option<bool>,
     /// The revision of its last write; 0 for a missing key.
-    #[schema(maximum = 9_007_199_254_740_991_u64)]
-    revision: Option<u64>,
+    revision: Option<RevisionNumber>,
     /// The revision that created it. With the `key` and the `token` of a lock: the lock is still held.
-    #[schema(maximum = 9_007_199_254_740_991_u64)]
-    created: Option<u64>,
+    created: Option<RevisionNumber>,
     value: Option<String>,
     value_base64: Option<String>,
+}
+
+/// A revision. Languages with only one type of number may write it as `5.0`.
+#[derive(Deserialize, ToSchema)]
+#[serde(try_from = "f64")]
+#[schema(value_type = u64, maximum = 9_007_199_254_740_991_u64)]
+struct RevisionNumber(Revision);
+
+impl TryFrom<f64> for RevisionNumber {
+    type Error = String;
+
+    fn try_from(number: f64) -> Result<Self, String> {
+        let whole = number as u64;
+        let is_exact = whole as f64 == number && whole < 1 << 53;
+        is_exact
+            .then_some(Self(Revision(whole)))
+            .ok_or_else(|| format!("{number} is not a revision"))
+    }
 }
 
 /// Exactly one of these fields.
@@ -158,13 +174,10 @@ impl Condition {
         let presence = |exists| if exists { Relation::NotEqual } else { Relation::Equal };
         let tests = [
             self.exists.map(|exists| (presence(exists), Target::Modified(Revision(0)))),
-            self.revision.map(|it| equal(Target::Modified(Revision(it)))),
-            self.created.map(|it| equal(Target::Created(Revision(it)))),
+            self.revision.map(|it| equal(Target::Modified(it.0))),
+            self.created.map(|it| equal(Target::Created(it.0))),
             optional("value", self.value, self.value_base64)?.map(|it| equal(Target::Value(it))),
         ];
-        if self.revision.max(self.created) >= Some(1 << 53) {
-            return Err(invalid("no revision is that high"));
-        }
         let mut tests = tests.into_iter().flatten();
         let (Some((relation, target)), None) = (tests.next(), tests.next()) else {
             return Err(invalid(
