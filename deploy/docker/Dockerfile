@@ -1,17 +1,22 @@
-# docker build -f deploy/docker/Dockerfile -t quorate .
-FROM rust:1-slim-bookworm AS build
-WORKDIR /source
-COPY . .
-RUN cargo build --profile dist --locked -p quorate -p quorate-ledger-cli
-
-FROM debian:bookworm-slim
-RUN useradd --uid 4747 --create-home --home-dir /data quorate
-COPY --from=build /source/target/dist/quorate /source/target/dist/quorate-ledger /usr/local/bin/
-USER quorate
+# deploy/docker/build prepares the context of this file. The image has no shell and no libraries.
+FROM scratch
+LABEL org.opencontainers.image.title="Quorate" \
+      org.opencontainers.image.description="A replicated, linearizable key-value store" \
+      org.opencontainers.image.licenses="MIT OR Apache-2.0"
+COPY root/ /
+COPY --chown=4747:4747 owned/ /
+USER 4747:4747
 WORKDIR /data
 VOLUME /data
-EXPOSE 4747 4748 4780 1883 8883
-ENV QUORATE_DATA=/data
-STOPSIGNAL SIGTERM
+# The registry, the node, HTTP, etcd's API, MQTT.
+EXPOSE 4747 4748 4780 2379 1883
+ENV PATH=/usr/local/bin \
+    TMPDIR=/data \
+    QUORATE_DATA=/data \
+    QUORATE_CLUSTER=127.0.0.1 \
+    QUORATE_LISTEN=0.0.0.0:4747 \
+    QUORATE_HTTP=0.0.0.0:4780
+HEALTHCHECK --interval=5s --timeout=5s --start-period=1m CMD ["quorate", "ready"]
 ENTRYPOINT ["quorate"]
-CMD ["serve"]
+# Without a command: one machine without TLS, for a trial. Any other command needs --tls or --insecure of its own.
+CMD ["serve", "--insecure", "--etcd", "0.0.0.0:2379", "--mqtt", "0.0.0.0:1883"]

@@ -1,41 +1,36 @@
-# A cluster of three containers on one host, for a trial:
+# A cluster of three containers on one host, for a trial: see docs/containers.md.
 #
+#   deploy/docker/build
 #   docker compose -f deploy/docker/compose.yaml up --detach
-#   docker compose -f deploy/docker/compose.yaml exec one quorate write greeting hello
+#   curl -X PUT -d hello http://127.0.0.1:4780/v1/kv/greeting
 #
-# The network between them is private, so they use no TLS. The dashboard is at http://127.0.0.1:4780/, and MQTT at
-# 127.0.0.1:1883, 11883 and 21883.
+# It uses no TLS, so the ports are published to this host only.
 x-machine: &machine
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
-  image: quorate
+  image: ${QUORATE_IMAGE:-quorate}
   restart: unless-stopped
   stop_grace_period: 1m
-  environment: &environment
+  read_only: true
+  cap_drop: [ALL]
+  security_opt: ["no-new-privileges:true"]
+  environment:
     QUORATE_CLUSTER: one,two,three
-    QUORATE_SERVER: one,two,three
-    QUORATE_INSECURE: "true"
-    QUORATE_MQTT: 0.0.0.0:1883
 
+# The ports of each: Quorate's own, HTTP, etcd's API, MQTT.
 services:
   one:
     <<: *machine
     hostname: one
-    environment:
-      <<: *environment
-      QUORATE_HTTP: 0.0.0.0:4780
-    ports: ["127.0.0.1:4780:4780", "127.0.0.1:1883:1883"]
+    ports: ["127.0.0.1:4747:4747", "127.0.0.1:4780:4780", "127.0.0.1:2379:2379", "127.0.0.1:1883:1883"]
     volumes: ["one:/data"]
   two:
     <<: *machine
     hostname: two
-    ports: ["127.0.0.1:11883:1883"]
+    ports: ["127.0.0.1:14747:4747", "127.0.0.1:14780:4780", "127.0.0.1:12379:2379", "127.0.0.1:11883:1883"]
     volumes: ["two:/data"]
   three:
     <<: *machine
     hostname: three
-    ports: ["127.0.0.1:21883:1883"]
+    ports: ["127.0.0.1:24747:4747", "127.0.0.1:24780:4780", "127.0.0.1:22379:2379", "127.0.0.1:21883:1883"]
     volumes: ["three:/data"]
 
 volumes:
