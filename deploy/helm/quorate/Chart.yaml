@@ -1,0 +1,8 @@
+apiVersion: v2
+name: quorate
+description: A replicated, linearizable key-value store with etcd's API, an HTTP API and MQTT
+type: application
+# deploy/release sets both to the version of the program.
+version: 1.0.0
+appVersion: 1.0.0
+kubeVersion: ">=1.27.0-0"

@@ -1,0 +1,37 @@
+{{- $name := include "quorate.name" . }}
+# Gives each machine its name. Machines must find one another before they are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-peers
+  labels:
+    {{- include "quorate.labels" . | nindent 4 }}
+    app.kubernetes.io/component: peers
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "quorate.machineLabels" . | nindent 4 }}
+  ports:
+    - { name: server, port: 4747 }
+    - { name: node, port: 4748 }
+    - { name: http, port: 4780 }
+---
+# For clients.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.service.annotations }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{- include "quorate.machineLabels" . | nindent 4 }}
+  ports:
+    - { name: server, port: 4747, targetPort: server }
+    - { name: http, port: 4780, targetPort: http }
+    {{- if .Values.etcd.enabled }}
+    - { name: etcd, port: 2379, targetPort: etcd }
+    {{- end }}
+    {{- if .Values.mqtt.enabled }}
+    - { name: mqtt, port: {{ include "quorate.tlsSecret" . | empty | ternary 1883 8883 }}, targetPort: mqtt }
+    {{- end }}
