@@ -1,5 +1,6 @@
 //! The state that all requests share.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_client::ConnectError;
@@ -8,6 +9,7 @@ use quorate_protocol::access::Name;
 use quorate_transport::KnownCluster;
 use quorate_transport::budget::{Budget, PerKey};
 use quorate_transport::progress::Progress;
+use quorate_transport::sync::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::extension::Extension;
@@ -45,6 +47,8 @@ pub(crate) struct Gateway {
     /// The same, for watches and locks. Their long polls would use up the calls in flight of `client`.
     pub(crate) waiter: Router,
     pub(crate) is_loopback: bool,
+    /// How many responses of the API had each status.
+    pub(crate) responses: Mutex<BTreeMap<u16, u64>>,
     pub(crate) scrapes: Semaphore,
     pub(crate) surveys: Semaphore,
     pub(crate) anonymous_checks: Semaphore,
@@ -70,6 +74,7 @@ impl Gateway {
             waiter: Router::new(in_process.connection().clone()),
             config,
             is_loopback,
+            responses: Mutex::default(),
             scrapes: Semaphore::new(SURVEYS_MAX),
             surveys: Semaphore::new(SURVEYS_MAX),
             anonymous_checks: Semaphore::new(ANONYMOUS_CHECKS_MAX),

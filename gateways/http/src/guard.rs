@@ -61,6 +61,9 @@ pub(crate) async fn check(
         Ok(()) if allowed.is_some() && request.method() == Method::OPTIONS => preflight(),
         Ok(()) => next.run(request).await,
     };
+    if is_api {
+        *gateway.responses.lock().entry(response.status().as_u16()).or_default() += 1;
+    }
     let headers = response.headers_mut();
     headers.entry(CONTENT_SECURITY_POLICY).or_insert(HeaderValue::from_static(DATA_POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

@@ -44,7 +44,10 @@ pub(crate) async fn serve(
     let is_administrator = is_administrator(&gateway, &request).await;
     let _turn = gateway.scrapes.acquire().await;
     let Gateway { client, config, .. } = &*gateway;
-    let scrape = scrape(client, &config.node, &config.extensions, None, is_administrator).await;
+    let mut scrape = scrape(client, &config.node, &config.extensions, None, is_administrator).await;
+    let responses = gateway.responses.lock().clone().into_iter();
+    let responses = responses.map(|(status, count)| (vec![("status", status.to_string())], count));
+    scrape.counters("quorate_http_responses_total", "Responses of the HTTP API.", responses);
     ([(CONTENT_TYPE, quorate_metrics::CONTENT_TYPE)], scrape.encode())
 }
 

@@ -92,6 +92,9 @@ fn bad_input_names_the_fix_and_changes_nothing() {
         assert!(problem["detail"].as_str().unwrap().contains(hint), "{request}: {problem}");
         assert_eq!(problem["outcome"], "not_applied");
     }
+    assert!(
+        get(&http, "/metrics", "").1.contains("quorate_http_responses_total{status=\"415\"} 2")
+    );
     assert_eq!(put(&http, "other", ""), revision + 1);
     assert_eq!(fleet.run_ok(&["read", "k"]), "kept\n");
 }
