@@ -44,7 +44,8 @@ pub(crate) async fn backup(
     let time = jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ");
     let (file, format) =
         (directory.join(format!("quorate-{time}.jsonl")), args.common.request.format());
-    write(client, args::Backup { file: file.clone(), ..args }, false).await?;
+    // Two runs within a second get the same name.
+    write(client, args::Backup { file: file.clone(), force: true, ..args }, false).await?;
     // A damaged backup must never displace an older one.
     verify(&file, format).inspect_err(|_| drop(fs::remove_file(&file)))?;
     delete_older(&directory, &file, keep.into()).map_err(Failure::cannot("delete an old backup"))

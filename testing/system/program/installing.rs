@@ -58,10 +58,13 @@ fn only_a_new_backup_displaces_an_old_one() {
     }
     fleet.run_ok(&["backup", "backups", "--keep", "2"]);
     assert_eq!(others.map(|name| dir.join(name).exists()), [true, false, true, true]);
+    for _ in 0..2 {
+        fleet.run_ok(&["backup", "backups", "--keep", "1"]);
+    }
     fleet.kill(0);
     let failed = fleet.run(&["backup", "backups", "--keep", "1"]);
     assert!(!failed.status.success(), "{}", stderr(&failed));
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 4);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 3);
 }
 
 /// One machine has founded a cluster, and two more have joined it without a vote, as after raising a chart's `replicas`.
