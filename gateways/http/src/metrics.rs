@@ -220,9 +220,8 @@ fn render_costs(scrape: &mut Scrape, node: Option<&NodeStatus>, metrics: &Metric
 /// A prefix is a part of keys, so only administrators see it. The alert needs none.
 fn render_quotas(scrape: &mut Scrape, quotas: &[QuotaUsage], shows_prefixes: bool) {
     let percents = quotas.iter().filter_map(|it| (it.bytes * 100).checked_div(it.bytes_max));
-    if let Some(percent) = percents.max() {
-        scrape.gauge("quorate_quota_used_percent_max", "The usage of the fullest quota.", percent);
-    }
+    let percent = percents.max().unwrap_or(0);
+    scrape.gauge("quorate_quota_used_percent_max", "The usage of the fullest quota.", percent);
     let shown = if shows_prefixes { quotas } else { &[] };
     let each = |number: fn(&QuotaUsage) -> u64| {
         shown.iter().map(move |it| (vec![("prefix", it.prefix.clone())], number(it)))
