@@ -1,4 +1,4 @@
-# A cluster of three containers on one host, for a trial: see docs/containers.md.
+# A cluster of three containers on one host, for a trial: see docs/guides/docker.md.
 #
 #   deploy/docker/build
 #   docker compose -f deploy/docker/compose.yaml up --detach

@@ -1,6 +1,6 @@
 //! Assembles a machine from a server, a node, gateways and layers, as a process of its own or inside another program.
 //!
-//! To embed a machine, start at [`Machine::start`], `examples/embed.rs` and `docs/embedding.md`.
+//! To embed a machine, start at [`Machine::start`], `examples/embed.rs` and `docs/guides/embedding.md`.
 //!
 //! The `quorate` program only turns its arguments into one of the configurations here. Each of them starts through
 //! [`quorate_process::Process`], so all roles order logging, TLS, ports, signals and readiness in the same way.

@@ -329,7 +329,7 @@ fn servers(health: &Health) -> Finding {
             let waiting = server.waiting_for.as_deref().unwrap_or_default();
             let what = format!("none of the servers leads; they are waiting for {waiting}");
             // Silence does not prove a loss: the others may be cut off, or have expired certificates.
-            bad(what, &format!("{start}; for machines that are lost, see docs/operating.md"))
+            bad(what, &format!("{start}; for machines that are lost, see docs/runbooks/index.md"))
         }
         Ok((_, server)) => {
             let silent: Vec<_> = server.servers.iter().filter(|seat| !seat.votes).collect();

@@ -16,7 +16,7 @@
 //! queued, the next call dials again. Calls in flight on the old connection may still get their answers there.
 //!
 //! tarpc's own channel is not used: it makes a span and a timer for each call, which costs more than the rest of the
-//! call. `docs/speed.md` has the figures.
+//! call. `docs/internals/performance-design.md` has the figures.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-# docs/containers.md explains these. Set tls.secretName, tls.certManager.enabled or insecure.
+# docs/guides/docker.md explains these. Set tls.secretName, tls.certManager.enabled or insecure.
 
 # The number of machines. Three tolerate one failure, and five tolerate two.
 replicas: 3

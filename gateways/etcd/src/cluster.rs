@@ -191,7 +191,7 @@ pub(crate) async fn promote(
 
 /// The error of a method that a cluster of Quorate does not need.
 fn not_needed(what: &str) -> Status {
-    Status::new(Code::Unimplemented, format!("{what}; see docs/operating.md of Quorate"))
+    Status::new(Code::Unimplemented, format!("{what}; see docs/runbooks/index.md of Quorate"))
 }
 
 /// The only alarm is that of a full store. It ends by itself once there is room again.

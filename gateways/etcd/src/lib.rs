@@ -6,7 +6,7 @@
 //! * `convert`: from etcd's messages to the store's commands, and back.
 //! * `errors`: the codes and texts that etcd's clients match.
 //! * `auth`, `caller`: who calls. The store decides the rights.
-//! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/etcd.md` has the intended
+//! * `kv`, `range`, `watch`, `lease`, `lock`, `cluster`, `users`: the methods. `docs/reference/etcd-api.md` has the intended
 //!   differences from etcd.
 //! * `health`, `counts`: what probes and Prometheus ask.
 //! * `methods`: the table of all methods.

@@ -22,7 +22,7 @@
 //!
 //! A client signs its request, and sends it to all machines. They order it with Tendermint, apply it to the same store as a
 //! cluster's, and add it with its answer to a Merkle tree. Each signs the tree's root, and the client counts equal answers.
-//! `docs/ledger.md` has the promises and the formats.
+//! `docs/guides/ledger.md` has the promises and the formats.
 //!
 //! The pure modules, which the simulator runs, in reading order:
 //!

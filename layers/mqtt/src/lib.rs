@@ -1,6 +1,6 @@
 //! An MQTT broker (3.1.1 and 5) that keeps nothing that matters. Messages and sessions are in the store, so all gateways
-//! together are one broker, and a device may come back at any of them. `docs/devices.md` is for users, and
-//! `docs/protocol.md` has the rules.
+//! together are one broker, and a device may come back at any of them. `docs/guides/mqtt.md` is for users, and
+//! `docs/internals/protocol.md` has the rules.
 //!
 //! ```text
 //!  device ──▶ connection ──▶ transaction ──▶ store ──▶ feed ──▶ mirror ──▶ connection ──▶ device

@@ -2,7 +2,7 @@
 //!
 //! Nothing here waits for the core, the log or the state, so a slow disk or a busy core delays no heartbeat. The core
 //! thread publishes this node's beat after its steps, and collects the beats of others at each tick. Only if the
-//! process is traced does a beat wait for its line of the trace: see `docs/tracing.md`.
+//! process is traced does a beat wait for its line of the trace: see `docs/guides/tracing.md`.
 //!
 //! A core that hangs must not look alive. If it has published nothing for `suspect_after`, this thread sends nothing
 //! either, so that the others go on without the node.

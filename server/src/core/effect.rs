@@ -55,4 +55,4 @@ pub enum StopReason {
 
 const LOST: &str = "the server's state was lost or restored from an old copy. Restore the newest \
                     copy. If there is none, `quorate rebuild` makes a new registry from the nodes: \
-                    see docs/operating.md";
+                    see docs/runbooks/index.md";

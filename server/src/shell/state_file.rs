@@ -40,7 +40,7 @@ pub enum StateFileError {
     Dir(#[from] DirError),
     /// The state file is damaged.
     #[error(
-        "{} is damaged ({why}). If the other servers still form a majority, empty the directory, and this server joins them again; otherwise `quorate rebuild` makes a new registry from the nodes: see docs/operating.md",
+        "{} is damaged ({why}). If the other servers still form a majority, empty the directory, and this server joins them again; otherwise `quorate rebuild` makes a new registry from the nodes: see docs/runbooks/index.md",
         .file.display()
     )]
     Damaged {

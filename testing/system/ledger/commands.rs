@@ -1,4 +1,4 @@
-//! The commands, as `docs/ledger.md` shows them.
+//! The commands, as `docs/guides/ledger.md` shows them.
 
 use std::fs;
 use std::net::TcpListener;

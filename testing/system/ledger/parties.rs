@@ -1,4 +1,4 @@
-//! A ledger as `docs/ledger.md` sets one up on real machines: `keygen`, `init` and `serve`.
+//! A ledger as `docs/guides/ledger.md` sets one up on real machines: `keygen`, `init` and `serve`.
 
 use std::collections::BTreeMap;
 use std::fs;

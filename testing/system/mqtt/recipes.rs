@@ -1,4 +1,4 @@
-//! Follows the instructions for users: the move from Mosquitto in `docs/devices.md`, and `examples/home/`.
+//! Follows the instructions for users: the move from Mosquitto in `docs/guides/mqtt.md`, and `examples/home/`.
 
 use std::collections::BTreeMap;
 use std::net::TcpStream;
@@ -60,7 +60,7 @@ async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
     drop(mosquitto);
 
     let cluster = Guarded::start();
-    let page = include_str!("../../../docs/devices.md");
+    let page = include_str!("../../../docs/guides/mqtt.md");
     let block = page.split_once("```conf\n").unwrap().1.split_once("```").unwrap().0;
     let bridge = block.lines().map(str::trim).collect::<Vec<_>>().join("\n");
     let bridge = bridge

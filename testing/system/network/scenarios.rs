@@ -175,7 +175,7 @@ async fn outage(scene: &mut Scene, length: Duration) {
         scene.load.progress(SOME).await;
     }
     // There are no elections without the server, but there may be one right after its return: nodes that reconnect
-    // before the coordinator does may vote it out (docs/protocol.md, section 5).
+    // before the coordinator does may vote it out (docs/internals/protocol.md, section 5).
     scene.cluster.assert_view(&view).await;
     scene.cluster.restart(SERVER).await;
     scene.healed().await;

@@ -1,4 +1,4 @@
-//! Runs the examples of `docs/recipes.md`.
+//! Runs the examples of `docs/guides/recipes.md`.
 
 use std::path::Path;
 
@@ -22,7 +22,7 @@ pub(crate) fn examples(text: &str) -> Vec<(String, String)> {
 #[test]
 fn every_example_prints_what_the_page_shows() {
     let cluster = Detached::start(&["--temporary", "--nodes", "3"]);
-    let text = include_str!("../../../docs/recipes.md");
+    let text = include_str!("../../../docs/guides/recipes.md");
     let program = Path::new(quorate_harness::program());
     let path =
         format!("{}:{}", program.parent().unwrap().display(), std::env::var("PATH").unwrap());

@@ -5,8 +5,8 @@
 //! * Sibling modules do not import one another in a circle.
 //! * Files and functions are short enough to read.
 //! * No system test is ignored, or includes a file by its path.
-//! * Every golden script that `docs/protocol.md` names exists, and so does every test, script and path that
-//!   `docs/guarantees.md` names as proof.
+//! * Every golden script that `docs/internals/protocol.md` names exists, and so does every test, script and path that
+//!   `docs/internals/guarantees.md` names as proof.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -172,7 +172,7 @@ fn sibling_modules_import_in_one_direction() {
 
 #[test]
 fn the_scripts_that_the_protocol_names_exist() {
-    let text = fs::read_to_string(root().join("docs/protocol.md")).unwrap();
+    let text = fs::read_to_string(root().join("docs/internals/protocol.md")).unwrap();
     let appendix = text.split("## Appendix").nth(1).unwrap();
     let named: Vec<(&str, &str)> = appendix
         .split('`')
@@ -185,7 +185,10 @@ fn the_scripts_that_the_protocol_names_exist() {
         .collect();
     assert!(named.len() > 50, "only {} scripts were found in the table", named.len());
     let missing: Vec<_> = named.into_iter().filter(|(core, name)| !is_script(core, name)).collect();
-    assert!(missing.is_empty(), "docs/protocol.md names scripts that do not exist: {missing:?}");
+    assert!(
+        missing.is_empty(),
+        "docs/internals/protocol.md names scripts that do not exist: {missing:?}"
+    );
 }
 
 fn is_script(package: &str, name: &str) -> bool {
@@ -230,7 +233,7 @@ fn tests(dir: &Path) -> BTreeSet<String> {
 #[test]
 fn the_proofs_that_the_guarantees_name_exist() {
     let (text, tests) =
-        (fs::read_to_string(root().join("docs/guarantees.md")).unwrap(), tests(&root()));
+        (fs::read_to_string(root().join("docs/internals/guarantees.md")).unwrap(), tests(&root()));
     let mutants = fs::read_to_string(root().join("testing/mutants/protocol.patch")).unwrap();
     let exists = |word: &str| match word {
         _ if let Some((package, name)) = word.split_once('/') => {
@@ -251,7 +254,10 @@ fn the_proofs_that_the_guarantees_name_exist() {
     });
     let (found, missing): (Vec<_>, Vec<_>) = named.partition(|word| exists(word));
     assert!(found.len() > 100, "only {} proofs were found in the text", found.len());
-    assert!(missing.is_empty(), "docs/guarantees.md names what does not exist: {missing:?}");
+    assert!(
+        missing.is_empty(),
+        "docs/internals/guarantees.md names what does not exist: {missing:?}"
+    );
 }
 
 /// Whether the function that begins on the first line has lines of its own. In a trait, it may have no body.

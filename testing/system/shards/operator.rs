@@ -1,4 +1,4 @@
-//! `quorate shard` and `quorate up --shards`, as `docs/shards.md` tells an operator to use them.
+//! `quorate shard` and `quorate up --shards`, as `docs/guides/shards.md` tells an operator to use them.
 
 use std::net::TcpListener;
 use std::path::Path;

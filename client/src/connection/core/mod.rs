@@ -1,7 +1,7 @@
 //! The state machine of a connection to one cluster: discovery, tokens, retries, backoff and deadlines.
 //!
 //! It is pure: [`Core::step`] takes the time and an [`Event`], and returns [`Effect`]s. The library runs it over sockets,
-//! and the simulator over a simulated network. The rules are the client's half of "Answers" in `docs/protocol.md`.
+//! and the simulator over a simulated network. The rules are the client's half of "Answers" in `docs/internals/protocol.md`.
 //!
 //! * `message`: requests, events and effects.
 //! * `task`: one request from its beginning to its outcome. Exactly-once delivery is decided here.

@@ -19,7 +19,7 @@ use crate::units::{self, SIZES};
 pub const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// About how many bytes of records the conditions and reads of one transaction may look at, returned or not. Finding a
-/// record counts as well: see `docs/guarantees.md`.
+/// record counts as well: see `docs/internals/guarantees.md`.
 pub const SCANNED_BYTES_MAX: u64 = 512 << 20;
 
 /// The most leases of one user. Root has no limit.

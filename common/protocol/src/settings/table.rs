@@ -104,7 +104,7 @@ impl Row {
     }
 }
 
-/// The table in `docs/settings.md`.
+/// The table in `docs/reference/settings.md`.
 #[must_use]
 pub fn docs_table() -> String {
     let defaults = Settings::default();

@@ -161,7 +161,7 @@ fn a_pattern_always_matches_the_whole_text() {
 
 #[test]
 fn the_page_of_settings_is_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/settings.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/settings.md");
     let page = std::fs::read_to_string(path).unwrap();
     let (head, old) = page.split_at(page.find("| setting |").expect("the page has the table"));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -1,4 +1,4 @@
-//! The API below `/v1`: see `docs/http.md`. Its routes and its OpenAPI document are made from the same declarations, so
+//! The API below `/v1`: see `docs/reference/http-api.md`. Its routes and its OpenAPI document are made from the same declarations, so
 //! the comments on handlers and on their types are the reference for its users.
 //!
 //! * `keys`: one key; `list`: a page of keys; `history`: the past of a key.

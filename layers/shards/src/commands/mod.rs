@@ -1,4 +1,4 @@
-//! `quorate shard`: see `docs/shards.md`.
+//! `quorate shard`: see `docs/guides/shards.md`.
 //!
 //! These commands keep no state. They look at the shards, refuse what would go wrong, and send orders, which the shards
 //! carry out by themselves. So each can be interrupted and repeated.

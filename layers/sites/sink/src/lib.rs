@@ -1,4 +1,4 @@
-//! The sink: keeps every change of a prefix in PostgreSQL, exactly once. `docs/sites.md` describes it for users.
+//! The sink: keeps every change of a prefix in PostgreSQL, exactly once. `docs/guides/sites.md` describes it for users.
 //!
 //! The database holds the sink's *position*. Rows and position go into one SQL transaction, under the condition that
 //! the position is still the one that was read. After any error the sink reads it again. So nothing is written twice or

@@ -1,4 +1,4 @@
--- The tables of a sink. docs/sites.md describes the columns.
+-- The tables of a sink. docs/guides/sites.md describes the columns.
 
 -- One row: what the sink follows, and its position.
 CREATE TABLE sink (

@@ -1,5 +1,5 @@
 //! `quorate spool`: publishes a device's readings exactly once. They wait in a durable queue on its own disk while the
-//! cluster is unreachable. See `docs/sites.md`.
+//! cluster is unreachable. See `docs/guides/sites.md`.
 //!
 //! * `command`: the arguments, the input, and publishing.
 //! * [`queue`]: appends lines, and returns the oldest ones until the caller has published them.

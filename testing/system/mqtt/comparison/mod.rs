@@ -1,6 +1,6 @@
 //! Sends the same random packets to Mosquitto and to a cluster, and compares what each client gets.
 //!
-//! `QUORATE_SEED` is the first seed, and `QUORATE_SEEDS` how many there are. `docs/devices.md` lists what differs on purpose.
+//! `QUORATE_SEED` is the first seed, and `QUORATE_SEEDS` how many there are. `docs/guides/mqtt.md` lists what differs on purpose.
 
 mod script;
 mod peer;

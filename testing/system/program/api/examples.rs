@@ -1,4 +1,4 @@
-//! Runs the programs in `examples/`, and the commands in `docs/http.md`.
+//! Runs the programs in `examples/`, and the commands in `docs/reference/http-api.md`.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::TcpListener;
@@ -176,8 +176,9 @@ fn every_command_of_the_guide_prints_what_the_page_shows() {
         return;
     }
     let (_fleet, http) = start(&[]);
-    let examples =
-        crate::recipes::examples(&std::fs::read_to_string(root().join("docs/http.md")).unwrap());
+    let examples = crate::recipes::examples(
+        &std::fs::read_to_string(root().join("docs/reference/http-api.md")).unwrap(),
+    );
     assert!(examples.len() > 8);
     let varying = regex::Regex::new(r#""(time|position)":"[^"]*""#).unwrap();
     for (command, printed) in examples {

@@ -28,8 +28,10 @@ fn put(http: &str, key: &str, value: &str) -> u64 {
 #[test]
 fn the_openapi_document_in_the_repository_is_current() {
     let (_fleet, http) = start(&[]);
-    let (response, file) =
-        (web::get(&http, "/v1/openapi.json", ""), crate::source::root().join("docs/openapi.json"));
+    let (response, file) = (
+        web::get(&http, "/v1/openapi.json", ""),
+        crate::source::root().join("docs/reference/openapi.json"),
+    );
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&file, web::body(&response)).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Freezes the formats, as `docs/compatibility.md` promises.
+//! Freezes the formats, as `docs/reference/compatibility.md` promises.
 //!
 //! * [`definitions`]: the source text of everything that is sent or stored, for each version of the protocol.
 //! * [`directories`]: the files that each release has written, which this program must still use.

@@ -1,11 +1,11 @@
-//! Follows `docs/sites.md`, and runs the SQL of the Grafana dashboard.
+//! Follows `docs/guides/sites.md`, and runs the SQL of the Grafana dashboard.
 
 use quorate_harness::{assert_frozen_metrics, free_address, quorate, stderr};
 use serde_json::Value as Json;
 
 use super::site::{Running, Site, put, reading};
 
-const PAGE: &str = include_str!("../../../../docs/sites.md");
+const PAGE: &str = include_str!("../../../../docs/guides/sites.md");
 
 /// 2026-03-01 12:00 UTC.
 const NOON: u64 = 1_772_366_400;

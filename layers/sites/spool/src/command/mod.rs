@@ -1,5 +1,5 @@
 //! `quorate spool`: makes each line of standard input durable on the local disk, and publishes it exactly once and in
-//! order. See `docs/sites.md`.
+//! order. See `docs/guides/sites.md`.
 //!
 //! * `input` reads lines into [`crate::queue`], and `publisher` takes them out. They meet in `shared`.
 //! * `hooks`: the commands for going offline and online.
