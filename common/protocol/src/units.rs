@@ -36,9 +36,26 @@ pub fn format(number: u64, units: &Units) -> String {
     format!("{}{unit}", number / factor)
 }
 
+/// Formats a count with its noun, as in `1 key`, `2 keys` and `2 addresses`. `noun` is the singular of a regular noun.
+#[must_use]
+pub fn counted(count: impl std::fmt::Display, noun: &str) -> String {
+    match count.to_string().as_str() {
+        "1" => format!("1 {noun}"),
+        count if noun.ends_with('s') => format!("{count} {noun}es"),
+        count => format!("{count} {noun}s"),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_count_of_one_has_a_singular_noun() {
+        let keys = [0, 1, 2, 11].map(|count| counted(count, "key"));
+        assert_eq!(keys, ["0 keys", "1 key", "2 keys", "11 keys"]);
+        assert_eq!(counted(2, "process"), "2 processes");
+    }
 
     #[test]
     fn a_number_needs_a_known_unit() {
