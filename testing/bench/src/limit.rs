@@ -81,17 +81,22 @@ pub(crate) fn measure(testbed: &Testbed, round: u32, window: Duration) -> Result
         }
     }
 
-    let (mut echo, mut synced) = (dial(ports[0])?, dial(ports[1])?);
+    let mut echo = dial(ports[0])?;
+    let mut synced = dial(ports[1])?;
     let mut log = Log::create(&dir.join("own"))?;
     let echo = repeat(window, || round_trip(&mut echo))?;
     let fdatasync = repeat(window, || log.append())?;
     let peer = repeat(window, || round_trip(&mut synced))?;
-    let (mut bare, mut threaded) = (dial(ports[4])?, dial(ports[7])?);
+    let mut bare = dial(ports[4])?;
+    let mut threaded = dial(ports[7])?;
     let bare = repeat(window, || round_trip(&mut bare))?;
     let threaded = repeat(window, || round_trip(&mut threaded))?;
     let median = |times: &Histogram<u64>| times.value_at_quantile(0.5) as f64 / 1_000.0;
-    let (echo_us, fdatasync_us, peer_us) = (median(&echo), median(&fdatasync), median(&peer));
-    let (bare_us, threaded_us) = (median(&bare), median(&threaded));
+    let echo_us = median(&echo);
+    let fdatasync_us = median(&fdatasync);
+    let peer_us = median(&peer);
+    let bare_us = median(&bare);
+    let threaded_us = median(&threaded);
     Ok(Limit { round, echo_us, fdatasync_us, peer_us, bare_us, threaded_us })
 }
 

@@ -178,7 +178,8 @@ impl RunningLoad {
         data: &Arc<Data>,
         load: Load,
     ) -> Result<Self> {
-        let (count, now) = (connections.len() * load.in_flight, Instant::now());
+        let count = connections.len() * load.in_flight;
+        let now = Instant::now();
         let shared = Arc::new(Shared {
             data: data.clone(),
             action: load.action,
@@ -219,8 +220,10 @@ impl RunningLoad {
         let at = Instant::now();
         counts.latency_ns.reset();
         counts.late_ns.reset();
-        (counts.from, counts.to) = (Some(at), None);
-        (counts.last_answer, counts.silence) = (at, Duration::ZERO);
+        counts.from = Some(at);
+        counts.to = None;
+        counts.last_answer = at;
+        counts.silence = Duration::ZERO;
         Ok(WindowStart { at, cpu })
     }
 
@@ -309,7 +312,8 @@ impl Shared {
 
     async fn work<C: Connection>(self: Arc<Self>, mut connection: C, mut rng: Rng) {
         while let Some(due) = self.wait_for_turn().await {
-            let (key, value) = (self.data.key(&mut rng), self.data.value(&mut rng));
+            let key = self.data.key(&mut rng);
+            let value = self.data.value(&mut rng);
             let sent = Instant::now();
             let outcome = timeout(REQUEST_TIMEOUT, async {
                 match self.action {

@@ -69,6 +69,7 @@ fn disk(major: u64, minor: u64) -> String {
     let field = |name: &str| read(format!("{queue}/{name}")).unwrap_or_else(|_| "?".to_owned());
     let link = fs::read_link(&own).unwrap_or_default();
     let name = link.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let (rotates, cache) = (field("rotational"), field("write_cache"));
+    let rotates = field("rotational");
+    let cache = field("write_cache");
     format!("{name}, rotational: {rotates}, cache: {cache}, scheduler: {}", field("scheduler"))
 }

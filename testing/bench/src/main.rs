@@ -322,7 +322,8 @@ impl Run {
             Loss::Hangs => trials::HANG,
         };
         for name in stores {
-            let (testbed, data) = (&self.testbed, &self.data);
+            let testbed = &self.testbed;
+            let data = &self.data;
             let done =
                 with_store!(*name, S => failover::measure::<S>(testbed, data, rounds, loss).await);
             match done {
@@ -370,7 +371,8 @@ impl Run {
             for count in [nodes::FEW, nodes::MANY] {
                 let Self { testbed, data, times, .. } = self;
                 let cost = nodes::measure(testbed, data, *times, count, round).await?;
-                let (rate, us) = (cost.sample.per_second, cost.sample.servers_us_per_operation);
+                let rate = cost.sample.per_second;
+                let us = cost.sample.servers_us_per_operation;
                 eprintln!("round {round}  {count} nodes: {rate:.0}/s, {us:.1} us of CPU each");
                 self.results.nodes.push(cost);
             }

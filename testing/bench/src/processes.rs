@@ -49,7 +49,8 @@ impl Processes {
     /// Starts a process in a directory, and appends its output to a file there.
     pub(crate) fn start(&mut self, program: &Path, args: &[String], dir: &Path) -> Result<()> {
         let child = spawn(&self.testbed, program, args, dir)?;
-        let (program, dir) = (program.to_owned(), dir.to_owned());
+        let program = program.to_owned();
+        let dir = dir.to_owned();
         self.all.push(Process { program, args: args.to_vec(), dir, child });
         Ok(())
     }

@@ -37,7 +37,8 @@ fn run(text: &mut String, results: &Results) -> Result<()> {
     let machine = &results.machine;
     writeln!(text, "### The run\n")?;
     writeln!(text, "| | |\n| --- | --- |")?;
-    let (cores, gb) = (machine.cores, machine.memory_gb);
+    let cores = machine.cores;
+    let gb = machine.memory_gb;
     writeln!(text, "| machine | {cores} cores ({}), {gb} GB |", machine.processor)?;
     writeln!(text, "| kernel | {} |", machine.kernel)?;
     writeln!(text, "| disk | {}, on {} |", machine.filesystem, machine.disk)?;

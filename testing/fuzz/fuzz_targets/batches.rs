@@ -24,7 +24,8 @@ fuzz_target!(|data: &[u8]| {
     let batch = Bytes::from(batch);
     let Ok(frames) = decode_batch(prev, &batch) else { return };
 
-    let (mut before, mut end) = (prev, 0);
+    let mut before = prev;
+    let mut end = 0;
     let mut again = BytesMut::new();
     for frame in &frames {
         let entry_id = frame.entry.id;

@@ -28,7 +28,8 @@ fn decode<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> 
 }
 
 fn handle(event: Event) {
-    let (file, key) = (ledger::file(), ledger::key(2));
+    let file = ledger::file();
+    let key = ledger::key(2);
     let recovered =
         Recovered { state: State::new(&file, Limits::REAL), log: Vec::new(), evidence: Vec::new() };
     let mut machine =
@@ -50,7 +51,8 @@ fn apply(actions: &[u8]) {
 fuzz_target!(|data: &[u8]| {
     use_toy_signatures(true);
     let Some((choice, bytes)) = choose(data) else { return };
-    let (text, from) = (String::from_utf8_lossy(bytes), ledger::key(1).public());
+    let text = String::from_utf8_lossy(bytes);
+    let from = ledger::key(1).public();
     match choice % 9 {
         0 => match decode(bytes) {
             Some(Ask::Tell(message)) => handle(Event::Message { from, message }),

@@ -30,7 +30,8 @@ fn summary(log: &DiskLog<TornFiles>) -> Summary {
 
 /// Checks the invariants of the metadata.
 fn check_meta(log: &DiskLog<TornFiles>) {
-    let (base, applied) = (log.epochs().base(), log.meta().durable_applied);
+    let base = log.epochs().base();
+    let applied = log.meta().durable_applied;
     let last = log.epochs().last();
     assert!(base <= applied && applied <= last, "{base} <= {applied} <= {last}");
     assert!(applied.index <= last.index);

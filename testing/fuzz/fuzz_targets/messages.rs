@@ -37,7 +37,8 @@ const HEAP_FACTOR_MAX: usize = 512;
 const HEAP_BYTES_FREE: usize = 4 << 20;
 
 fn decode<M: Wire>(buffer: &mut BytesMut) -> Result<Result<(M, Option<Stamp>), usize>, FrameError> {
-    let (bytes, mut stamp) = (buffer.len(), None);
+    let bytes = buffer.len();
+    let mut stamp = None;
     let (decoded, peak_bytes) = heap::measured(|| frame::decode::<M>(buffer, Some(&mut stamp)));
     let bytes_max = HEAP_BYTES_FREE + bytes * HEAP_FACTOR_MAX;
     assert!(peak_bytes <= bytes_max, "{bytes} bytes took {peak_bytes}");

@@ -76,7 +76,8 @@ impl Gateway {
                 let succeeded = self.holds(&txn);
                 if succeeded {
                     let changes = self.apply(txn);
-                    let (through, access_changed) = (self.revision, Revision(0));
+                    let through = self.revision;
+                    let access_changed = Revision(0);
                     inputs.push(Input::Changes { changes, through, access_changed });
                 }
                 Reply::Done { revision: self.revision, succeeded }
@@ -106,7 +107,8 @@ impl Gateway {
 
     fn apply(&mut self, txn: Txn) -> Vec<KeyChange> {
         self.revision.0 += 1;
-        let (revision, time) = (self.revision, self.clock.time);
+        let revision = self.revision;
+        let time = self.clock.time;
         let item = |key: &Key, value: Value, headers: Headers, lease| Item {
             key: key.clone(),
             value,
@@ -119,13 +121,15 @@ impl Gateway {
         };
         let mut changes = Vec::new();
         let mut note = |key, item, is_event| {
-            let (user, previous) = (None, None);
+            let user = None;
+            let previous = None;
             changes.push(KeyChange { revision, time, user, key, item, previous, is_event });
         };
         for operation in txn.then {
             match operation {
                 Operation::Put(put) => {
-                    let (value, lease) = (put.value.unwrap_or_default(), put.lease);
+                    let value = put.value.unwrap_or_default();
+                    let lease = put.lease;
                     let item = item(&put.key, value, put.headers, lease.unwrap_or(LeaseId(0)));
                     self.items.insert(put.key.clone(), item.clone());
                     note(put.key, Some(item), false);
@@ -158,7 +162,8 @@ fn check(codec: &mut Codec, packet: Packet) {
 }
 
 fuzz_target!(|data: &[u8]| {
-    let (mut gateway, mut rest) = (Gateway::new(), data);
+    let mut gateway = Gateway::new();
+    let mut rest = data;
     let mut id = ConnectionId(0);
     // A codec must not decode after an error.
     let mut is_open = false;
@@ -169,7 +174,8 @@ fuzz_target!(|data: &[u8]| {
         if let Ok((codec, connect)) = Codec::connect(packet) {
             id.0 += 1;
             is_open = true;
-            let (who, address) = (Principal::Unknown, ([127, 0, 0, 1], 1).into());
+            let who = Principal::Unknown;
+            let address = ([127, 0, 0, 1], 1).into();
             let hello = Hello { who, address, version: codec.version(), connect };
             gateway.codecs.insert(id, codec);
             gateway.step(Input::Connected(id, Box::new(hello)));

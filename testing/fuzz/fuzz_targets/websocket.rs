@@ -15,7 +15,8 @@ use self::websocket::Frames;
 
 /// The contents of the frames, the last pong, and whether the connection goes on.
 fn unwrap(bytes: &[u8], piece_bytes: usize) -> (BytesMut, Option<Bytes>, bool) {
-    let (mut frames, mut packets) = (Frames::default(), BytesMut::new());
+    let mut frames = Frames::default();
+    let mut packets = BytesMut::new();
     for piece in bytes.chunks(piece_bytes) {
         frames.raw.extend_from_slice(piece);
         if frames.unwrap_into(&mut packets).is_err() {

@@ -25,7 +25,8 @@ pub fn file() -> LedgerFile {
 /// The first block, with one request of the administrator.
 #[must_use]
 pub fn block(state: &State, actions: &[u8]) -> Block {
-    let (writer, actions) = (key(0).public(), Bytes::copy_from_slice(actions));
+    let writer = key(0).public();
+    let actions = Bytes::copy_from_slice(actions);
     let body = Body { writer, since: Height(0), anchor: state.tip(), nonce: 1, actions };
     Block::new(state.header(0), vec![Request::sign(body, state.file().id(), &key(0))])
 }

@@ -41,7 +41,8 @@ impl Fleet {
 
     /// Starts a machine, with the first `listed` ones in its `--cluster` list.
     pub fn start(&mut self, machine: usize, listed: usize, more: &[&str]) {
-        let (list, data) = (self.addresses[..listed].join(","), format!("data-{machine}"));
+        let list = self.addresses[..listed].join(",");
+        let data = format!("data-{machine}");
         let args =
             ["serve", "--cluster", &list, "--listen", &self.addresses[machine], "--data", &data];
         let mut serve = quorate(self.dir(), &[&args, more].concat());

@@ -92,7 +92,8 @@ pub fn ack2(packet_id: NonZeroU16) -> v5::PublishAck2 {
 
 impl Client {
     pub fn over(stream: impl Stream + 'static, version: Version) -> Self {
-        let (v3, v5) = (v3::Codec::default(), v5::Codec::default());
+        let v3 = v3::Codec::default();
+        let v5 = v5::Codec::default();
         Self { stream: Box::new(stream), version, v3, v5, input: BytesMut::new() }
     }
 

@@ -37,7 +37,8 @@ impl Outside {
         if namespace.is_none() {
             skip("this machine allows no network namespaces");
         }
-        let (is_closed, bytes) = (Arc::default(), Arc::default());
+        let is_closed = Arc::default();
+        let bytes = Arc::default();
         Some(Self { namespace: namespace?, listeners: Vec::new(), is_closed, bytes })
     }
 
@@ -61,9 +62,11 @@ impl Outside {
     pub fn forward_slowly(&mut self, target: &str, delay: Duration) -> String {
         // No cluster of a test uses this host, so the address is never an advertised one.
         let listener = self.run(|| TcpListener::bind("127.0.0.99:0").unwrap());
-        let (address, target) = (listener.local_addr().unwrap().to_string(), target.to_owned());
+        let address = listener.local_addr().unwrap().to_string();
+        let target = target.to_owned();
         self.listeners.push(listener.try_clone().unwrap());
-        let (is_closed, bytes) = (Arc::clone(&self.is_closed), Arc::clone(&self.bytes));
+        let is_closed = Arc::clone(&self.is_closed);
+        let bytes = Arc::clone(&self.bytes);
         std::thread::spawn(move || {
             for near in listener.incoming().take_while(|_| !is_closed.load(Ordering::Relaxed)) {
                 if let (Ok(near), Ok(far)) = (near, TcpStream::connect(&target)) {

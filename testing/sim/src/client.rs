@@ -192,7 +192,8 @@ impl Client {
 
     /// Ends the client's load with a final read of everything.
     pub(crate) fn finish(&mut self) {
-        (self.is_finishing, self.reads_everything) = (true, true);
+        self.is_finishing = true;
+        self.reads_everything = true;
     }
 
     /// The next request of a lane: it continues a change, or begins an operation. `None` if there is nothing to do.
@@ -219,9 +220,10 @@ impl Client {
             _ => &[30, 400, 400, 3_000, 9_000],
         };
         self.requests += 1;
-        let (id, deadline) =
-            (RequestId(self.requests), env.now + Millis(env.rng.one_of(timeouts_ms)));
-        (pending.request, pending.deadline) = (Some(id), deadline);
+        let id = RequestId(self.requests);
+        let deadline = env.now + Millis(env.rng.one_of(timeouts_ms));
+        pending.request = Some(id);
+        pending.deadline = deadline;
         // A change is repeated with the newest login, but not as the machine that does the final read.
         if !self.is_finishing {
             pending.author = self.actor.author();
@@ -414,7 +416,8 @@ impl Client {
     /// The application stops waiting for a request, which must end now.
     pub(crate) fn cancel(&mut self, id: RequestId, env: &mut Env<'_>) {
         if let Some(pending) = self.pending(id) {
-            (pending.is_cancelled, pending.deadline) = (true, env.now);
+            pending.is_cancelled = true;
+            pending.deadline = env.now;
             env.figures.count("cancelled");
         }
     }
@@ -429,14 +432,16 @@ impl Client {
         let has_id = |it: &Option<Pending>| it.as_ref().is_some_and(|it| it.request == Some(id));
         let lane = self.lanes.iter().position(has_id).expect("a request ends once");
         let mut pending = self.lanes[lane].take().expect("it was just found");
-        let (now, deadline) = (env.now, pending.deadline);
+        let now = env.now;
+        let deadline = pending.deadline;
         env.checks
             .deadlines
             .unless(now <= deadline, || format!("{pending:?} ends at {now}, after its deadline"));
         if let Some(next) = next_delivery(&pending, &outcome, env)
             && let Task::Change(_, _, delivery) = &mut pending.task
         {
-            (*delivery, pending.request) = (Some(next), None);
+            *delivery = Some(next);
+            pending.request = None;
             self.lanes[lane] = Some(pending);
             return lane;
         }
@@ -501,7 +506,8 @@ impl Client {
         match reply {
             WatchReply::Changes { changes, up_to, .. } => {
                 if let Some(last) = changes.last() {
-                    let (who, newest) = (author.who.clone(), env.checks.applied.newest());
+                    let who = author.who.clone();
+                    let newest = env.checks.applied.newest();
                     env.checks.rights.watched(who, watch.range.clone(), last.revision, newest);
                 }
                 env.figures.count(if changes.is_empty() { "heard nothing" } else { "heard" });
@@ -598,7 +604,8 @@ fn everything() -> Txn {
 
 /// A condition: the key was last modified at this revision. With zero: the key does not exist.
 fn unchanged(key: Key, since: Revision) -> Compare {
-    let (relation, target) = (Relation::Equal, Target::Modified(since));
+    let relation = Relation::Equal;
+    let target = Target::Modified(since);
     Compare { range: Range::Key(key), relation, target }
 }
 

@@ -123,7 +123,8 @@ fn run_single(subject: Subject, seed: u64, trace_file: Option<PathBuf>) -> ExitC
 }
 
 fn run_batch(args: &Args) -> ExitCode {
-    let (jobs, seeds) = (args.jobs(), args.range());
+    let jobs = args.jobs();
+    let seeds = args.range();
     let begun = Instant::now();
     silence_panics();
     let batch = run_seeds(args.subject(), seeds.clone(), jobs, !args.keep_going);

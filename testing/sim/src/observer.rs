@@ -89,7 +89,8 @@ impl Observer {
     /// Gives the process one input, and returns what it wants done.
     pub(crate) fn take(&mut self, input: Input, checks: &mut Checks) -> Vec<Output> {
         let Some(driver) = &mut self.driver else { return Vec::new() };
-        let (name, now) = (self.name, checks.now);
+        let name = self.name;
+        let now = checks.now;
         if !matches!(input, Input::Tick) {
             checks.trace.log(|| format!("{now} o{name} <- {input:?}"));
         }
@@ -97,7 +98,8 @@ impl Observer {
             input,
             Input::CheckpointReply(_, CheckpointReply::Done { copied: Some(_), .. })
         );
-        let (before, has_served) = (driver.store().position(), driver.age().is_some());
+        let before = driver.store().position();
+        let has_served = driver.age().is_some();
         driver.take(self.clock.now(now), input, &mut ObserverProbe(checks));
         driver.settle();
         let after = driver.store().position();

@@ -141,7 +141,8 @@ impl Server {
         if rng.percent(50) {
             self.write(written, checks);
         }
-        (self.writing, self.waiting) = (None, None);
+        self.writing = None;
+        self.waiting = None;
         self.calls.clear();
     }
 

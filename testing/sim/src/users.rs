@@ -110,7 +110,8 @@ impl Administrator {
         if !self.owed.is_empty() {
             return Command::Access(self.owed.clone());
         }
-        let (user, (role, grant)) = (rng.one_of(&self.users), rng.one_of(&roles()));
+        let user = rng.one_of(&self.users);
+        let (role, grant) = rng.one_of(&roles());
         let set_role = |has| AccessChange::SetRole { user: user.clone(), role: role.clone(), has };
         let change;
         (change, self.owed) = match rng.below(100) {

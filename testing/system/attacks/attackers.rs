@@ -149,7 +149,8 @@ fn conditions(range: Range, count: usize) -> Txn {
 
 /// As changes and as reads.
 async fn range_conditions(target: Target) {
-    let (alice, txn) = (target.alice().await, conditions(Range::prefix(&"app/many/".into()), 500));
+    let alice = target.alice().await;
+    let txn = conditions(Range::prefix(&"app/many/".into()), 500);
     let ask = async |number: u64| match number % 2 {
         0 => drop(alice.router().txn(txn.clone()).await),
         _ => drop(alice.router().query(txn.clone(), ReadOptions::default()).await),
@@ -159,7 +160,8 @@ async fn range_conditions(target: Target) {
 
 /// Conditions on a value that is still small when they are ordered.
 async fn large_conditions(target: Target) {
-    let (alice, txn) = (target.alice().await, conditions(Range::Key("app/grows".into()), 60));
+    let alice = target.alice().await;
+    let txn = conditions(Range::Key("app/grows".into()), 60);
     let race = async |_| {
         drop(alice.delete("app/grows").await);
         let put = alice.write("app/grows", vec![b'x'; 1 << 20]);
@@ -217,7 +219,8 @@ async fn failing_deletes(target: Target) {
 
 /// Fifty leases, each with as many keys as a user may attach. They expire together.
 async fn expiring_leases(target: Target) {
-    let (alice, leases) = (target.alice().await, (1_000_000_000..1_000_000_050).map(LeaseId));
+    let alice = target.alice().await;
+    let leases = (1_000_000_000..1_000_000_050).map(LeaseId);
     for lease in leases.clone() {
         let grant = Command::Grant { lease, ttl: Millis(20_000), key: None };
         alice.router().command(grant, ChangeOptions::default()).await.unwrap();

@@ -45,7 +45,8 @@ fn runtime() -> Runtime {
 
 async fn run(is_chosen: impl Fn(&str) -> bool) {
     let machines = start().await;
-    let (root, bob) = (machines[0].client("root").await, machines[0].client("bob").await);
+    let root = machines[0].client("root").await;
+    let bob = machines[0].client("bob").await;
     bob.write("app/large", vec![b'x'; 1 << 20]).await.unwrap();
     let grant = Command::Grant { lease: LARGE_LEASE, ttl: Millis(3_600_000), key: None };
     bob.router().command(grant, ChangeOptions::default()).await.unwrap();
@@ -125,10 +126,12 @@ async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl F
         status.unwrap().view.unwrap().epoch.0
     };
     let epoch_before = epoch().await;
-    let (mut writes, mut growth) = (tokio::task::JoinSet::new(), 0);
+    let mut writes = tokio::task::JoinSet::new();
+    let mut growth = 0;
     let mut ticks = tokio::time::interval(WRITE_INTERVAL);
     while !is_over() {
-        let (due, bob): (Instant, _) = (ticks.tick().await.into_std(), bob.clone());
+        let due: Instant = ticks.tick().await.into_std();
+        let bob = bob.clone();
         writes.spawn(async move { (bob.write("app/bob", "v").await.is_err(), due.elapsed()) });
         if writes.len() % 10 == 0 {
             let grown = memory().zip(&before).map(|(now, before)| now.saturating_sub(*before));
@@ -140,7 +143,8 @@ async fn measure(name: &str, machines: &[Machine], bob: &Client, is_over: impl F
     let errors = writes.iter().filter(|(failed, _)| *failed).count();
     let [p50, p99, longest] =
         [50, 99, 100].map(|percent| writes[(writes.len() - 1) * percent / 100].1.as_millis());
-    let (count, growth) = (writes.len(), growth >> 20);
+    let count = writes.len();
+    let growth = growth >> 20;
     let views = epoch().await - epoch_before;
     println!("| {name} | {count} | {errors} | {p50} | {p99} | {longest} | {growth} | {views} |");
 }

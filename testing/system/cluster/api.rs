@@ -28,7 +28,8 @@ fn with_client(test: impl AsyncFnOnce(Client)) {
 #[test]
 fn text_and_json_come_back_unchanged() {
     with_client(async |client| {
-        let (key, text) = ("k".to_owned(), r#"{"name": "Zoë \"Z\""}"#.to_owned());
+        let key = "k".to_owned();
+        let text = r#"{"name": "Zoë \"Z\""}"#.to_owned();
         client.write(&key, &text).await.unwrap();
         assert_eq!(client.read(&key).await.unwrap().unwrap().as_str(), Ok(text.as_str()));
         let person = json!({ "name": "Zoë \"Z\"" });
@@ -85,7 +86,8 @@ fn a_transaction_lists_any_number_of_keys_with_its_own_writes() {
             let puts = (0..1_000).flat_map(|n| Txn::put(format!("n/{batch}/{n}"), "v").then);
             client.router().txn(Txn::of(puts.collect::<Vec<_>>())).await.unwrap();
         }
-        let (runs, client) = (&Cell::new(0), &client);
+        let runs = &Cell::new(0);
+        let client = &client;
         let listed = client.transaction(|t| async move {
             t.delete("n/0/0");
             t.write("n/new", "own");
@@ -105,7 +107,8 @@ fn a_transaction_lists_any_number_of_keys_with_its_own_writes() {
 #[test]
 fn a_transaction_that_only_reads_runs_once() {
     with_client(async |client| {
-        let (runs, client) = (&Cell::new(0), &client);
+        let runs = &Cell::new(0);
+        let client = &client;
         let read = client.transaction(|t| async move {
             runs.set(runs.get() + 1);
             let first = t.read("a").await?;
@@ -135,7 +138,8 @@ fn a_transaction_fails_once_its_lock_is_lost() {
 #[test]
 fn no_duration_is_too_long_and_a_lease_needs_some_time() {
     with_client(async |client| {
-        let (forever, address) = (Duration::MAX, &client.router().connection().links().given()[0]);
+        let forever = Duration::MAX;
+        let address = &client.router().connection().links().given()[0];
         let options = ConnectOptions::default().timeout(forever);
         let client = Client::connect_with([address], options).await.unwrap();
         client.write("k", "v").await.unwrap();

@@ -90,7 +90,8 @@ impl Cluster {
     pub(crate) async fn restart(&mut self, node: NodeId) {
         let known = &self.nodes[&node];
         assert!(known.process.is_none(), "{node} runs");
-        let (dir, address) = (known.dir.clone(), known.address.clone());
+        let dir = known.dir.clone();
+        let address = known.address.clone();
         assert_eq!(self.run_node(dir, &address).await, node, "a node keeps its id");
     }
 

@@ -119,7 +119,8 @@ fn a_log_that_is_damaged_under_a_running_node_is_noticed_once_a_peer_needs_it() 
         let mut cluster = Cluster::start(3).await;
         let members = cluster.up();
         let client = cluster.client().await;
-        let (away, victim) = (cluster.follower().await, cluster.coordinator().await);
+        let away = cluster.follower().await;
+        let victim = cluster.coordinator().await;
         cluster.kill(away);
         let value = |n: usize| Value::from(vec![b'a' + (n % 26) as u8; LARGE_BYTES]);
         let key = |n: usize| format!("large-{n}");

@@ -162,7 +162,8 @@ fn a_node_leaves_a_directory_that_it_cannot_use_as_it_is() {
 
         // On a read-only disk: with data, empty, and missing.
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
-            let (dir, empty) = (disk.path().join("protected"), disk.path().join("empty"));
+            let dir = disk.path().join("protected");
+            let empty = disk.path().join("empty");
             copy(&dirs[0], &dir);
             fs::create_dir(&empty).unwrap();
             disk.make_read_only();
@@ -208,7 +209,8 @@ fn a_server_leaves_a_directory_that_it_cannot_use_as_it_is() {
         let format = format!("of format {}", PROTOCOL_VERSION + 1);
         leaves_alone(&newer, server(&newer), 2, &[&format, "run the release"]).await;
         if let Some(disk) = SmallDisk::mount(DISK_MIB) {
-            let (protected, empty) = (disk.path().join("protected"), disk.path().join("empty"));
+            let protected = disk.path().join("protected");
+            let empty = disk.path().join("empty");
             copy(&dir, &protected);
             fs::create_dir(&empty).unwrap();
             disk.make_read_only();

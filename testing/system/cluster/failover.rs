@@ -77,7 +77,8 @@ fn a_cluster_recovers_when_a_node_dies_and_then_the_coordinator() {
         let load = Load::start(cluster.client().await, DEFAULT_TIMEOUT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
         load.progress(SOME).await;
-        let (node, coordinator) = (cluster.follower().await, cluster.coordinator().await);
+        let node = cluster.follower().await;
+        let coordinator = cluster.coordinator().await;
         let from = Instant::now();
         cluster.kill(node);
         cluster.kill(coordinator);

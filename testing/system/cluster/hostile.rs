@@ -180,7 +180,8 @@ async fn sends_slowly(address: &str, service: Service) {
     let mut at_hello = TcpStream::connect(address).await.unwrap();
     let mut within_frame = welcome(address, service).await;
     let mut drip = tokio::time::interval(DRIP_EVERY);
-    let (said, frame) = (hello(PROTOCOL_VERSION, service as u8), framed(&[0; 1_000]));
+    let said = hello(PROTOCOL_VERSION, service as u8);
+    let frame = framed(&[0; 1_000]);
     for (of_hello, of_frame) in said.iter().zip(&frame).take(DRIPS) {
         drip.tick().await;
         // The server closes this one before the end.
@@ -231,8 +232,10 @@ fn hostile_peers_kill_nobody_fill_no_memory_and_disturb_no_client() {
         let follower = cluster.address(cluster.follower().await);
         let server = cluster.server_address.as_str();
         let acknowledged = load.acknowledged();
-        let (status, settings) = (KvRequest::Status {}, RegistryRequest::Settings {});
-        let (majority, weak) = (read("large", Level::Majority), read("large", Level::Weak));
+        let status = KvRequest::Status {};
+        let settings = RegistryRequest::Settings {};
+        let majority = read("large", Level::Majority);
+        let weak = read("large", Level::Weak);
         let small = read("small", Level::Majority);
         tokio::join!(
             attack.begin(server, Service::OF_SERVER),
@@ -312,7 +315,9 @@ fn answers_beyond_the_queue_of_a_connection_all_arrive() {
 
 /// Conditions that hold, and for which a node hashes every record this many times.
 fn hashes_everything(times: usize) -> Vec<Compare> {
-    let (range, relation, target) = (Range::all(), Relation::Greater, Target::Changes(0));
+    let range = Range::all();
+    let relation = Relation::Greater;
+    let target = Target::Changes(0);
     vec![Compare { range, relation, target }; times]
 }
 

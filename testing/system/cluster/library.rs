@@ -75,7 +75,8 @@ fn transfers_during_twenty_kills_keep_the_total() {
         };
         let stop = std::rc::Rc::new(std::cell::Cell::new(false));
         let clerks = (0..3).map(|clerk| {
-            let (client, stop) = (client.clone(), std::rc::Rc::clone(&stop));
+            let client = client.clone();
+            let stop = std::rc::Rc::clone(&stop);
             tokio::task::spawn_local(async move {
                 let mut moved = 0;
                 while !stop.get() {
@@ -83,7 +84,8 @@ fn transfers_during_twenty_kills_keep_the_total() {
                         [moved, moved + 1 + clerk].map(|n| format!("account/{}", n % ACCOUNTS));
                     let (from, to) = (&from, &to);
                     let done = client.transaction(|t| async move {
-                        let (rich, poor) = (t.read(from.clone()).await?, t.read(to.clone()).await?);
+                        let rich = t.read(from.clone()).await?;
+                        let poor = t.read(to.clone()).await?;
                         if let Some(less) = number(rich.as_ref()).checked_sub(7) {
                             t.write(from.clone(), less.to_string());
                             t.write(to.clone(), (number(poor.as_ref()) + 7).to_string());

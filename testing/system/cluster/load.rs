@@ -175,7 +175,8 @@ impl Load {
             timeout: SHORT_TIMEOUT,
         };
         let checks = (0..CHECKS_AT_ONCE).map(|n| {
-            let (checker, keys) = (checker.clone(), keys.clone());
+            let checker = checker.clone();
+            let keys = keys.clone();
             tokio::task::spawn_local(async move {
                 for key in keys.iter().skip(n).step_by(CHECKS_AT_ONCE) {
                     checker.check(key).await.unwrap();

@@ -94,7 +94,8 @@ fn without_a_majority_clients_get_errors_and_no_wrong_answers() {
         let load = Load::start(cluster.client().await, SHORT);
         let monitor = StatusMonitor::start(cluster.client().await, &cluster.server_address);
         load.progress(SOME).await;
-        let (follower, coordinator) = (cluster.follower().await, cluster.coordinator().await);
+        let follower = cluster.follower().await;
+        let coordinator = cluster.coordinator().await;
         cluster.kill(follower);
         cluster.kill(coordinator);
         let [left] = cluster.up()[..] else { panic!("one is left") };

@@ -18,7 +18,8 @@ fn a_retry_is_answered_as_the_first_time_by_the_next_coordinator_and_after_a_res
         let client = cluster.client().await;
         let mut done = Vec::new();
         for n in 0..REQUESTS {
-            let (key, options) = (format!("k{n}"), ChangeOptions::default());
+            let key = format!("k{n}");
+            let options = ChangeOptions::default();
             client.write(key.as_str(), "first").await.unwrap();
             let delete = token(&client).await;
             let deleted = client
@@ -88,7 +89,8 @@ fn requests_under_way_when_the_coordinator_is_killed_are_done_once() {
             let deletes: Vec<_> = keys
                 .iter()
                 .map(|key| {
-                    let (client, key) = (client.clone(), key.clone());
+                    let client = client.clone();
+                    let key = key.clone();
                     tokio::task::spawn_local(async move { client.delete(key.as_str()).await })
                 })
                 .collect();

@@ -69,7 +69,8 @@ impl Seen {
 
 impl StatusMonitor {
     pub(crate) fn start(client: Client, server: &str) -> Self {
-        let (stop, seen) = (Rc::new(Cell::new(false)), Rc::new(RefCell::new(Seen::default())));
+        let stop = Rc::new(Cell::new(false));
+        let seen = Rc::new(RefCell::new(Seen::default()));
         let poll = poll(client, server.to_owned(), Rc::clone(&stop), Rc::clone(&seen));
         Self { stop, task: tokio::task::spawn_local(poll), seen }
     }

@@ -32,7 +32,8 @@ pub(crate) struct Load {
 impl Load {
     pub(crate) fn start(parties: &Parties) -> Self {
         let counter = Arc::<Counter>::default();
-        let (ledgers, shared) = ([(); 3].map(|()| parties.ledger()), counter.clone());
+        let ledgers = [(); 3].map(|()| parties.ledger());
+        let shared = counter.clone();
         let thread = std::thread::spawn(move || {
             let [writer, reader, watcher] = ledgers;
             block_on(async {

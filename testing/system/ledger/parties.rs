@@ -53,8 +53,10 @@ impl Parties {
     }
 
     pub(crate) fn serving(&self, number: u8) -> Command {
-        let (data, port) = (format!("machine-{number}"), self.ports[&number]);
-        let (listen, http) = (port.to_string(), (port + 1).to_string());
+        let data = format!("machine-{number}");
+        let port = self.ports[&number];
+        let listen = port.to_string();
+        let http = (port + 1).to_string();
         quorate(
             self.dir(),
             &[

@@ -54,10 +54,9 @@ fn a_verifier_of_go_accepts_receipts_and_no_changed_one() {
         return skip("Debian's golang-go and golang-golang-x-mod-dev are not installed");
     }
     let parties = Parties::start();
-    let (source, verifier) = (
-        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testing/system/ledger/verifier/main.go"),
-        parties.dir().join("verifier"),
-    );
+    let source =
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../../testing/system/ledger/verifier/main.go");
+    let verifier = parties.dir().join("verifier");
     let mut go = Command::new("go");
     go.envs([("GO111MODULE", "off"), ("GOPATH", GO_PATH), ("CGO_ENABLED", "0")])
         .env("GOCACHE", parties.dir().join("go"));
@@ -135,7 +134,8 @@ fn the_audit_finds_a_ledger_that_goes_back_and_names_who_has_signed_both_sides()
 fn the_audit_finds_a_fork_that_undoes_a_replacement() {
     let mut parties = Parties::start();
     parties.ok("write a 1");
-    let (file, old_file) = (parties.dir().join("ledger.json"), parties.dir().join("old.json"));
+    let file = parties.dir().join("ledger.json");
+    let old_file = parties.dir().join("old.json");
     fs::copy(&file, &old_file).unwrap();
     (1..=4).for_each(|number| {
         copy_dir(&parties.data(number), &parties.data(number).with_extension("old"));

@@ -36,8 +36,8 @@ impl Secured {
         run_ok(fleet.dir(), &["certs", "issue", "--client", "root", "alice", "bob"]);
         let [tls_port, plain_port] = free_pairs();
         // A port at 127.0.0.1 uses no TLS. In this form the address counts as any other.
-        let (tls, plain) =
-            (format!("[::ffff:127.0.0.1]:{tls_port}"), format!("127.0.0.1:{plain_port}"));
+        let tls = format!("[::ffff:127.0.0.1]:{tls_port}");
+        let plain = format!("127.0.0.1:{plain_port}");
         fleet.start(0, 1, &[&MACHINE[..], &["--mqtt", &tls, "--mqtt-plain", &plain]].concat());
         wait_until("it serves", || {
             fleet.run(&[&["status"][..], &MACHINE].concat()).status.success()

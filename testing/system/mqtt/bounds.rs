@@ -129,7 +129,8 @@ async fn a_subscriber_that_never_reads_loses_its_qos_0_or_its_connection_and_hol
 #[tokio::test]
 async fn a_full_message_log_loses_its_oldest_messages_and_counts_them() {
     let brokers = Brokers::start(1);
-    let (address, stored) = (&brokers.addresses[0], Stored::of(&brokers.fleet).await);
+    let address = &brokers.addresses[0];
+    let stored = Stored::of(&brokers.fleet).await;
     brokers.fleet.run_ok(&["settings", "set", "mqtt_log_bytes", "1MiB"]);
     let mut away = Client::connect(address, V5, persistent("away")).await;
     away.subscribe("photos", QoS::AtLeastOnce).await;

@@ -29,7 +29,8 @@ async fn watch_wills(address: &str) -> Client {
 #[tokio::test]
 async fn a_will_waits_for_its_delay_or_the_end_of_its_session() {
     let brokers = Brokers::start(1);
-    let (address, stored) = (&brokers.addresses[0], Stored::of(&brokers.fleet).await);
+    let address = &brokers.addresses[0];
+    let stored = Stored::of(&brokers.fleet).await;
     let mut watcher = watch_wills(address).await;
     drop(Client::connect(address, V5, with_will("returns", 3_600, 7_200)).await);
     drop(Client::connect(address, V5, with_will("starts anew", 3_600, 7_200)).await);

@@ -46,7 +46,8 @@ impl Drop for Mosquitto {
 
 #[tokio::test]
 async fn the_bridge_of_the_page_brings_all_retained_messages_from_mosquitto() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let Some(mosquitto) = Mosquitto::start(dir.path(), port, "") else {
         return skip("mosquitto is not installed");
     };

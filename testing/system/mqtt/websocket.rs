@@ -17,7 +17,8 @@ async fn open(address: &str, host: &str, origin: &str) -> Client {
          Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mqtt\r\n\r\n"
     );
     writer.write_all(request.as_bytes()).await.unwrap();
-    let (mut reader, mut response) = (BufReader::new(reader), String::new());
+    let mut reader = BufReader::new(reader);
+    let mut response = String::new();
     while !response.ends_with("\r\n\r\n") {
         assert_ne!(reader.read_line(&mut response).await.unwrap(), 0, "{response}");
     }
@@ -25,7 +26,8 @@ async fn open(address: &str, host: &str, origin: &str) -> Client {
     let (near, far) = tokio::io::duplex(1 << 20);
     let (mut sent, mut received) = tokio::io::split(far);
     tokio::spawn(async move {
-        let (mask, mut bytes) = ([1, 2, 3, 4], [0; 125]);
+        let mask = [1, 2, 3, 4];
+        let mut bytes = [0; 125];
         while let Ok(count @ 1..) = sent.read(&mut bytes).await {
             let masked =
                 bytes[..count].iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask);

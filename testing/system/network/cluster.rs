@@ -83,7 +83,8 @@ impl Cluster {
         nodes: usize,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (no_nodes, next) = (BTreeMap::new(), Host(FIRST_NODE));
+        let no_nodes = BTreeMap::new();
+        let next = Host(FIRST_NODE);
         let seats = (FIRST_NODE..FIRST_NODE + SEATS).map(Host).collect();
         let server = None;
         let mut cluster =
@@ -148,7 +149,8 @@ impl Cluster {
     async fn start_server(&mut self) {
         assert!(self.server.is_none(), "the server runs");
         let data = self.dir.path().join("server");
-        let (listen, advertise) = (self.network.listen_address(SERVER), SERVER.address());
+        let listen = self.network.listen_address(SERVER);
+        let advertise = SERVER.address();
         let args = ["server", "--listen", &listen, "--advertise", &advertise, "--data"];
         let args = args.map(OsString::from);
         let command = command_on(SERVER, args.into_iter().chain([data.into()]));
@@ -167,7 +169,8 @@ impl Cluster {
             let args = args.into_iter().chain([dir.into()]).chain(small);
             return Process::start_command(command_on(host, args), &self.log_path(host)).await;
         }
-        let (listen, advertise) = (self.network.listen_address(host), host.address());
+        let listen = self.network.listen_address(host);
+        let advertise = host.address();
         let addresses = ["node", "--listen", &listen, "--advertise", &advertise];
         let server = ["--server", &SERVER.address(), "--data"].map(OsString::from);
         let args = addresses.map(OsString::from).into_iter().chain(server).chain([dir.into()]);
@@ -176,7 +179,8 @@ impl Cluster {
 
     /// Starts an observer on a host that has no node.
     pub(crate) async fn observe(&self, host: Host) -> Process {
-        let (listen, servers) = (self.network.listen_address(host), self.servers().join(","));
+        let listen = self.network.listen_address(host);
+        let servers = self.servers().join(",");
         let data = self.dir.path().join(format!("observer-{}", host.0));
         let args = ["observe", &servers, "--listen", &listen, "--data"].map(OsString::from);
         let command = command_on(host, args.into_iter().chain([data.into()]));

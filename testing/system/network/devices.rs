@@ -83,7 +83,8 @@ pub(crate) struct Device {
 
 impl Device {
     pub(crate) fn new(name: usize, kind: Kind, state: Rc<State>) -> Self {
-        let (in_flight, unreleased) = (BTreeMap::new(), BTreeSet::new());
+        let in_flight = BTreeMap::new();
+        let unreleased = BTreeSet::new();
         Self { name, kind, state, is_subscribed: false, in_flight, unreleased }
     }
 
@@ -150,7 +151,8 @@ impl Device {
         let online = Publish { retain: true, packet_id: Some(ONLINE_ID), ..online };
         client.send(Packet::Publish(Box::new(online))).await?;
 
-        let (mut ticks, mut heard_at) = (interval(TICK), Instant::now());
+        let mut ticks = interval(TICK);
+        let mut heard_at = Instant::now();
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -259,7 +261,8 @@ impl Device {
     }
 
     fn check_numbered(&self, publish: &Publish) {
-        let (name, (from, number)) = (self.name, parse_numbered(publish));
+        let name = self.name;
+        let (from, number) = parse_numbered(publish);
         let mut received = self.state.received.borrow_mut();
         let next = received.entry(from).or_default();
         assert!(number <= *next, "{name} got message {number} of {from} before message {next}");

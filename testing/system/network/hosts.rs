@@ -77,7 +77,8 @@ impl Network {
         HUB.run_ip(&format!("addr add {}/24 dev bridge", own_ip(HUB)))?;
         HUB.run_ip("link set bridge up")?;
         for host in hosts {
-            let (port, there) = (format!("port{}", host.0), host.namespace());
+            let port = format!("port{}", host.0);
+            let there = host.namespace();
             HUB.run_ip(&format!("link add {port} type veth peer name eth0 netns {there}"))?;
             HUB.run_ip(&format!("link set {port} master bridge up"))?;
             host.run_ip(&format!("addr add {}/24 dev eth0", own_ip(*host)))?;

@@ -27,7 +27,8 @@ impl Scene {
 
     /// Both directions between coordinator and follower, and between coordinator and server.
     async fn directions(&mut self) -> [(Host, Host); 4] {
-        let (coordinator, follower) = (self.cluster.coordinator().await, self.follower().await);
+        let coordinator = self.cluster.coordinator().await;
+        let follower = self.follower().await;
         let pairs = [(coordinator, follower), (coordinator, SERVER)];
         [pairs[0], flipped(pairs[0]), pairs[1], flipped(pairs[1])]
     }
@@ -52,7 +53,8 @@ pub(crate) async fn a_link_may_delay_data(scene: &mut Scene) -> Result<(), Skipp
     check_proxy(scene).await;
     // 800 ms is longer than the time after which a silent node is suspected.
     for n in 0..4 {
-        let (direction, delay_ms) = (scene.directions().await[n], [800, 100][n % 2]);
+        let direction = scene.directions().await[n];
+        let delay_ms = [800, 100][n % 2];
         let faults = Faults { delay_ms, jitter_ms: delay_ms / 2, ..Faults::default() };
         scene.run_with(&[direction], faults).await;
     }
@@ -63,7 +65,8 @@ pub(crate) async fn a_link_may_delay_data(scene: &mut Scene) -> Result<(), Skipp
 
 /// Checks that the faults of the proxy have an effect.
 async fn check_proxy(scene: &Scene) {
-    let (network, server) = (&scene.cluster.network, SERVER.address());
+    let network = &scene.cluster.network;
+    let server = SERVER.address();
     let late = Duration::from_millis(300);
     let set = |faults| network.proxy().set(HUB, SERVER, faults);
     set(Faults { delay_ms: 300, ..Faults::default() });
@@ -114,12 +117,14 @@ pub(crate) async fn a_connection_may_be_half_open(scene: &mut Scene) -> Result<(
             }
         });
         let connections = connections.await;
-        let (waited, begun) = (asked.elapsed(), Instant::now());
+        let waited = asked.elapsed();
+        let begun = Instant::now();
         hold_fault(Duration::from_millis(500 + scene.rng.below(1_000))).await;
         scene.load.progress(SOME).await;
         // `healed` does not repair half-open connections: the processes must notice and replace them.
         scene.healed().await;
-        let (what, took) = (if is_lost { "lost" } else { "muted" }, begun.elapsed());
+        let what = if is_lost { "lost" } else { "muted" };
+        let took = begun.elapsed();
         eprintln!(
             "  {one:?} {what} for {other:?}: {connections} connections after {waited:.1?}, healed \
              after {took:.1?}"
@@ -133,7 +138,8 @@ pub(crate) async fn random_link_fault(scene: &mut Scene, kind: u64) {
     let hosts = scene.all_hosts();
     let one = *scene.rng.pick(&hosts).expect("there are some");
     let other = *scene.rng.pick(&hosts).expect("there are some");
-    let (much, proxy) = (scene.rng.below(500), scene.cluster.network.proxy());
+    let much = scene.rng.below(500);
+    let proxy = scene.cluster.network.proxy();
     match kind {
         0 => proxy.set(one, other, Faults { delay_ms: much, jitter_ms: much, ..Faults::default() }),
         1 => proxy.set(

@@ -119,7 +119,8 @@ pub(crate) struct Load {
 impl Load {
     /// Starts writing, deleting and reading.
     pub(crate) async fn start(cluster: &Cluster, seed: u64) -> Self {
-        let (journal, stop) = (Rc::default(), Rc::new(Cell::new(false)));
+        let journal = Rc::default();
+        let stop = Rc::new(Cell::new(false));
         let value_bytes = Rc::new(Cell::new(64));
         let worker = Worker { journal, client: cluster.client().await, value_bytes };
         let mut workers = Vec::new();
@@ -127,7 +128,8 @@ impl Load {
             let client = cluster.client().await;
             for m in 0..WORKERS_EACH {
                 let worker = Worker { client: client.clone(), ..worker.clone() };
-                let (stop, me) = (Rc::clone(&stop), n * WORKERS_EACH + m);
+                let stop = Rc::clone(&stop);
+                let me = n * WORKERS_EACH + m;
                 let rng = SeededRng::new(seed.wrapping_mul(64) + me);
                 workers.push(tokio::task::spawn_local(worker.run(me, rng, stop)));
             }
@@ -297,7 +299,8 @@ impl Worker {
         let keys: Rc<Vec<String>> = Rc::new(self.journal.borrow().keys.iter().cloned().collect());
         assert!(!keys.is_empty());
         let reads = (0..READS_AT_ONCE).map(|n| {
-            let (worker, keys) = (self.clone(), Rc::clone(&keys));
+            let worker = self.clone();
+            let keys = Rc::clone(&keys);
             tokio::task::spawn_local(async move {
                 let mut held = Vec::new();
                 for key in keys.iter().skip(n).step_by(READS_AT_ONCE) {

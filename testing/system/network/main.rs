@@ -198,7 +198,9 @@ struct Run {
 
 impl Run {
     fn begin(asked: String) -> Self {
-        let (begun, failed, total) = (Instant::now(), Vec::new(), Figures::default());
+        let begun = Instant::now();
+        let failed = Vec::new();
+        let total = Figures::default();
         Self { asked, begun, passed: 0, skipped: 0, failed, kills: 0, total }
     }
 
@@ -215,7 +217,8 @@ impl Run {
         let took = begun.elapsed().as_secs_f64();
         match outcome {
             Err(_) => {
-                let (name, mode) = (scenario.name, &self.asked);
+                let name = scenario.name;
+                let mode = &self.asked;
                 let set = format!("QUORATE_NETWORK={mode} QUORATE_NETWORK_SEED={seed}");
                 eprintln!("  FAILED after {took:.1} s; to repeat it with the same seed:");
                 eprintln!("  {set} cargo test --test network -- {name}");

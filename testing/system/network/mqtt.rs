@@ -38,7 +38,8 @@ pub(crate) async fn devices_lose_nothing_through_fifty_faults(
 }
 
 async fn run(scene: &mut Scene, faults: usize) {
-    let (hosts, client) = (scene.cluster.nodes(), scene.cluster.client().await);
+    let hosts = scene.cluster.nodes();
+    let client = scene.cluster.client().await;
     for (name, value) in [("history_keep", "1s"), ("history_bytes_min", "0B")] {
         let set = ["settings", "set", name, value, "--server", &hosts[0].address()];
         let output = quorate_command(set).output().unwrap();
@@ -200,7 +201,8 @@ impl Devices {
             let numbers = (0..state.published.get()).step_by(RETAINED_EVERY as usize);
             missing.extend(numbers.map(|number| (name, number)));
         }
-        let (address, connect) = (host.mqtt_address(), mqtt_client::clean("reader"));
+        let address = host.mqtt_address();
+        let connect = mqtt_client::clean("reader");
         let mut reader = mqtt_client::Client::connect(&address, Version::V5, connect).await;
         reader.subscribe("data/#", QoS::AtLeastOnce).await;
         while !missing.is_empty() {

@@ -53,7 +53,8 @@ async fn wait_for(client: &Client, value: &str, age_ms: impl std::ops::RangeBoun
 pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     scene: &mut Scene,
 ) -> Result<(), Skipped> {
-    let (cluster, network) = (&scene.cluster, &scene.cluster.network);
+    let cluster = &scene.cluster;
+    let network = &scene.cluster.network;
     let set_links = |host: Host, faults: Faults| {
         for other in cluster.all() {
             network.proxy().set(host, other, faults);
@@ -77,7 +78,9 @@ pub(crate) async fn weak_reads_stay_fast_behind_a_slow_link_and_a_cut_one(
     let age = wait_for(&far, "slow", ..1_000).await;
 
     // In turns, so that both meet the same load on the machine.
-    let (mut near_times, mut far_times, mut majority_times) = (Vec::new(), Vec::new(), Vec::new());
+    let mut near_times = Vec::new();
+    let mut far_times = Vec::new();
+    let mut majority_times = Vec::new();
     for _ in 0..READS {
         near_times.push(timed_read(&near, Level::Weak).await);
         far_times.push(timed_read(&far, Level::Weak).await);

@@ -98,7 +98,8 @@ impl Proxy {
     pub(crate) fn start() -> io::Result<Self> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?;
         listener.set_nonblocking(true)?;
-        let (links, connections) = (watch::Sender::default(), Mutex::default());
+        let links = watch::Sender::default();
+        let connections = Mutex::default();
         let shared = Arc::new(Shared { links, connections });
         let (stop, stopped) = oneshot::channel();
         let theirs = Arc::clone(&shared);
@@ -169,7 +170,8 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
     loop {
         let (near, peer) = listener.accept().await.expect("a proxy can accept");
         let Ok(called) = near.local_addr() else { continue };
-        let (caller, called) = (caller_at(peer), called_at(called));
+        let caller = caller_at(peer);
+        let called = called_at(called);
         let (state, states) = watch::channel(State::Healthy);
         let mut connections = shared.connections();
         connections.count += 1;
@@ -215,9 +217,10 @@ async fn forward(
     }
     let muted = [(caller, Rc::clone(&there.is_muted)), (called, Rc::clone(&back.is_muted))];
     let state = {
-        let (mut there, mut back) =
-            (Box::pin(there.run(&near, &far)), Box::pin(back.run(&far, &near)));
-        let (mut there_ended, mut back_ended) = (false, false);
+        let mut there = Box::pin(there.run(&near, &far));
+        let mut back = Box::pin(back.run(&far, &near));
+        let mut there_ended = false;
+        let mut back_ended = false;
         loop {
             tokio::select! {
                 end = &mut there, if !there_ended => match end {
@@ -320,7 +323,9 @@ impl Direction {
     /// Forwards everything from one end to the other.
     async fn run(mut self, from: &TcpStream, to: &TcpStream) -> End {
         let (sent, arriving) = mpsc::channel(CHUNKS_MAX);
-        let (links, ends, is_muted) = (self.links.clone(), self.ends, Rc::clone(&self.is_muted));
+        let links = self.links.clone();
+        let ends = self.ends;
+        let is_muted = Rc::clone(&self.is_muted);
         let reading = async move {
             let mut buffer = vec![0; CHUNK_BYTES_MAX];
             loop {
@@ -339,7 +344,8 @@ impl Direction {
             }
         };
         let writing = deliver(to, arriving, links, ends, is_muted);
-        let (mut reading, mut writing) = (std::pin::pin!(reading), std::pin::pin!(writing));
+        let mut reading = std::pin::pin!(reading);
+        let mut writing = std::pin::pin!(writing);
         tokio::select! {
             read = &mut reading => match read {
                 End::Closed => writing.await,

@@ -372,7 +372,8 @@ fn resume_all(cluster: &Cluster, paused: &mut BTreeSet<Host>) {
 
 /// Flips a random bit in the first `written` bytes of a file. Returns a description.
 fn flip(path: &Path, written: u64, rng: &mut SeededRng) -> String {
-    let (at, bit) = (rng.below(written), rng.below(8));
+    let at = rng.below(written);
+    let bit = rng.below(8);
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();

@@ -32,7 +32,8 @@ impl Scene {
     /// Starts three nodes and a load.
     pub(crate) async fn start(scenario: &Scenario, seed: u64) -> Self {
         let network = Network::enter(&hosts(), scenario.topology).unwrap();
-        let (segments, has_own_server) = (scenario.segments, scenario.has_own_server);
+        let segments = scenario.segments;
+        let has_own_server = scenario.has_own_server;
         let cluster = Cluster::start(network, segments, has_own_server, 3).await;
         let load = Load::start(&cluster, seed).await;
         load.progress(SOME).await;

@@ -17,8 +17,8 @@ pub(crate) struct SyncError {
 impl SyncError {
     /// From now on, the `when`th such call of each thread fails.
     pub(crate) async fn attach(pid: u32, call: &str, when: u64) -> Result<Self, String> {
-        let (trace, inject) =
-            (format!("trace={call}"), format!("inject={call}:error=EIO:when={when}"));
+        let trace = format!("trace={call}");
+        let inject = format!("inject={call}:error=EIO:when={when}");
         let mut command = Command::new("strace");
         command.args(["-f", "-qq", "-o", "/dev/null", "-e", &trace, "-e", &inject, "-p"]);
         command.arg(pid.to_string()).stdin(Stdio::null()).stderr(Stdio::piped());

@@ -79,7 +79,8 @@ pub(crate) struct Users {
 impl Users {
     /// Starts the users on a host. Each has a client of its own, which is given these addresses.
     pub(crate) async fn start(host: Host, addresses: Vec<String>) -> Self {
-        let (progress, (running, stopped)) = (Arc::default(), oneshot::channel());
+        let progress = Arc::default();
+        let (running, stopped) = oneshot::channel();
         let shared = Arc::clone(&progress);
         let thread = std::thread::spawn(move || {
             host.enter().unwrap();
@@ -138,7 +139,8 @@ async fn spawn_all(addresses: &[String], progress: &Arc<Mutex<Progress>>) -> Joi
         reporter.progressed();
         reporter
     };
-    let (mut users, writer) = (JoinSet::new(), client().await);
+    let mut users = JoinSet::new();
+    let writer = client().await;
     let first = writer.write(COUNTER, "0").await.unwrap();
     users.spawn_local(write(writer, reporter("write", 0)));
     users.spawn_local(read(client().await, Level::Majority, reporter("read", 0)));

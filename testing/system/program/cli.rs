@@ -186,7 +186,8 @@ fn no_environment_variable_abandons_data() {
 
 #[test]
 fn a_flag_overrides_the_environment() {
-    let (here, there) = (free_address(), free_address());
+    let here = free_address();
+    let there = free_address();
     let dir = tempfile::tempdir().unwrap();
     let mut command = quorate(dir.path(), &["read", "k"]);
     let by_env = ended(command.env("QUORATE_SERVER", &here).output().unwrap()).stderr;

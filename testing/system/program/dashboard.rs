@@ -39,7 +39,8 @@ impl Machines {
 
     /// The value of a metric, given with its labels.
     fn metric(&self, machine: usize, name: &str) -> Option<u64> {
-        let (text, name) = (self.get(machine, "/metrics"), format!("quorate_{name} "));
+        let text = self.get(machine, "/metrics");
+        let name = format!("quorate_{name} ");
         text.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok())
     }
 

@@ -443,7 +443,8 @@ fn backups_go_through_pipes() {
     let cluster = Detached::start(&["--temporary", "--nodes", "1"]);
     let dir = cluster.dir();
     run_ok(dir, &["txn", "write a 1", "write b 2"]);
-    let (backup, lines) = (run_ok(dir, &["backup", "-"]), run_ok(dir, &["export", "-"]));
+    let backup = run_ok(dir, &["backup", "-"]);
+    let lines = run_ok(dir, &["export", "-"]);
     assert!(stdout(&run_script(dir, &["verify", "-"], &backup)).starts_with("complete: 2 keys"));
     let ways = [
         (["restore", "-"], &backup),

@@ -42,7 +42,8 @@ fn cursor(fleet: &Fleet) -> Json {
 }
 
 async fn take(client: &Client) -> Option<CursorReader> {
-    let (name, range) = ("c", Range::prefix(&"e/".into()));
+    let name = "c";
+    let range = Range::prefix(&"e/".into());
     client.try_cursor(name, range.into(), TTL).await.unwrap().map(CursorReader::with_events)
 }
 
@@ -141,7 +142,8 @@ fn a_rule_that_is_killed_or_cut_off_ends_its_command_and_the_event_fires_again()
     wait_for(&fleet, "fired", "second 1");
     assert!(!is_alive(running));
 
-    let (running, machine) = (pid(), Pid::from_raw(fleet.pid(0).cast_signed()).unwrap());
+    let running = pid();
+    let machine = Pid::from_raw(fleet.pid(0).cast_signed()).unwrap();
     kill_process(machine, Signal::STOP).unwrap();
     wait_until("the command is ended", || !is_alive(running));
     fs::write(fleet.dir().join("mended"), "").unwrap();
@@ -211,7 +213,8 @@ async fn the_work_for_a_delivery_is_applied_once_and_only_by_the_holder() {
 async fn a_waiting_reader_moves_its_cursor_by_itself_and_ends_with_its_lease() {
     let fleet = Fleet::founded(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();
-    let (name, range) = ("c", Range::Key("k".into()));
+    let name = "c";
+    let range = Range::Key("k".into());
     let mut reader = client.cursor(name, range.into(), Duration::from_secs(6)).await.unwrap();
     let written = client.write("k", "v").await.unwrap();
     next(&mut reader).await;

@@ -15,7 +15,8 @@ fn ls_shows_one_level_and_keys_expire() {
     run_ok(dir, &["context", "use", "far"]);
 
     // More keys than fit into one page of `ls`.
-    let (mut lines, mut names) = (String::new(), String::new());
+    let mut lines = String::new();
+    let mut names = String::new();
     for number in 0..300 {
         writeln!(lines, r#"{{"key":"a/many/{number:03}","value":"v"}}"#).unwrap();
         writeln!(names, "a/many/{number:03}").unwrap();

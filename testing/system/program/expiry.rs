@@ -35,7 +35,8 @@ pub(crate) fn issue_until(authority: &Path, directory: &Path, name: &str, end: S
 
 /// Machines with a certificate each, and the address of the first one's HTTP port.
 fn start(machines: usize) -> (Fleet, String) {
-    let (mut fleet, http) = (Fleet::new(machines), free_address());
+    let mut fleet = Fleet::new(machines);
+    let http = free_address();
     run_ok(fleet.dir(), &["certs", "init"]);
     run_ok(fleet.dir(), &["certs", "issue", "--client", "root"]);
     for machine in 0..machines {
@@ -52,7 +53,8 @@ fn start(machines: usize) -> (Fleet, String) {
 #[tokio::test]
 async fn a_connection_ends_with_the_certificate_of_its_user() {
     let (fleet, _) = start(1);
-    let (authority, directory) = (fleet.dir().join("quorate-certs"), fleet.dir().join("ann"));
+    let authority = fleet.dir().join("quorate-certs");
+    let directory = fleet.dir().join("ann");
     let end = SystemTime::now() + Duration::from_secs(8);
     issue_until(&authority, &directory, &format!("ann{USER_SUFFIX}"), end);
     let credentials =

@@ -25,7 +25,8 @@ pub(crate) fn get(address: &str, path: &str) -> String {
 
 /// Starts all machines of a fleet. Returns the address of the first one's `--http`.
 fn start(fleet: &mut Fleet, more: &[&str]) -> String {
-    let (http, machines) = (free_address(), fleet.addresses.len());
+    let http = free_address();
+    let machines = fleet.addresses.len();
     fleet.start(0, machines, &[&["--http", &http], more].concat());
     for machine in 1..machines {
         fleet.start(machine, machines, more);

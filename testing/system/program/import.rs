@@ -119,7 +119,8 @@ impl Move {
     fn import_while(&self, meanwhile: impl FnOnce(&Etcdctl) + Send + 'static) -> Output {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = listener.local_addr().unwrap().to_string();
-        let (etcd, old) = (TcpStream::connect(&self.address).unwrap(), self.old.clone());
+        let etcd = TcpStream::connect(&self.address).unwrap();
+        let old = self.old.clone();
         std::thread::spawn(move || {
             let (client, _) = listener.accept().unwrap();
             std::thread::scope(|scope| {
@@ -144,7 +145,8 @@ fn write_certificates(dir: &Path) {
         params
     };
     let [issuer, _] = ["ca", "other"].map(|name| {
-        let (mut params, key) = (params(name), KeyPair::generate().unwrap());
+        let mut params = params(name);
+        let key = KeyPair::generate().unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         fs::write(dir.join(format!("{name}.pem")), params.self_signed(&key).unwrap().pem())
             .unwrap();
@@ -206,7 +208,8 @@ fn large_values_after_small_ones_are_copied() {
 #[test]
 fn keys_keep_their_leases() {
     let Some(both) = Move::start() else { return };
-    let (long, short) = (both.old.grant(3_600), both.old.grant(600));
+    let long = both.old.grant(3_600);
+    let short = both.old.grant(600);
     both.old.ok(&format!("put event e --lease {long}"));
     both.old.ok(&format!("put leader l --lease {short}"));
     both.old.ok("put plain p");
@@ -227,7 +230,8 @@ fn keys_keep_their_leases() {
 fn changes_during_the_import_are_not_copied_but_an_ended_lease_takes_its_keys() {
     let Some(both) = Move::start() else { return };
     both.old.fill("k", 40, 10_000);
-    let (before, lease) = (both.old.contents(), both.old.grant(600));
+    let before = both.old.contents();
+    let lease = both.old.grant(600);
     both.old.ok(&format!("put leader l --lease {lease}"));
     let output = both.import_while(move |etcd| {
         for line in ["put k00030 changed", "del k00031", "put z new"] {
@@ -307,7 +311,8 @@ fn a_user_logs_in_with_a_password_from_the_environment() {
 
 #[test]
 fn what_is_not_an_etcd_gets_a_clear_error() {
-    let (mut fleet, http) = (Fleet::new(1), free_address());
+    let mut fleet = Fleet::new(1);
+    let http = free_address();
     fleet.start(0, 1, &["--http", &http]);
     fleet.wait_whole(1);
     let import = |args: &[&str]| fleet.run(&[&["import", "--from-etcd"], args].concat());

@@ -131,8 +131,8 @@ async fn a_lock_with_a_full_key_waits_and_says_for_whom() {
     let listed = fleet.run_ok(&["lock", "--key", "deploy", "--list"]);
     assert!(listed.starts_with("deploy\theld by host-a"), "{listed}");
 
-    let (mut command, log) =
-        (fleet.command(&["lock", "--key", "deploy", "--", "true"]), fleet.dir().join("waiter"));
+    let mut command = fleet.command(&["lock", "--key", "deploy", "--", "true"]);
+    let log = fleet.dir().join("waiter");
     let mut waiter = Process::spawn_logged(&mut command, &log);
     wait_until("it names the holder", || {
         std::fs::read_to_string(&log)

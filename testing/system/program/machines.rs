@@ -18,8 +18,11 @@ struct Writer {
 
 impl Writer {
     fn start(fleet: &Fleet) -> Self {
-        let (written, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
-        let (count, stopped, addresses) = (written.clone(), stop.clone(), fleet.addresses.clone());
+        let written = Arc::new(AtomicUsize::new(0));
+        let stop = Arc::new(AtomicBool::new(false));
+        let count = written.clone();
+        let stopped = stop.clone();
+        let addresses = fleet.addresses.clone();
         let write = async move {
             let client = Client::connect(addresses).await.unwrap();
             while !stopped.load(Ordering::Relaxed) {
@@ -149,7 +152,8 @@ fn followers_that_crash_in_turn_are_members_again_at_once_and_prolong_no_lease()
 fn a_machine_is_known_by_its_name_its_number_and_both_of_its_ports() {
     let fleet = Fleet::founded(3);
     let node = &fleet.status()["nodes"][1];
-    let (id, own) = (&node["id"], node["address"].as_str().unwrap());
+    let id = &node["id"];
+    let own = node["address"].as_str().unwrap();
     let is_beside = |server: &&String| node_beside(server).as_deref() == Some(own);
     let server = fleet.addresses.iter().find(is_beside).unwrap();
     let other = fleet.addresses.iter().find(|address| *address != server).unwrap();
@@ -261,7 +265,8 @@ fn a_machine_tells_systemd_its_address_and_that_it_is_ready_without_a_majority()
     let path = fleet.dir().join("notify");
     let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
-    let (list, own) = (fleet.addresses.join(","), &fleet.addresses[0]);
+    let list = fleet.addresses.join(",");
+    let own = &fleet.addresses[0];
     let mut serve = fleet.command(&["serve", "--cluster", &list, "--listen", own]);
     let mut child =
         serve.env("NOTIFY_SOCKET", path).stderr(std::process::Stdio::null()).spawn().unwrap();

@@ -21,7 +21,10 @@ fn value(text: &str, name: &str) -> Option<f64> {
 #[test]
 fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
     let now = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-    let (mut fleet, http, etcd, before) = (Fleet::new(1), free_address(), free_address(), now());
+    let mut fleet = Fleet::new(1);
+    let http = free_address();
+    let etcd = free_address();
+    let before = now();
     fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
     fleet.wait_whole(1);
     for (port, has_etcd) in [(&http, false), (&etcd, true)] {
@@ -40,7 +43,9 @@ fn both_ports_describe_the_process_and_only_one_has_the_names_of_etcd() {
 
 #[test]
 fn the_metrics_of_version_1_0_keep_their_names_types_and_labels() {
-    let (mut fleet, http, etcd) = (Fleet::new(1), free_address(), free_address());
+    let mut fleet = Fleet::new(1);
+    let http = free_address();
+    let etcd = free_address();
     fleet.start(0, 1, &["--http", &http, "--etcd", &etcd]);
     fleet.wait_whole(1);
     fleet.run_ok(&["write", "k", "v"]);
@@ -54,7 +59,8 @@ fn the_metrics_of_version_1_0_keep_their_names_types_and_labels() {
 
 #[test]
 fn history_does_not_count_for_the_alerts_about_size() {
-    let (mut fleet, etcd) = (Fleet::new(1), free_address());
+    let mut fleet = Fleet::new(1);
+    let etcd = free_address();
     fleet.start(0, 1, &["--etcd", &etcd]);
     fleet.wait_whole(1);
     for _ in 0..10 {
@@ -75,7 +81,8 @@ fn history_does_not_count_for_the_alerts_about_size() {
 
 #[test]
 fn the_metrics_of_etcd_follow_a_failover_and_the_loss_of_the_majority() {
-    let (mut fleet, ports) = (Fleet::new(3), [free_address(), free_address(), free_address()]);
+    let mut fleet = Fleet::new(3);
+    let ports = [free_address(), free_address(), free_address()];
     for (machine, port) in ports.iter().enumerate() {
         fleet.start(machine, 3, &["--etcd", port]);
     }

@@ -100,7 +100,8 @@ fn a_password_can_be_replaced_in_a_full_store() {
 #[test]
 fn a_service_is_listed_only_while_its_check_passes() {
     let fleet = Fleet::founded(1);
-    let (check, log) = (fleet.dir().join("check"), fleet.dir().join("register"));
+    let check = fleet.dir().join("check");
+    let log = fleet.dir().join("register");
     let set_check = |script| std::fs::write(&check, script).unwrap();
     let is_listed = || fleet.run(&["read", "web"]).status.success();
     set_check("exit 1");

@@ -155,9 +155,11 @@ fn garbage_and_replayed_handshakes_do_nothing() {
     let recorder = std::thread::spawn(move || {
         let (mut client, _) = proxy.accept().unwrap();
         let mut server = TcpStream::connect(node).unwrap();
-        let (mut back, mut to_client) = (server.try_clone().unwrap(), client.try_clone().unwrap());
+        let mut back = server.try_clone().unwrap();
+        let mut to_client = client.try_clone().unwrap();
         let answers = std::thread::spawn(move || std::io::copy(&mut back, &mut to_client));
-        let (mut sent, mut part) = (Vec::new(), [0; 4_096]);
+        let mut sent = Vec::new();
+        let mut part = [0; 4_096];
         while let Ok(read @ 1..) = client.read(&mut part) {
             sent.extend_from_slice(&part[..read]);
             server.write_all(&part[..read]).unwrap();
@@ -266,7 +268,8 @@ async fn a_users_certificate_is_not_that_of_a_node() {
     let KvResponse::Status(status) = status else { panic!("no status") };
     for service in [Service::Heartbeat, Service::Replica, Service::Appoint, Service::Bulk] {
         let hello = Hello::new(service, status.cluster.unwrap()).with_disk(status.disk_id);
-        let (node, known) = (machine.node(), known());
+        let node = machine.node();
+        let known = known();
         let dialed = connect::<HeartbeatRequest, HeartbeatResponse>(&node, hello, &known, TIMEOUT);
         let error = dialed.await.map(drop).unwrap_err();
         assert!(error.to_string().contains("to machines only"), "{error}");
@@ -303,7 +306,8 @@ async fn a_wrong_password_a_thousand_times_harms_nobody() {
     };
     let known = KnownCluster::with_credentials(with("root", "wrong"));
     let attempt = || {
-        let (node, known) = (machine.node(), known.clone());
+        let node = machine.node();
+        let known = known.clone();
         async move {
             let hello = Hello::new(Service::Kv, ClusterId::default());
             connect::<KvRequest, KvResponse>(&node, hello, &known, TIMEOUT).await.map(drop)

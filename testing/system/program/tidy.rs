@@ -232,8 +232,8 @@ fn tests(dir: &Path) -> BTreeSet<String> {
 
 #[test]
 fn the_proofs_that_the_guarantees_name_exist() {
-    let (text, tests) =
-        (fs::read_to_string(root().join("docs/internals/guarantees.md")).unwrap(), tests(&root()));
+    let text = fs::read_to_string(root().join("docs/internals/guarantees.md")).unwrap();
+    let tests = tests(&root());
     let mutants = fs::read_to_string(root().join("testing/mutants/protocol.patch")).unwrap();
     let exists = |word: &str| match word {
         _ if let Some((package, name)) = word.split_once('/') => {

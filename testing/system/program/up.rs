@@ -98,7 +98,8 @@ fn a_detached_cluster_runs_until_down_and_keeps_its_data() {
     assert!(status["nodes"].as_array().unwrap().iter().all(|node| node["reachable"] == true));
     check_status(&status, &pids);
     let doctor = quorate(dir, &["doctor"]).output().unwrap();
-    let (found, said) = (stdout(&doctor), stderr(&doctor));
+    let found = stdout(&doctor);
+    let said = stderr(&doctor);
     // The disk of the test machine may be slow or full.
     let troubles: Vec<_> = found.lines().filter(|line| line.starts_with('!')).collect();
     assert!(troubles.iter().all(|trouble| trouble.contains("its disk")), "{found}");
@@ -261,7 +262,8 @@ fn a_registry_whose_disks_are_lost_is_rebuilt_from_the_nodes() {
 #[test]
 fn clients_get_the_address_of_advertise_clients() {
     let dir = tempfile::tempdir().unwrap();
-    let (dir, port) = (dir.path(), quorate_harness::free_pair());
+    let dir = dir.path();
+    let port = quorate_harness::free_pair();
     let server = format!("127.0.0.1:{port}");
     let args = ["serve", "--cluster", &server, "--advertise-clients", "localhost"];
     let _machine = Process::spawn_logged(&mut quorate(dir, &args), &dir.join("log"));

@@ -99,7 +99,8 @@ async fn read_halves(transaction: Transaction) -> Result<Vec<i64>, Error> {
 
 impl Reader {
     async fn balances(self, client: &Client) -> Result<Vec<i64>, Error> {
-        let (all, options) = (Get::of(all_accounts()), ReadOptions::default());
+        let all = Get::of(all_accounts());
+        let options = ReadOptions::default();
         let items = match self {
             Self::Range => {
                 let mut found =
@@ -154,7 +155,8 @@ fn check_total(reader: Reader, balances: &[i64]) {
 
 /// Pays from one account into two others, so it may span all three shards.
 async fn transfer(client: &Client, random: &mut SeededRng) -> Result<(), Error> {
-    let (first, amount) = (random.below(ACCOUNTS), 1 + random.below(50) as i64);
+    let first = random.below(ACCOUNTS);
+    let amount = 1 + random.below(50) as i64;
     let other = |step| account((first + step) % ACCOUNTS);
     let changes =
         &[(other(0), -2 * amount), (other(4), amount), (other(8), amount), (RECEIPTS.into(), 1)];
@@ -180,7 +182,8 @@ struct Scene {
 
 impl Scene {
     async fn play(&self, index: usize, client: &Client, operator: &Operator, seed: u64) {
-        let (actor, mut random) = (ACTORS[index], SeededRng::new(seed + index as u64));
+        let actor = ACTORS[index];
+        let mut random = SeededRng::new(seed + index as u64);
         while !self.is_over.load(Ordering::Relaxed) {
             let outcome = match actor {
                 Actor::Teller => transfer(client, &mut random).await,
@@ -268,13 +271,16 @@ async fn follow(mut changes: Changes, first: Vec<Item>, last: impl Future<Output
     let by_key = |items: Vec<Item>| -> BTreeMap<_, _> {
         items.into_iter().map(|item| (item.key.clone(), item)).collect()
     };
-    let (mut copy, mut last, mut goal) = (by_key(first), std::pin::pin!(last), None);
+    let mut copy = by_key(first);
+    let mut last = std::pin::pin!(last);
+    let mut goal = None;
     while goal.as_ref() != Some(&copy) {
         tokio::select! {
             items = &mut last, if goal.is_none() => goal = Some(by_key(items)),
             next = timeout(TIMEOUT, changes.next()) => {
                 for change in next.expect("the watch goes on").unwrap() {
-                    let (before, item) = (&copy[&change.key], change.item.unwrap());
+                    let before = &copy[&change.key];
+                    let item = change.item.unwrap();
                     let is_next = item.changes == before.changes + 1;
                     assert!(is_next && item.modified > before.modified, "{before:?}, {item:?}");
                     copy.insert(change.key, item);
@@ -312,7 +318,8 @@ async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item>
     }
     check_total(Reader::Range, &Reader::Range.balances(client).await.unwrap());
     let receipts = number(&client.read(RECEIPTS).await.unwrap().unwrap()) as u64;
-    let (done, unknown) = (scene.counts()[0], scene.unknown.load(Ordering::Relaxed));
+    let done = scene.counts()[0];
+    let unknown = scene.unknown.load(Ordering::Relaxed);
     assert!((done..=done + unknown).contains(&receipts), "{receipts} for {done} + {unknown}");
     Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default())
         .all()
@@ -322,10 +329,13 @@ async fn audit(operator: &Operator, client: &Client, scene: &Scene) -> Vec<Item>
 
 #[test]
 fn a_bank_keeps_its_total_while_processes_die_and_accounts_move() {
-    let (acts, seed) = (variable("QUORATE_ACTS", 2), variable("QUORATE_SEED", 1));
+    let acts = variable("QUORATE_ACTS", 2);
+    let seed = variable("QUORATE_SEED", 1);
     eprintln!("QUORATE_ACTS={acts} QUORATE_SEED={seed}");
-    let (mut cluster, scene) = (open_bank(), &Scene::default());
-    let (runtime, operator) = (&cluster.runtime.clone(), &cluster.operator.clone());
+    let mut cluster = open_bank();
+    let scene = &Scene::default();
+    let runtime = &cluster.runtime.clone();
+    let operator = &cluster.operator.clone();
     let client = cluster.client(1);
     let mut listing =
         Listing::new(client.router(), Get::of(all_accounts()), ReadOptions::default());

@@ -26,7 +26,8 @@ fn value(key: &str) -> Value {
 
 async fn fill(client: &Client, prefix: u32, numbers: std::ops::Range<usize>) -> Result<(), Error> {
     let write = |number| async move {
-        let (key, options) = (key(prefix, number), ChangeOptions::default().timeout(TIMEOUT));
+        let key = key(prefix, number);
+        let options = ChangeOptions::default().timeout(TIMEOUT);
         client.router().txn_with(Txn::put(key.as_str(), value(&key)), options).await.map(drop)
     };
     stream::iter(numbers).map(write).buffer_unordered(16).try_collect().await
@@ -57,8 +58,8 @@ fn four_shards_of_256_mib_hold_700_mib() {
     }
     cluster.block_on(async {
         let options = ReadOptions::default().timeout(TIMEOUT);
-        let (mut listing, mut bytes) =
-            (Listing::new(client.router(), Get::of(Range::all()), options), 0);
+        let mut listing = Listing::new(client.router(), Get::of(Range::all()), options);
+        let mut bytes = 0;
         while let Some(page) = listing.next().await.unwrap() {
             for item in page {
                 assert!(item.value == value(&item.key.to_string()), "{}", item.key);

@@ -71,7 +71,8 @@ impl Cluster {
         args: impl Fn(u32) -> Vec<String>,
     ) -> Self {
         let own = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let (runtime, (stop, stopped)) = (own.handle().clone(), oneshot::channel());
+        let runtime = own.handle().clone();
+        let (stop, stopped) = oneshot::channel();
         std::thread::spawn(move || own.block_on(stopped));
         let fleets = (0..shards).map(|_| Fleet::new(machines)).collect();
         let operator = Operator(Vec::new());
@@ -240,7 +241,8 @@ impl Operator {
 
     /// Moves a range from all its owners, and waits until they have dropped it. Fails with a shard's reason.
     pub(crate) async fn move_range(&self, range: &Range, to: u32) -> Result<(), String> {
-        let (to, deadline) = (ShardId(to), Instant::now() + TIMEOUT);
+        let to = ShardId(to);
+        let deadline = Instant::now() + TIMEOUT;
         let mut ordered = Vec::new();
         loop {
             let all = self.statuses().await;

@@ -39,7 +39,8 @@ fn a_move_ends_the_watches_of_a_gateway_that_it_touches_and_no_others() {
     cluster.runtime.spawn(async move { running.run().await });
     let mut subscriber =
         Subscriber::new(feed, own.router().clone(), Arc::new(Budget::new(1 << 20)));
-    let (options, prefix) = (ReadOptions::default(), |text: &str| Range::prefix(&text.into()));
+    let options = ReadOptions::default();
+    let prefix = |text: &str| Range::prefix(&text.into());
     let before = cluster.block_on(async {
         subscriber.add(1, prefix("a/"), None, options).await.unwrap();
         subscriber.add(2, Range::Key("compact_rev_key".into()), None, options).await.unwrap();

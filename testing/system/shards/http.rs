@@ -48,7 +48,8 @@ fn a_watch_resumes_at_any_shard_after_every_change_while_keys_move() {
     });
     check(resumed.collect());
 
-    let (mut listed, mut page) = (Vec::new(), String::new());
+    let mut listed = Vec::new();
+    let mut page = String::new();
     for http in ports.iter().cycle().take(keys.len() + 1) {
         let found = json(&get(http, &format!("/v1/kv?prefix=k/&limit=1{page}"), ""), 200);
         listed.extend(

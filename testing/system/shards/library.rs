@@ -80,7 +80,8 @@ fn a_transaction_that_only_reads_ends_although_its_keys_keep_changing() {
     cluster.block_on(async {
         count(&client, 0).await;
         let reading = client.transaction(|t| {
-            let (count, client) = (&count, &client);
+            let count = &count;
+            let client = &client;
             async move {
                 let first: u64 = t.read_json("1/n").await?.unwrap();
                 // Every run meets a change between its two reads.

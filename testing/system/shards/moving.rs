@@ -33,7 +33,8 @@ async fn write_leased(client: &Client, key: &str, ttl: Duration) -> Lease {
 #[test]
 fn keys_and_watches_outlast_moves_there_and_back() {
     let cluster = Cluster::apart(3, 1);
-    let (client, options) = (cluster.client(1), ReadOptions::default());
+    let client = cluster.client(1);
+    let options = ReadOptions::default();
     let app = Range::prefix(&"app/".into());
     // Both watches begin before there are any shards. One of them is not polled until the end.
     let begin = || {
@@ -41,7 +42,8 @@ fn keys_and_watches_outlast_moves_there_and_back() {
         cluster.block_on(listing.next()).unwrap();
         listing.changes().unwrap()
     };
-    let (mut eager, mut late) = (begin(), begin());
+    let mut eager = begin();
+    let mut late = begin();
     let write = |key, value| cluster.block_on(client.write(key, value)).unwrap();
     let list = || {
         cluster
@@ -78,7 +80,8 @@ fn keys_and_watches_outlast_moves_there_and_back() {
 #[test]
 fn leases_and_locks_outlast_a_move() {
     let cluster = Cluster::start(2, 1);
-    let (client, other) = (cluster.client(1), cluster.client(1));
+    let client = cluster.client(1);
+    let other = cluster.client(1);
     let ttl = Duration::from_secs(6);
     let (kept, dropped, lock) = cluster.block_on(async {
         let kept = write_leased(&client, "app/kept", ttl).await;
@@ -90,7 +93,8 @@ fn leases_and_locks_outlast_a_move() {
     cluster.block_on(eventually("one waits", async || (queue().await == 2).then_some(())));
 
     cluster.move_prefix("app/", 2);
-    let (moved, target) = (tokio::time::Instant::now(), cluster.operator.shard(2));
+    let moved = tokio::time::Instant::now();
+    let target = cluster.operator.shard(2);
     drop(dropped);
     cluster.block_on(async {
         let has = async |key: &str| target.read(key).await.unwrap().is_some();

@@ -45,7 +45,8 @@ fn a_shard_that_is_down_takes_only_its_own_keys() {
             client.router().query(Txn::get("2/k"), ReadOptions::default().timeout(BRIEF)).await;
         let Err(Error::Unavailable { why }) = lost else { panic!("{lost:?}") };
         assert!(why.contains("shard 2"), "{why}");
-        let (all, brief) = (put_all(&["1/k", "2/k"], "half"), ChangeOptions::default());
+        let all = put_all(&["1/k", "2/k"], "half");
+        let brief = ChangeOptions::default();
         let lost = client.router().txn_with(all, brief.timeout(BRIEF)).await;
         assert!(matches!(lost, Err(Error::Unavailable { .. })), "{lost:?}");
     });
@@ -84,7 +85,8 @@ fn prepare(cluster: &Cluster, attempt: Attempt, key: &str) {
 }
 
 fn commit(cluster: &Cluster, attempt: Attempt, key: &str) -> Result<Answer, Error> {
-    let (txn, others) = (Txn::put(key, "committed"), vec![ShardId(3)]);
+    let txn = Txn::put(key, "committed");
+    let others = vec![ShardId(3)];
     let commit = ShardCommand::Commit { attempt, txn, others };
     cluster.block_on(cluster.operator.send(attempt.home.0, commit))
 }
@@ -95,7 +97,8 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
     let client = cluster.client(1);
 
     // One client dies after its commit, and one before. Until then, no part can ask its home.
-    let (committed, abandoned) = (new_attempt(&cluster, 1), new_attempt(&cluster, 2));
+    let committed = new_attempt(&cluster, 1);
+    let abandoned = new_attempt(&cluster, 2);
     cluster.fleet_mut(1).kill(0);
     cluster.fleet_mut(2).kill(0);
     prepare(&cluster, committed, "3/committed");
@@ -126,8 +129,9 @@ fn the_part_of_a_dead_client_is_unlocked_as_its_home_has_decided() {
 fn a_list_gets_through_although_some_key_is_always_locked() {
     let cluster = Cluster::start(2, 1);
     cluster.move_prefix("2/", 2);
-    let (client, operator, first) =
-        (cluster.client(1), &cluster.operator, new_attempt(&cluster, 1));
+    let client = cluster.client(1);
+    let operator = &cluster.operator;
+    let first = new_attempt(&cluster, 1);
     let prepare = |number: u128| {
         let attempt = Attempt { id: AttemptId(number), ..first };
         operator

@@ -85,8 +85,10 @@ fn a_shard_that_is_down_is_named_with_all_that_waits_for_it() {
 fn users_and_revoked_certificates_reach_every_shard_or_the_command_says_so() {
     let mut cluster = Cluster::apart_with_tls(2, &["root"]);
     cluster.join(2);
-    let (machine, root) = (cluster.certificates("machine").unwrap(), cluster.certificates("root"));
-    let (machine, root) = (machine.to_str().unwrap(), root.as_ref().unwrap().to_str().unwrap());
+    let machine = cluster.certificates("machine").unwrap();
+    let root = cluster.certificates("root");
+    let machine = machine.to_str().unwrap();
+    let root = root.as_ref().unwrap().to_str().unwrap();
     let added = cluster.run(&["user", "add", "root", "--certificate"]);
     assert!(added.status.success() && !stderr(&added).contains("shard"), "{}", stderr(&added));
     assert_eq!(cluster.fleet(2).run_ok(&["auth", "status", "--tls", machine]), "on\n");

@@ -28,13 +28,15 @@ fn commands_work_through_one_port_with_tls_users_and_shards() {
     cluster.run_ok(&["user", "add", "root", "--certificate"]);
     cluster.join(2);
     cluster.move_prefix("app/2/", 2);
-    let (root, server) = (cluster.certificates("root").unwrap(), &cluster.fleet(1).addresses[0]);
+    let root = cluster.certificates("root").unwrap();
+    let server = &cluster.fleet(1).addresses[0];
     let authority = cluster.dir().join("authority");
     std::fs::create_dir(&authority).unwrap();
     std::fs::copy(root.join("ca.pem"), authority.join("ca.pem")).unwrap();
 
     for (round, port) in [server.clone(), node_beside(server).unwrap()].iter().enumerate() {
-        let (tunnel, fleet) = (outside.forward(port), cluster.fleet(1));
+        let tunnel = outside.forward(port);
+        let fleet = cluster.fleet(1);
         let as_root = |line: &str| {
             let mut command = command(fleet, &tunnel, line);
             succeeds(command.env("QUORATE_TLS", &root).env("QUORATE_NEW_PASSWORD", "open sesame"))
@@ -123,7 +125,8 @@ fn another_cluster_at_an_advertised_address_gets_no_request() {
         let mut fleet = Fleet::new(1);
         fleet.start(0, 1, args);
         fleet.wait_whole(1);
-        let (address, tunnel) = (&fleet.addresses[0], outside.forward(&fleet.addresses[0]));
+        let address = &fleet.addresses[0];
+        let tunnel = outside.forward(&fleet.addresses[0]);
         outside.run(|| {
             let serve = ["serve", "--cluster", address, "--listen", address, "--data", "local"];
             let log = fleet.dir().join("log-local");

@@ -95,7 +95,8 @@ fn a_read_via_an_address_is_answered_there_or_not_at_all() {
 
     let gone = (fleet.coordinator() + 1) % 3;
     fleet.kill(gone);
-    let (servers, gone) = (fleet.addresses.join(","), &fleet.addresses[gone]);
+    let servers = fleet.addresses.join(",");
+    let gone = &fleet.addresses[gone];
     let shell = |line: String| run_script(fleet.dir(), &["shell", "--server", &servers], line);
     expect(&shell(format!("read k -v --via {}", observer.address)), 0, &format!("{id} answered"));
     expect(&shell(format!("read k --timeout 200ms --via {gone}")), 5, gone);
@@ -237,7 +238,8 @@ fn an_observer_and_its_checkpoint_give_the_same_backup_as_the_cluster() {
     assert!(weak.lines().skip(1).filter(is_lasting).eq(wanted.lines().skip(1).filter(is_lasting)));
 
     observer.stop();
-    let (dir, data) = (fleet.dir(), observer.data.to_str().unwrap());
+    let dir = fleet.dir();
+    let data = observer.data.to_str().unwrap();
     let made = fleet.run(&["backup", "all.jsonl", "--checkpoint", data]);
     expect(&made, 0, "the checkpoint was written ");
     expect(&fleet.run(&["backup", "none", "--checkpoint", "all.jsonl"]), 2, "looks like a backup");

@@ -61,7 +61,8 @@ struct Scene {
 #[test]
 fn three_sites_have_each_reading_once_whatever_is_killed() {
     let number = |name| std::env::var(name).map_or(1, |text| text.parse::<u64>().unwrap());
-    let (seed, acts) = (number("QUORATE_SEED"), number("QUORATE_ACTS"));
+    let seed = number("QUORATE_SEED");
+    let acts = number("QUORATE_ACTS");
     eprintln!(
         "QUORATE_SEED={seed} QUORATE_ACTS={acts} cargo test --workspace --test sites -- scene::"
     );

@@ -224,7 +224,8 @@ fn an_invalid_line_is_set_aside_and_the_others_are_published() {
     fleet.run_ok(&["settings", "set", "value_bytes_max", "100B"]);
     fleet.run_ok(&["settings", "set", "value_pattern", "[A-Za-z0-9]*"]);
     wait_until("the pattern holds", || !fleet.run(&["write", "k", "?"]).status.success());
-    let (long, huge) = ("x".repeat(101), "x".repeat(2 << 20));
+    let long = "x".repeat(101);
+    let huge = "x".repeat(2 << 20);
     let input = format!("{}no!\n{long}\n{huge}\n{}", numbers(1..=9), numbers(10..=20));
     assert_ends(spool(&fleet, "a", &[], &input), 3, "lines left out: 3");
     assert_eq!(published(&fleet), numbers(1..=20));

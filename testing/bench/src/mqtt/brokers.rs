@@ -27,7 +27,9 @@ impl Broker {
     /// Three servers. Their streams for MQTT have three replicas.
     pub(super) async fn nats(testbed: &Testbed, program: &Path) -> Result<Self> {
         let all = free_addresses(9)?;
-        let (addresses, peers, clients) = (&all[..3], &all[3..6], &all[6..]);
+        let addresses = &all[..3];
+        let peers = &all[3..6];
+        let clients = &all[6..];
         let routes: Vec<_> = peers.iter().map(|peer| format!("nats://{peer}")).collect();
         let mut processes = Processes::new(testbed);
         for at in 0..3 {
@@ -47,7 +49,8 @@ impl Broker {
     /// One process that stores nothing. It gets Quorate's window and its socket option. With its default queue, it
     /// drops messages under this load.
     pub(super) async fn mosquitto(testbed: &Testbed, program: &Path) -> Result<Self> {
-        let (port, dir) = (free_ports(1)?[0], testbed.empty_dir("mosquitto")?);
+        let port = free_ports(1)?[0];
+        let dir = testbed.empty_dir("mosquitto")?;
         let config = format!(
             "listener {port} 127.0.0.1\nallow_anonymous true\n\
              max_inflight_messages 128\nmax_queued_messages 0\nset_tcp_nodelay true\n"

@@ -89,7 +89,8 @@ impl Client {
     }
 
     pub(super) fn queue_message(&mut self, topic: &str, payload: &[u8]) {
-        let (id, length) = (self.next_id(), (topic.len() as u16).to_be_bytes());
+        let id = self.next_id();
+        let length = (topic.len() as u16).to_be_bytes();
         self.queue(PUBLISH, &[&length, topic.as_bytes(), &id, payload]);
     }
 

@@ -118,7 +118,8 @@ async fn connect_all(
     address: &str,
     hellos: impl Iterator<Item = Hello>,
 ) -> Result<Vec<(Hello, Client)>> {
-    let (mut connecting, mut clients) = (JoinSet::<Result<_>>::new(), Vec::new());
+    let mut connecting = JoinSet::<Result<_>>::new();
+    let mut clients = Vec::new();
     for hello in hellos {
         if connecting.len() >= CONNECTING_MAX {
             clients.push(connecting.join_next().await.expect("there are some")??);
@@ -141,7 +142,8 @@ async fn add_users(store: &Quorate, hellos: &[Hello]) -> Result<()> {
     let name = |text: &str| text.parse::<Name>().map_err(|why| anyhow!(why));
     let client = store.connect().await?;
     let salt = Operator::new(client.router()).status(TIMEOUT).await.server?.1.cluster;
-    let (role, keys) = (name("devices")?, Range::prefix(&"mqtt/{user}/".into()));
+    let role = name("devices")?;
+    let keys = Range::prefix(&"mqtt/{user}/".into());
     let mut changes = vec![
         AccessChange::AddUser { user: name(ROOT)?, password: None },
         AccessChange::AddRole { role: role.clone() },

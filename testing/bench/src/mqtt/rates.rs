@@ -122,14 +122,16 @@ async fn turn(broker: &mut Broker, row: Row, name: &str, times: Times) -> Result
 
     sleep(times.warm).await;
     traffic.latencies_us.borrow_mut().reset();
-    let (began, cpu) = (Instant::now(), broker.processes.cpu());
+    let began = Instant::now();
+    let cpu = broker.processes.cpu();
     let before = traffic.delivered_counts();
     sleep(times.window).await;
     let stalled = before.iter().zip(traffic.delivered_counts()).filter(|(old, new)| *old == new);
     let stalled = stalled.count();
     ensure!(stalled == 0, "no message of {stalled} publishers was delivered");
     let latencies_us = traffic.latencies_us.borrow().clone();
-    let (took, cpu) = (began.elapsed(), broker.processes.cpu() - cpu);
+    let took = began.elapsed();
+    let cpu = broker.processes.cpu() - cpu;
     if let Some(ended) = tasks.try_join_next() {
         ended??;
     }
@@ -153,7 +155,8 @@ async fn publish(
     traffic: Rc<Traffic>,
 ) -> Result<()> {
     let (delivered, wake) = &traffic.delivered[number];
-    let (mut sent, mut acknowledged) = (0, 0);
+    let mut sent = 0;
+    let mut acknowledged = 0;
     loop {
         while sent < delivered.get().min(acknowledged) + window {
             let mut payload = [0; PAYLOAD_BYTES];

@@ -29,8 +29,10 @@ impl Etcd {
         let mut processes = Processes::new(testbed);
         for at in 0..3 {
             let dir = testbed.empty_dir(&format!("{name}-{at}"))?;
-            let (member, data) = (format!("e{at}"), dir.join("data").display().to_string());
-            let (client, peer) = (url(clients[at]), url(peers[at]));
+            let member = format!("e{at}");
+            let data = dir.join("data").display().to_string();
+            let client = url(clients[at]);
+            let peer = url(peers[at]);
             let mut args = strings(["--name", &member, "--data-dir", &data]);
             args.extend(strings(["--listen-client-urls", &client]));
             args.extend(strings(["--advertise-client-urls", &client]));

@@ -59,7 +59,8 @@ impl Store for Nats {
         let mut processes = Processes::new(testbed);
         for at in 0..3 {
             let dir = testbed.empty_dir(&format!("nats-{at}"))?;
-            let (name, data) = (format!("n{at}"), dir.display().to_string());
+            let name = format!("n{at}");
+            let data = dir.display().to_string();
             let mut args = strings(["--addr", "127.0.0.1", "--port", &clients[at].to_string()]);
             args.extend(strings(["--server_name", &name, "--jetstream", "--store_dir", &data]));
             args.extend(strings(["--cluster_name", "bench", "--cluster", &url(peers[at])]));

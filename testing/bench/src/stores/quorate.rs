@@ -76,10 +76,12 @@ impl Quorate {
         let address = |port: u16| format!("127.0.0.1:{port}");
         let servers: Vec<_> = ports.iter().take(SERVERS).map(|port| address(*port)).collect();
         let cluster = servers.join(",");
-        let (mut processes, mut dirs) = (Processes::new(testbed), Vec::new());
+        let mut processes = Processes::new(testbed);
+        let mut dirs = Vec::new();
         for (at, port) in ports.iter().enumerate() {
             let dir = testbed.empty_dir(&format!("{name}-{at}"))?;
-            let (listen, data) = (address(*port), dir.join("data").display().to_string());
+            let listen = address(*port);
+            let data = dir.join("data").display().to_string();
             let args = ["serve", "--cluster", &cluster, "--listen", &listen, "--data", &data];
             let mut args = strings(args);
             args.extend(etcd.get(at).map(|at| format!("--etcd={at}")));
@@ -229,7 +231,8 @@ impl Store for QuorateByEtcd {
     fn facts(testbed: &Testbed) -> Result<Facts> {
         let facts = Quorate::facts(testbed)?;
         let flags = "the same with `--etcd`, used through etcd's client".to_owned();
-        let (name, store) = (Self::NAME.to_owned(), "Quorate as etcd".to_owned());
+        let name = Self::NAME.to_owned();
+        let store = "Quorate as etcd".to_owned();
         Ok(Facts { name, store, flags, ..facts })
     }
 

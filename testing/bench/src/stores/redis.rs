@@ -48,7 +48,8 @@ impl Store for Redis {
         let mut processes = Processes::new(testbed);
         for (at, port) in ports.iter().enumerate() {
             let dir = testbed.empty_dir(&format!("redis-{at}"))?;
-            let (port, data) = (port.to_string(), dir.display().to_string());
+            let port = port.to_string();
+            let data = dir.display().to_string();
             let mut args = strings(["--port", &port, "--bind", "127.0.0.1", "--dir", &data]);
             args.extend(strings(["--appendonly", "yes", "--appendfsync", "always"]));
             if at > 0 {

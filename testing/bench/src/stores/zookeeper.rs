@@ -261,7 +261,8 @@ impl Decoder for Jute {
         }
         input.advance(4);
         let mut reply = input.split_to(length).freeze();
-        let (_number, _transaction) = (reply.get_i32(), reply.get_i64());
+        let _number = reply.get_i32();
+        let _transaction = reply.get_i64();
         Ok(Some(Reply { error: reply.get_i32(), answer: reply }))
     }
 }

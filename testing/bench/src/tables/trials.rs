@@ -84,7 +84,8 @@ fn gaps(
         let healthy = Spread::of(failover.with_return_ms.iter().copied());
         let healthy = healthy
             .map_or_else(String::new, |gaps| format!("{:.0}, {:.0}", gaps.median, gaps.most));
-        let (store, rounds) = (display_name(results, &failover.store), failover.gaps_ms.len());
+        let store = display_name(results, &failover.store);
+        let rounds = failover.gaps_ms.len();
         let Spread { median, least, most } = gaps;
         writeln!(
             text,
@@ -145,7 +146,8 @@ fn memory(text: &mut String, results: &Results) -> Result<()> {
     )?;
     writeln!(text, "| --- | --- | --- | --- | --- |")?;
     for many in &results.many_keys {
-        let (largest, own) = (many.largest_mb, many.largest_own_mb);
+        let largest = many.largest_mb;
+        let own = many.largest_own_mb;
         writeln!(
             text,
             "| {} | {:.0} | {:.0}, {:.0} | {:.0}, {:.0} | {:.0} |",
@@ -268,7 +270,8 @@ fn pair(text: &mut String, pair: &Pair, other: &str, usual: &str) -> Result<()> 
     for row in ROWS.iter().map(|row| row.name) {
         let cells = |figure: fn(&Sample) -> f64, show: fn(f64) -> String| {
             let [other, usual] = sides.map(|side| Spread::of(side.figures(row, figure)));
-            let (other, usual) = (show(other?.median), show(usual?.median));
+            let other = show(other?.median);
+            let usual = show(usual?.median);
             let Spread { median, least, most } = pair.ratio(row, figure)?;
             Some(format!("{other} against {usual} | {median:.2}x ({least:.2} to {most:.2})"))
         };

@@ -80,7 +80,8 @@ pub(crate) async fn measure(
         sleep(POLL_INTERVAL).await;
     }
     let start = load.begin_window(store.processes())?;
-    let (from, began) = (load.answered(), Instant::now());
+    let from = load.answered();
+    let began = Instant::now();
     while load.answered() < from + missed_writes {
         if began.elapsed() > Duration::from_secs(10 + missed_writes / WRITES_PER_SECOND_MIN) {
             bail!("only {} writes with two nodes", load.answered() - from);

@@ -46,11 +46,12 @@ pub(crate) async fn measure(
     for row in ROWS.iter().filter(|row| LOADS.contains(&row.name)) {
         let end = Instant::now() + Duration::from_secs_f64(minutes * 60.0);
         let mut running = RunningLoad::start(&store, data, row.load(1)).await?;
-        let (mut sums, mut is_last) = ([None::<Measured>, None], false);
+        let mut sums = [None::<Measured>, None];
+        let mut is_last = false;
         while !is_last {
             let is_during = is_checkpointing(&store);
-            let (start, before) =
-                (running.begin_next_window(store.processes())?, running.answered());
+            let start = running.begin_next_window(store.processes())?;
+            let before = running.answered();
             loop {
                 sleep(POLL_INTERVAL).await;
                 is_last = Instant::now() >= end;

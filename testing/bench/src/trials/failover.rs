@@ -64,7 +64,9 @@ pub(crate) async fn measure<S: Store>(
     let progress = Arc::new(Progress::default());
     let connection = store.connect_with_failover().await?;
     let writer = tokio::spawn(write(connection, S::WRITE_TIMEOUT, data.clone(), progress.clone()));
-    let (mut gaps_ms, mut with_return_ms, mut ended_ms) = (Vec::new(), Vec::new(), Vec::new());
+    let mut gaps_ms = Vec::new();
+    let mut with_return_ms = Vec::new();
+    let mut ended_ms = Vec::new();
     sleep(SETTLE).await;
     for _ in 0..rounds {
         let [gap, with_return, ended] = round(&mut store, &progress, loss).await?;
@@ -133,7 +135,8 @@ async fn write<C: Connection>(
     let mut rng = Rng(0xfa11);
     let mut last = Instant::now();
     while !progress.is_over.load(Ordering::Relaxed) {
-        let (key, value) = (data.key(&mut rng), data.value(&mut rng));
+        let key = data.key(&mut rng);
+        let value = data.value(&mut rng);
         match timeout(attempt_timeout, connection.write(key, value)).await {
             Ok(Ok(())) => {
                 let gap_us = u64::try_from(last.elapsed().as_micros()).unwrap_or(u64::MAX);

@@ -14,7 +14,8 @@ use crate::Seeds;
 
 pub(crate) fn all(seeds: &Seeds) {
     use_toy_signatures(true);
-    let (file, height) = (file(), Height(1));
+    let file = file();
+    let height = Height(1);
     let rights = Rights {
         name: "alice".parse().expect("a name"),
         prefixes: vec!["a".into()],
@@ -50,7 +51,8 @@ pub(crate) fn all(seeds: &Seeds) {
     let request = block.requests()[0].clone();
     let tell = |gossip| encode(&Ask::Tell(Message { height, gossip }));
     let applied = state.apply(&block);
-    let (outcomes, head) = (applied.answers[0].1.clone(), applied.growth.head);
+    let outcomes = applied.answers[0].1.clone();
+    let head = applied.growth.head;
     let signatures =
         [1, 2].map(|it| (Seat(it), Statement::TreeHead(head).sign(file.id(), &key(it)))).into();
     let receipt = Receipt {

@@ -119,7 +119,8 @@ fn entry(index: u64) -> Entry {
         done: RequestNumber(1),
         born: Index(1),
     };
-    let (time, author) = (Timestamp(1_000 + index), Author { who: user(), via: Via::Gateway });
+    let time = Timestamp(1_000 + index);
+    let author = Author { who: user(), via: Via::Gateway };
     Entry { id: entry_id(index), time, author, token: Some(token), command: Command::Txn(txn()) }
 }
 

@@ -221,7 +221,8 @@ fn source_requests(seeds: &Seeds) {
 
 fn source_answers(seeds: &Seeds) {
     let news = News { view: Some(view()), nodes: nodes(), ..News::default() };
-    let (offer, source) = (Offer::Entries(batch(&[entry(8)])), Store::new().position());
+    let offer = Offer::Entries(batch(&[entry(8)]));
+    let source = Store::new().position();
     let followed = Followed { offer, source, age: Some(Millis(20)), waited: Millis(5) };
     answer(
         seeds,
@@ -361,7 +362,12 @@ pub(crate) fn answers(seeds: &Seeds) {
     );
     let fingerprint = Fingerprint(5);
     let holds = Holds::State(fingerprint);
-    let prepared = Prepared { position: entry_id(7), log_base: entry_id(1), applied: entry_id(6), rules_known: 2 };
+    let prepared = Prepared {
+        position: entry_id(7),
+        log_base: entry_id(1),
+        applied: entry_id(6),
+        rules_known: 2,
+    };
     answer(
         seeds,
         5,

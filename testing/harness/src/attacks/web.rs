@@ -108,7 +108,8 @@ impl Events {
         let head =
             format!("GET /v1/watch?{query} HTTP/1.0\r\nLast-Event-ID: {last_id}\r\n{headers}\r\n");
         stream.write_all(head.as_bytes()).ok()?;
-        let (mut lines, mut head) = (BufReader::new(stream), String::new());
+        let mut lines = BufReader::new(stream);
+        let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             lines.read_line(&mut head).ok().filter(|bytes| *bytes > 0)?;
         }
@@ -126,7 +127,9 @@ impl Iterator for Events {
     type Item = (String, Json);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let (mut name, mut id, mut data) = (String::new(), None, None);
+        let mut name = String::new();
+        let mut id = None;
+        let mut data = None;
         let deadline = Instant::now() + TIMEOUT;
         loop {
             // An idle stream keeps sending ids, so the timeout of the socket is not enough.

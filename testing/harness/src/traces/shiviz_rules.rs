@@ -47,7 +47,8 @@ fn parse(parser: &str, log: &str) -> BTreeMap<String, Vec<(String, Clock)>> {
         assert!(names.contains(&name), "does not have the necessary named capture groups");
     }
     let mut hosts: BTreeMap<String, Vec<(String, Clock)>> = BTreeMap::new();
-    let (mut end, mut digits) = (0, None);
+    let mut end = 0;
+    let mut digits = None;
     for found in expression.captures_iter(log) {
         let whole = found.get(0).unwrap();
         assert_eq!(log[end..whole.start()].trim(), "", "no line is skipped");

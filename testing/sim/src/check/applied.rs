@@ -96,7 +96,8 @@ impl Applied {
             let revision = store.revision();
             let (lowest, highest) =
                 self.revisions.entry(store.incarnation()).or_insert((revision, revision));
-            (*lowest, *highest) = (revision.min(*lowest), revision.max(*highest));
+            *lowest = revision.min(*lowest);
+            *highest = revision.max(*highest);
         }
         // If its first run was abandoned, a change may run again.
         let is_first =
@@ -177,7 +178,8 @@ impl Applied {
         *figures.events.entry("late copy of a change").or_default() += self.late_copies;
         for (older, newer) in self.revisions.iter().zip(self.revisions.iter().skip(1)) {
             figures.count("jump of revisions checked");
-            let ((_, highest), (lowest, _)) = (older.1, newer.1);
+            let (_, highest) = older.1;
+            let (lowest, _) = newer.1;
             self.wrong.unless(highest < lowest, || format!("revisions fall: {older:?}, {newer:?}"));
         }
         for (change, (entry_id, answer)) in &self.answers {

@@ -41,7 +41,8 @@ impl Copies {
         if is_new && std::mem::take(&mut self.is_abandoning) {
             self.machines.clear();
         }
-        let (members, is_first) = (state.members(), self.registry.is_none());
+        let members = state.members();
+        let is_first = self.registry.is_none();
         for (node, known) in state.directory.iter() {
             let Some(host) = host_of(&known.address) else { continue };
             if known.removed {

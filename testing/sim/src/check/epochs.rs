@@ -29,7 +29,8 @@ impl Epochs {
 
     /// A majority of the seats has this state on disk.
     pub(crate) fn persisted(&mut self, state: &State) {
-        let (newest, before) = (state.newest.epoch, self.newest);
+        let newest = state.newest.epoch;
+        let before = self.newest;
         self.wrong.unless(newest >= before, || format!("epoch {newest} follows {before}"));
         self.newest = newest;
         let seats: BTreeSet<DiskId> = state.seats.keys().copied().collect();

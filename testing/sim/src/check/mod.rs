@@ -152,12 +152,14 @@ pub(crate) struct NodeProbe<'a> {
 
 impl<'a> NodeProbe<'a> {
     pub(crate) fn new(checks: &'a mut Checks, core: &Core) -> Self {
-        let (node, has_state) = (core.node().unwrap_or_default(), core.replica().has_state());
+        let node = core.node().unwrap_or_default();
+        let has_state = core.replica().has_state();
         Self { checks, node, has_state }
     }
 
     fn log(&mut self, what: impl FnOnce() -> String) {
-        let (now, node) = (self.checks.now, self.node);
+        let now = self.checks.now;
+        let node = self.node;
         self.checks.trace.log(|| format!("{now} {node} {}", what()));
     }
 }
@@ -238,7 +240,8 @@ impl Probe for ObserverProbe<'_> {
 
 impl NodeProbe<'_> {
     fn state_replaced(&mut self) {
-        let (may_differ, node) = (self.checks.may_differ, self.node);
+        let may_differ = self.checks.may_differ;
+        let node = self.node;
         self.checks
             .fingerprints
             .unless(may_differ, || format!("{node} replaces its state, which was not damaged"));

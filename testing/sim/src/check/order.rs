@@ -98,7 +98,8 @@ impl Order {
         let mut changes: BTreeMap<Revision, Vec<KeyChange>> = BTreeMap::new();
         for entry in history.iter().copied().cloned() {
             let before = WatchPosition { revision: store.revision(), changes: 0 };
-            let (command, usage) = (entry.command.clone(), store.quotas());
+            let command = entry.command.clone();
+            let usage = store.quotas();
             let mut result = store.apply(entry);
             while result.is_none() {
                 result = store.apply_more();

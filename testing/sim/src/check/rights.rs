@@ -112,13 +112,15 @@ impl Rights {
         log: impl Iterator<Item = (&'a Entry, &'a ApplyResult)>,
         figures: &mut Figures,
     ) {
-        let (mut rules, mut history) = (Rules::default(), Vec::new());
+        let mut rules = Rules::default();
+        let mut history = Vec::new();
         for (entry, result) in log {
             let answer = self.check_entry(&rules, entry, result, figures);
             if let (Command::Access(changes), Some(Answer::Txn(done))) = (&entry.command, answer) {
                 figures.count("rights changed");
                 history.push(rules.clone());
-                (rules.index, rules.revision) = (entry.id.index, done.revision);
+                rules.index = entry.id.index;
+                rules.revision = done.revision;
                 changes.iter().cloned().for_each(|change| rules.change(change));
             }
         }

@@ -131,7 +131,8 @@ impl Host {
     }
 
     pub(crate) fn discard_checkpoints(&mut self) {
-        (self.checkpoint, self.old_checkpoint) = (None, None);
+        self.checkpoint = None;
+        self.old_checkpoint = None;
     }
 
     // Disk faults.
@@ -172,7 +173,8 @@ impl Host {
         let state = state.unwrap_or_else(|| Store::with_limits(plan.session_limits));
         let recovered =
             checkpoint::reconcile_log(&mut log, &state).map_err(|why| why.to_string())?;
-        let (epochs, meta) = (log.epochs(), *log.meta());
+        let epochs = log.epochs();
+        let meta = *log.meta();
         let started = Started {
             rot: report.rot.is_some(),
             metas: self.last_meta.take().map(|last| (last, meta)),
@@ -181,7 +183,9 @@ impl Host {
                 .collect(),
             applied: state.applied(),
         };
-        let (address, disk_id, identity) = (self.address(), self.disk_id, self.identity);
+        let address = self.address();
+        let disk_id = self.disk_id;
+        let identity = self.identity;
         let myself =
             NodeIdentity { address, public_address: None, disk_id, certificate: None, identity };
         let settings = Settings { version: 0, ..plan.settings.clone() };
@@ -243,7 +247,9 @@ impl Host {
     pub(crate) fn wipe(&mut self, rng: &mut SeededRng) {
         self.disk = TornDisk::default();
         self.discard_checkpoints();
-        (self.disk_id, self.identity, self.last_meta) = (new_disk_id(rng), None, None);
+        self.disk_id = new_disk_id(rng);
+        self.identity = None;
+        self.last_meta = None;
     }
 
     /// Flips a bit of the checkpoint. False if there is none.

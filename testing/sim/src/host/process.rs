@@ -137,7 +137,8 @@ impl Process {
     ) {
         match request {
             Request::Node(request) => {
-                let (call, deadline) = (NodeCall(call.0), now + Millis(REQUEST_MS));
+                let call = NodeCall(call.0);
+                let deadline = now + Millis(REQUEST_MS);
                 let request = match *request {
                     driver::Request::Source(SourceRequest::Forward { author, request }) => {
                         assert!(request.needs_coordinator(), "an observer forwards {request:?}");
@@ -329,7 +330,8 @@ impl Process {
     }
 
     pub(crate) fn describe(&self) -> String {
-        let (node, replica) = (self.driver.node(), self.driver.node().replica());
+        let node = self.driver.node();
+        let replica = self.driver.node().replica();
         format!(
             "{} {:?} registered {} promised {} last {} durable {} applied {} copying {} \
              has state {} marked {} view {:?} coordinator {:?}",

@@ -96,7 +96,8 @@ impl Caller {
             (Role::Writer | Role::Administrator, ..40) => submit(put),
             (Role::Writer | Role::Administrator, 40..50) => submit(Txn::delete(key.as_str())),
             (Role::Writer | Role::Administrator, 50..58) => {
-                let (range, target) = (Range::Key(key.into()), Target::Modified(self.seen));
+                let range = Range::Key(key.into());
+                let target = Target::Modified(self.seen);
                 submit(Txn {
                     compares: vec![Compare { range, relation: Relation::Equal, target }],
                     ..put

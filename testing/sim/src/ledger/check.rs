@@ -172,7 +172,8 @@ impl Checks {
     }
 
     fn block(&mut self, decided: &Decided) {
-        let (block, height) = (&decided.block, decided.block.height);
+        let block = &decided.block;
+        let height = decided.block.height;
         if let Some(first) = self.blocks.get(height.0 as usize - 1) {
             let is_same = first.block.hash() == block.hash();
             return self.unless(is_same, "agreement", || format!("there are two blocks {height}"));

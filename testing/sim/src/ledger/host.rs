@@ -79,7 +79,8 @@ impl Host {
     pub(super) fn stop(&mut self, unsynced_percent_kept: u64) {
         let unsynced = (self.log.len() - self.synced) as u64;
         self.log.truncate(self.synced + (unsynced * unsynced_percent_kept / 100) as usize);
-        (self.machine, self.wake_at) = (None, None);
+        self.machine = None;
+        self.wake_at = None;
         self.calls.clear();
         self.fetches.clear();
     }

@@ -130,8 +130,8 @@ impl World {
                 self.reply(to, asker, Err("nobody listens".to_owned()));
             }
             Happening::Ask { to, asker, ask } => {
-                let (call, most) =
-                    (CallId(self.scheduler.next_serial()), self.rng.between(1, 20) as usize);
+                let call = CallId(self.scheduler.next_serial());
+                let most = self.rng.between(1, 20) as usize;
                 let host = &mut self.hosts[to];
                 host.calls.insert(call, asker);
                 let event = match ask {
@@ -227,7 +227,8 @@ impl World {
         );
         let is_torn = self.rng.permille(self.weather.torn_permille);
         if !host.write(&effects, if is_torn { self.rng.below(4) as usize } else { usize::MAX }) {
-            let (key, kept) = (host.key.public(), host.blocks.len() as u64);
+            let key = host.key.public();
+            let kept = host.blocks.len() as u64;
             let durable = effects
                 .iter()
                 .filter(|it| matches!(it, Effect::Keep(it) if it.block.height.0 <= kept));
@@ -245,7 +246,8 @@ impl World {
     }
 
     fn carry_out(&mut self, at: usize, effect: Effect) {
-        let (from, side) = (self.hosts[at].key.public(), self.hosts[at].side);
+        let from = self.hosts[at].key.public();
+        let side = self.hosts[at].side;
         self.checks.effect(&from, &effect);
         match effect {
             Effect::Send { to, message } => {
@@ -332,12 +334,13 @@ impl World {
             return self.wake_caller(at, wake_at);
         }
         let round = call.next_round(&caller.session, now).expect("only those with a key submit");
-        let (asker, wake_at) =
-            (Asker::Caller { caller: at, call: *id, question: round.question }, call.wake_at());
+        let asker = Asker::Caller { caller: at, call: *id, question: round.question };
+        let wake_at = call.wake_at();
         if let Ask::Submit { request, .. } = &round.ask {
             self.checks.note_signed(request, *id);
         }
-        let (file, side) = (caller.session.file().clone(), caller.side);
+        let file = caller.session.file().clone();
+        let side = caller.side;
         file.members()
             .for_each(|(_, member)| self.ask(side, &member.key, asker, round.ask.clone()));
         self.wake_caller(at, wake_at);
@@ -373,7 +376,8 @@ impl World {
                         } else {
                             "receipt"
                         });
-                        (caller.last_receipt, caller.has_allowed) = (Some(receipt), true);
+                        caller.last_receipt = Some(receipt);
+                        caller.has_allowed = true;
                     }
                     Done::Found(Found::Changes(_, up_to), _) => caller.watched = up_to,
                     Done::Found(Found::Compacted(oldest), _) => caller.watched.revision = oldest,

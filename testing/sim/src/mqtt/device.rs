@@ -72,7 +72,8 @@ impl Device {
 
     /// The first packet on a new socket.
     pub(super) fn connect(&mut self, socket: u64, rng: &mut SeededRng) -> Connect {
-        (self.socket, self.changing) = (Some(socket), None);
+        self.socket = Some(socket);
+        self.changing = None;
         let (is_clean, expiry_s) = match self.traits.kind {
             Kind::Stored => (false, NEVER),
             Kind::Passing => (true, 0),
@@ -109,7 +110,8 @@ impl Device {
 
     /// What it has not finished, if anything.
     pub(super) fn open_work(&self) -> Option<String> {
-        let (unfinished, unreleased) = (self.unfinished.len(), &self.unreleased);
+        let unfinished = self.unfinished.len();
+        let unreleased = &self.unreleased;
         let awaits_release = self.traits.kind != Kind::Fickle && !unreleased.is_empty();
         let is_open = !self.is_accepted || unfinished > 0 || self.changing.is_some();
         (is_open || awaits_release).then(|| {
@@ -130,7 +132,8 @@ impl Device {
     ) {
         let subscriptions = &mut checks.history.devices[self.number].subscriptions;
         if self.changing.is_none() && (subscriptions.is_empty() || rng.percent(8)) {
-            let (filter, packet_id) = (rng.one_of(&FILTERS), NonZeroU16::MAX);
+            let filter = rng.one_of(&FILTERS);
+            let packet_id = NonZeroU16::MAX;
             self.changing = Some((filter, revision));
             let packet = if rng.percent(30) && subscriptions.remove(filter).is_some() {
                 let topic_filters = vec![filter.into()];
@@ -233,7 +236,9 @@ impl Device {
         if self.traits.kind == Kind::Fickle {
             self.unfinished.retain(|it| it.publish.qos != QoS::ExactlyOnce || it.is_received);
         }
-        (self.is_accepted, self.is_clean, self.owes_status) = (true, false, true);
+        self.is_accepted = true;
+        self.is_clean = false;
+        self.owes_status = true;
         for Outgoing { publish, is_received } in &self.unfinished {
             self.output.push(match publish.packet_id.filter(|_| *is_received) {
                 Some(id) => release(id),

@@ -51,7 +51,8 @@ impl Caller {
         map: Arc<ShardMap>,
     ) -> Self {
         let asked = Cell::new((world.now(), local));
-        let (map, connections) = (RefCell::new(map), RefCell::default());
+        let map = RefCell::new(map);
+        let connections = RefCell::default();
         Self { world: Rc::clone(world), who, local, map, asked, connections }
     }
 

@@ -90,7 +90,8 @@ impl Connection {
         change: Option<ChangeId>,
         deadline: Moment,
     ) -> Result<Outcome, Error> {
-        let (id, latest) = (RequestId(self.world.number()), deadline.max(self.world.now()));
+        let id = RequestId(self.world.number());
+        let latest = deadline.max(self.world.now());
         let (outcome, receiver) = oneshot::channel();
         self.requests.borrow_mut().insert(id, Waiter { change, latest, outcome });
         let _cancel = CancelOnDrop(&self, id);
@@ -174,7 +175,9 @@ impl Connection {
 
     /// Most calls without a quick answer lose their connection. The others stall. Either way the request travels on.
     fn call(self: &Rc<Self>, call: CallId, request: KvRequest, deadline: Moment) {
-        let (world, shard, who) = (Rc::clone(&self.world), self.shard, self.who.clone());
+        let world = Rc::clone(&self.world);
+        let shard = self.shard;
+        let who = self.who.clone();
         if !world.serves(shard) || world.now() >= deadline {
             return self.report(async move { Event::Answered(call, Err(is_down())) });
         }
@@ -238,7 +241,8 @@ async fn serve_change(world: &World, shard: ShardId, request: world::Request) ->
 }
 
 fn serve_read(world: &World, shard: ShardId, who: &Principal, read: &Read) -> ReadReply {
-    let (txn, level) = (&read.txn, read.level);
+    let txn = &read.txn;
+    let level = read.level;
     let node = if level == Level::Weak { world.any_node(shard) } else { Node::Coordinator };
     world.at(shard, |cluster| {
         let store = cluster.store_of(node);
@@ -249,7 +253,8 @@ fn serve_read(world: &World, shard: ShardId, who: &Principal, read: &Read) -> Re
         world.log(|| format!("{shard} {level:?} read: {txn:?} -> {answer:?}"));
         world.measure(txn);
         world.measure(&answer);
-        let (applied, agreement) = (store.applied(), Agreement::default());
+        let applied = store.applied();
+        let agreement = Agreement::default();
         ReadReply::Served { answer, applied, by: NODE, heard_ms_ago: None, agreement }
     })
 }

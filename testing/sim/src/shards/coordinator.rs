@@ -53,7 +53,8 @@ impl Coordinator {
 
     /// Revokes the leases whose time is up, again if that meets a lock. Returns when the epoch is over.
     async fn end_leases(&self) {
-        let (world, shard) = (&self.caller.world, self.caller.local);
+        let world = &self.caller.world;
+        let shard = self.caller.local;
         while self.is_in_office() {
             if world.at(shard, |cluster| cluster.store.leases().len() == 0) {
                 let _ = world.at(shard, Cluster::next_entry).await;
@@ -78,7 +79,8 @@ impl Coordinator {
 
 impl Host for Coordinator {
     async fn ask(&self, query: StewardQuery) -> Result<StewardReply, Error> {
-        let (world, shard) = (&self.caller.world, self.caller.local);
+        let world = &self.caller.world;
+        let shard = self.caller.local;
         if let StewardQuery::Chores { seen } = query {
             let news = async {
                 while world.at(shard, |cluster| cluster.store.chores_version()) == seen {

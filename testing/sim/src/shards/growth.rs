@@ -59,7 +59,8 @@ async fn measure(world: &World, work: impl Future<Output = ()>) -> Traffic {
 }
 
 async fn measure_all(world: &Rc<World>) -> Costs {
-    let (plan, operator) = (&world.plan, Operator::new(world));
+    let plan = &world.plan;
+    let operator = Operator::new(world);
     let last = ShardId(plan.shards);
     for shard in (2..last.0).map(ShardId) {
         operator.add(shard).await;

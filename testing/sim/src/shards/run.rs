@@ -60,7 +60,8 @@ pub(super) fn play(world: &Rc<World>, script: impl AsyncFnOnce(Rc<World>) + 'sta
         coordinator::start(world, shard);
     }
     let has_ended = Rc::new(Cell::new(false));
-    let (own, ended) = (Rc::clone(world), Rc::clone(&has_ended));
+    let own = Rc::clone(world);
+    let ended = Rc::clone(&has_ended);
     world.executor.spawn(async move {
         script(own).await;
         ended.set(true);
@@ -74,7 +75,8 @@ pub(super) fn play(world: &Rc<World>, script: impl AsyncFnOnce(Rc<World>) + 'sta
     }
     world.executor.clear();
     let mut figures = std::mem::take(&mut world.state().figures);
-    (figures.seeds, figures.steps) = (1, steps);
+    figures.seeds = 1;
+    figures.steps = steps;
     figures.views = u64::from(world.plan.shards) + figures.faults.get("failover").unwrap_or(&0);
     figures.entries =
         world.plan.all_shards().map(|it| world.at(it, |it| it.entries() as u64)).sum();
@@ -131,7 +133,8 @@ pub(super) async fn storm(world: &Rc<World>, who: &Principal) {
 }
 
 async fn resize(world: Rc<World>) {
-    let (operator, last) = (Operator::new(&world), ShardId(world.plan.shards));
+    let operator = Operator::new(&world);
+    let last = ShardId(world.plan.shards);
     if world.plan.adds_late {
         world.sleep_up_to(Millis(world.plan.duration.0 / 2)).await;
         operator.add(last).await;

@@ -195,7 +195,8 @@ impl Client {
     /// Reads one range after the other, and commits if none has changed, as `Client::transaction` does.
     async fn closure(&mut self) -> Result<(), Error> {
         let began = self.moment();
-        let (mut premises, mut txn) = (Vec::new(), Txn::default());
+        let mut premises = Vec::new();
+        let mut txn = Txn::default();
         for range in self.some((1, 3), || self.any_range()) {
             let get = Txn::of([Operation::Get(Get::of(range))]);
             let (found, cut) = read(&self.caller.route(None).await, &get, Level::Majority).await?;
@@ -217,9 +218,11 @@ impl Client {
     /// Takes a cut, and reads its pages later, as a backup does.
     async fn list(&self) -> Result<(), Error> {
         let world = &self.caller.world;
-        let (began, range) = (self.moment(), world.draw(|rng| world.plan.any_span(rng)));
+        let began = self.moment();
+        let range = world.draw(|rng| world.plan.any_span(rng));
         let (_, cut) = cut(&self.caller.route(None).await, &range, Level::Majority).await?;
-        let (ended, mut pages) = (self.moment(), Vec::new());
+        let ended = self.moment();
+        let mut pages = Vec::new();
         for (range, shard, at) in cut.0 {
             world.sleep_up_to(world.plan.client_pause).await;
             let txn = Txn::of([Operation::Get(Get { at: Some(at), ..Get::of(range) })]);
@@ -235,7 +238,8 @@ impl Client {
     async fn use_lease(&mut self) -> Result<(), Error> {
         let world = Rc::clone(&self.caller.world);
         let Some((lease, key)) = self.lease.take() else {
-            let (lease, key) = (LeaseId(world.number()), self.any_key());
+            let lease = LeaseId(world.number());
+            let key = self.any_key();
             let ttl = Millis(world.draw(|rng| rng.between(50, 800)));
             let grant = Command::Grant { lease, ttl, key: Some(key.clone()) };
             change(&self.caller.route(None).await, &grant).await?;
@@ -253,9 +257,11 @@ impl Client {
 
     async fn keep_alive(&self, lease: LeaseId, key: &Key) -> Result<(), Error> {
         let world = &self.caller.world;
-        let (route, mut retries) = (self.caller.route(None).await, Retries::default());
+        let route = self.caller.route(None).await;
+        let mut retries = Retries::default();
         loop {
-            let (shard, key) = (route.map().shard_of(key), key.clone());
+            let shard = route.map().shard_of(key);
+            let key = key.clone();
             let serve = async move |world: &World| renew(world, shard, lease, &key);
             match world.call(shard, world.now() + TRY_TIMEOUT, serve).await {
                 None => return Err(unavailable("no answer")),

@@ -117,7 +117,8 @@ impl World {
             arrivals.truncate(1);
         }
         for at in arrivals {
-            let (context, request) = (context.clone(), request.clone());
+            let context = context.clone();
+            let request = request.clone();
             let due = Due::Request { context, to, life, disk_id, generation, request };
             self.scheduler.schedule(at, due);
         }
@@ -230,7 +231,8 @@ impl World {
         let to = context.caller.end;
         let generation = self.net.generation(from, to);
         for at in self.net.arrivals(self.scheduler.now(), from, to, &mut self.rng) {
-            let (context, response) = (context.clone(), response.clone());
+            let context = context.clone();
+            let response = response.clone();
             self.scheduler.schedule(at, Due::Response { context, from, generation, response });
         }
     }

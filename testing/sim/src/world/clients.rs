@@ -145,7 +145,8 @@ impl World {
         if !matches!(event, connection::Event::Timer) {
             self.checks.trace.log(|| format!("{now} client{client} <- {event:?}"));
         }
-        let (connection, mut effects) = (&mut self.connections[client], Vec::new());
+        let connection = &mut self.connections[client];
+        let mut effects = Vec::new();
         connection.core.step(now, event, &mut effects);
         if let Some(at) = connection.core.next_timer()
             && connection.timer_at.is_none_or(|scheduled| at < scheduled)

@@ -72,7 +72,8 @@ impl World {
         let since = self.damaged.unwrap_or_default();
         let whole = self.hosts.values().all(|it| {
             it.process.as_ref().is_some_and(|process| {
-                let (node, replica) = (process.driver.node(), process.driver.node().replica());
+                let node = process.driver.node();
+                let replica = process.driver.node().replica();
                 node.node().is_some_and(|node| view.members.contains(node))
                     && node.is_registered()
                     && !replica.lost_data()
@@ -194,7 +195,8 @@ impl World {
                 true
             }
             Fault::ServerPause => {
-                let (seat, ms) = (self.random_seat(), self.rng.between(200, 3_000));
+                let seat = self.random_seat();
+                let ms = self.rng.between(200, 3_000);
                 let until = self.scheduler.now() + Millis(ms);
                 self.server(seat).paused_until = Some(until);
                 true

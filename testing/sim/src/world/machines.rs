@@ -31,7 +31,8 @@ impl World {
         it.is_off = false;
         match it.start(now, plan) {
             Ok(started) => {
-                let (life, address) = (it.life, it.address());
+                let life = it.life;
+                let address = it.address();
                 if started.rot {
                     self.figures.count("rot found");
                 }
@@ -206,7 +207,8 @@ impl World {
         act: impl FnOnce(&mut Process, &mut Checks, Moment, &mut SeededRng),
     ) {
         let Some(it) = self.hosts.get_mut(&host) else { return };
-        let (now, life) = (it.clock.now(self.scheduler.now()), it.life);
+        let now = it.clock.now(self.scheduler.now());
+        let life = it.life;
         let Some(process) = &mut it.process else { return };
         act(process, &mut self.checks, now, &mut self.rng);
         let out = process.settle(&mut self.checks, &mut self.rng);

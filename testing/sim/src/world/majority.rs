@@ -25,7 +25,8 @@ impl World {
         for end in &minority {
             self.take_away(*end);
         }
-        let (begun, before) = (self.scheduler.now(), self.checks.durable.newest_written());
+        let begun = self.scheduler.now();
+        let before = self.checks.durable.newest_written();
         self.checks.trace.log(|| format!("{begun} without {minority:?}"));
         let serves = |world: &Self| world.checks.durable.newest_acknowledged() > before;
         if let Some(wrong) = self.run_until(begun + Millis(RECOVERY_MS), serves) {
@@ -68,7 +69,8 @@ impl World {
         }
         let is_sound = |host: &u32| {
             let Some(process) = &self.hosts[host].process else { return false };
-            let (node, replica) = (process.driver.node(), process.driver.node().replica());
+            let node = process.driver.node();
+            let replica = process.driver.node().replica();
             let known = node.node().and_then(|node| state.directory.get(&node));
             let is_member = node.node().is_some_and(|node| state.members().contains(node));
             let has_recovered = self.damaged.is_none_or(|at| {

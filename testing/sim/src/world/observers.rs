@@ -45,7 +45,8 @@ impl World {
 
     /// Ends the process, or with `power` cuts the power. It starts again later.
     pub(super) fn end_observer(&mut self, observer: u32, power: bool) {
-        let (finishes_step, away_ms) = (self.rng.percent(50), self.rng.below(self.plan.away_ms));
+        let finishes_step = self.rng.percent(50);
+        let away_ms = self.rng.below(self.plan.away_ms);
         let now = self.scheduler.now();
         let Self { observers, checks, .. } = self;
         let Some(it) = observers.get_mut(&observer).filter(|it| it.driver.is_some()) else {
@@ -194,8 +195,8 @@ impl World {
     }
 
     fn inject_at_observer(&mut self, fault: ObserverFault, observer: u32) {
-        let (end, until) =
-            (Endpoint::Observer(observer), self.scheduler.now() + Millis(self.rng.below(3_000)));
+        let end = Endpoint::Observer(observer);
+        let until = self.scheduler.now() + Millis(self.rng.below(3_000));
         let host = Endpoint::Host(self.random_host());
         let key = crate::client::key(self.rng.below(self.plan.keys));
         let now = self.observers[&observer].clock.now(self.scheduler.now());
@@ -225,7 +226,8 @@ impl World {
     pub(super) fn heal_observers(&mut self) {
         for observer in 1..=self.plan.observers {
             let it = self.observer(observer);
-            (it.paused_until, it.full_until) = (Moment(0), Moment(0));
+            it.paused_until = Moment(0);
+            it.full_until = Moment(0);
             self.start_observer(observer);
         }
     }

@@ -174,7 +174,8 @@ fn a_change_of_rights_holds_on_every_machine_once_it_is_acknowledged() {
         let root = machines[0].client("root").await;
         let token = web::token(&machines[0].etcd, "alice", PASSWORD);
         for has in [false, true].repeat(10) {
-            let (user, role) = ("alice".parse().unwrap(), "app".parse().unwrap());
+            let user = "alice".parse().unwrap();
+            let role = "app".parse().unwrap();
             let change = vec![AccessChange::SetRole { user, role, has }];
             Access::new(root.router()).change(change, ChangeOptions::default()).await.unwrap();
             for (machine, path) in machines.iter().cycle().zip(["kv/range", "kv/put"].repeat(3)) {

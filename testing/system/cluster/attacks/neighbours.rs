@@ -33,7 +33,8 @@ async fn waiting_reads(machine: &Machine) -> JoinSet<()> {
     let mut waiting = JoinSet::new();
     for _ in 0..CLIENT_CONNECTIONS_MAX + 20 {
         let link = Link::<KvRequest, KvResponse>::new(&machine.node, Service::Kv, known.clone());
-        let (link, request) = (Rc::new(link), KvRequest::Read { read: read.clone(), user: None });
+        let link = Rc::new(link);
+        let request = KvRequest::Read { read: read.clone(), user: None };
         let reader = link.clone();
         waiting.spawn_local(async move { drop(reader.call(request, 6 * SHORT_TIMEOUT).await) });
         // The read goes first, so after this answer it waits at the node. The last ones are turned away.
@@ -78,7 +79,8 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
     const COSTLY: usize = 100;
     alone(async {
         let machine = Machine::with_certificates().await;
-        let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
+        let alice = machine.client("alice").await;
+        let bob = machine.client("bob").await;
         let puts = (0..1_000).flat_map(|n| Txn::put(format!("app/{n}"), "v").then);
         bob.router().txn(Txn::of(puts.collect::<Vec<_>>())).await.unwrap();
         let range = Range::prefix(&"app/".into());
@@ -86,7 +88,8 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
         let txn = Txn { compares: vec![compare; 100], ..Txn::get("app/k") };
         let mut costly = JoinSet::new();
         for _ in 0..COSTLY {
-            let (alice, txn) = (alice.clone(), txn.clone());
+            let alice = alice.clone();
+            let txn = txn.clone();
             let options = ChangeOptions::default().timeout(6 * SHORT_TIMEOUT);
             costly.spawn_local(async move { alice.router().txn_with(txn, options).await.unwrap() });
         }
@@ -104,8 +107,10 @@ fn a_write_does_not_wait_for_all_costly_requests_of_another_user() {
 fn a_lease_and_a_stored_answer_belong_to_one_user() {
     alone(async {
         let machine = Machine::with_certificates().await;
-        let (alice, bob) = (machine.client("alice").await, machine.client("bob").await);
-        let (lease, options) = (LeaseId(7), ChangeOptions::default());
+        let alice = machine.client("alice").await;
+        let bob = machine.client("bob").await;
+        let lease = LeaseId(7);
+        let options = ChangeOptions::default();
         bob.router()
             .command(Command::Grant { lease, ttl: Millis(60_000), key: None }, options.clone())
             .await
@@ -162,7 +167,8 @@ fn the_unread_responses_of_one_etcd_user_fail_no_put_of_another() {
         let get = serde_json::json!({ "request_range": web::key("app/large") });
         let put = serde_json::json!({ "request_put": web::key("app/hers") });
         let txn = serde_json::json!({ "success": [put, get, get, get, get] });
-        let (mut unread, mut most) = (Vec::new(), before);
+        let mut unread = Vec::new();
+        let mut most = before;
         for _ in 0..30 {
             for _ in 0..5 {
                 let mut connection = Connection::open(&machine.etcd);
@@ -219,7 +225,8 @@ fn those_who_wait_for_an_etcd_lock_do_not_keep_its_queue() {
             client.router().txn(Txn::of([Operation::Put(put)])).await.unwrap();
         }
         let alice = web::token(&machine.etcd, "alice", PASSWORD);
-        let (before, mut waiters) = (rss_anon_bytes(machine.pid()), Vec::new());
+        let before = rss_anon_bytes(machine.pid());
+        let mut waiters = Vec::new();
         for id in 100..120 {
             let name = &web::key("app/lock")["key"];
             let lock = serde_json::json!({ "name": name, "lease": lease(id).await.0 });

@@ -27,7 +27,8 @@ struct Mosquitto {
 impl Mosquitto {
     /// `None` if it is not installed.
     fn start(more_settings: &str) -> Option<Self> {
-        let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+        let dir = tempfile::tempdir().unwrap();
+        let port = free_pair();
         let path = dir.path().join("mosquitto.conf");
         // Without duplicates, it would send version 3.1.1 the QoS of the first subscription that matches, not the greatest.
         let settings = format!(
@@ -80,7 +81,8 @@ async fn compare(brokers: &Brokers, mosquitto: &Mosquitto, seed: u64) -> Result<
 #[tokio::test]
 async fn clients_get_the_same_as_from_mosquitto() {
     let number = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (first, count): (u64, u64) = (number("QUORATE_SEED", 0), number("QUORATE_SEEDS", 3));
+    let first: u64 = number("QUORATE_SEED", 0);
+    let count: u64 = number("QUORATE_SEEDS", 3);
     let brokers = Brokers::start(3);
     for seed in first..first + count {
         let Some(mosquitto) = Mosquitto::start("") else { return };

@@ -190,7 +190,8 @@ impl Script {
             2 => format!("{id:.<width$}", width = self.pick(&[600, 5_000])),
             _ => id.to_string(),
         };
-        let (mut topic, mut properties) = (self.pick(&TOPICS), self.properties());
+        let mut topic = self.pick(&TOPICS);
+        let mut properties = self.properties();
         let alias = NonZeroU16::new(self.pick(&[0, 0, 0, 0, 1, 2]));
         let uses_known = self.one_in(2);
         let online = self.online[client].as_mut().unwrap();

@@ -280,7 +280,8 @@ fn describe(message: &Publish) -> String {
     // It counts down.
     let round = |seconds: NonZeroU32| NonZeroU32::new(seconds.get().next_multiple_of(1_000));
     properties.message_expiry_interval = properties.message_expiry_interval.and_then(round);
-    let (text, length) = (String::from_utf8_lossy(payload), payload.len());
+    let text = String::from_utf8_lossy(payload);
+    let length = payload.len();
     format!(
         "{topic} {:?} ({length} bytes) {qos:?} retain: {retain} {properties:?}",
         text.trim_end_matches('.')

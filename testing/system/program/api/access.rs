@@ -83,14 +83,16 @@ async fn large_responses_of_one_user_neither_stall_the_others_nor_pile_up() {
         reader.send("POST /v1/txn", &headers, r#"{"then":[{"read":{"prefix":"app/large/"}}]}"#);
     }
     assert_eq!(call(http, "PUT /v1/kv/app/k", &bob, &large).0, 200);
-    let (mut slowest, mut most) = (Duration::ZERO, 0);
+    let mut slowest = Duration::ZERO;
+    let mut most = 0;
     for reader in &readers {
         reader.0.get_ref().set_nonblocking(true).unwrap();
     }
     wait_until("all have a response", || {
         let begun = Instant::now();
         assert_eq!(call(http, "PUT /v1/kv/app/small", &bob, "v").0, 200);
-        (slowest, most) = (slowest.max(begun.elapsed()), most.max(rss_anon_bytes(machine.pid())));
+        slowest = slowest.max(begun.elapsed());
+        most = most.max(rss_anon_bytes(machine.pid()));
         readers.iter().all(|reader| reader.0.get_ref().peek(&mut [0]).is_ok())
     });
     assert!(slowest < Duration::from_secs(3), "{slowest:?}");

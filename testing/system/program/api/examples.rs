@@ -28,7 +28,8 @@ fn is_installed(program: &str) -> bool {
 /// Runs the programs `config` and `lock` of one language.
 fn check(command: impl Fn(&str) -> Command) {
     let (mut fleet, http) = start(&[]);
-    let (server, log) = (fleet.addresses[0].clone(), fleet.dir().join("example"));
+    let server = fleet.addresses[0].clone();
+    let log = fleet.dir().join("example");
     let command = |name| {
         let mut command = command(name);
         command.env("QUORATE_URL", format!("http://{http}")).env("QUORATE_SERVER", &server);
@@ -91,7 +92,8 @@ fn the_examples_in_go_work() {
     let dir = tempfile::tempdir().unwrap();
     if is_installed("go") {
         check(|name| {
-            let (program, source) = (dir.path().join(name), example(&format!("go/{name}/main.go")));
+            let program = dir.path().join(name);
+            let source = example(&format!("go/{name}/main.go"));
             let cache = Path::new(env!("CARGO_TARGET_TMPDIR")).join("go-cache");
             succeeds(
                 Command::new("go")

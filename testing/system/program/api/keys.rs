@@ -24,7 +24,8 @@ fn a_key_is_written_read_and_deleted_under_conditions() {
     }
     let status =
         |request: &str, header: &str| call(&http, request, &format!("{header}\r\n"), "new").0;
-    let (old, any) = (format!("If-Match: \"{}\"", put(&http, "k", "old")), "If-Match: *");
+    let old = format!("If-Match: \"{}\"", put(&http, "k", "old"));
+    let any = "If-Match: *";
     assert_eq!(status("GET /v1/kv/k", &old.replace("Match", "None-Match")), 304);
     assert_eq!(status("PUT /v1/kv/k", "If-None-Match: *"), 412);
     assert_eq!([&old; 2].map(|tag| status("PUT /v1/kv/k", tag)), [200, 412]);
@@ -57,7 +58,8 @@ fn a_key_is_written_read_and_deleted_under_conditions() {
 fn bad_input_names_the_fix_and_changes_nothing() {
     let (fleet, http) = start(&[]);
     let revision = put(&http, "k", "kept");
-    let (as_json, large) = ("Content-Type: application/json\r\n", "v".repeat(2 << 20));
+    let as_json = "Content-Type: application/json\r\n";
+    let large = "v".repeat(2 << 20);
     for (request, headers, text, status, hint) in [
         ("PUT /v1/kv/k?tll=5s", "", "v", 400, "`ttl`"),
         ("PUT /v1/kv/k?ttl=soon", "", "v", 400, "30s"),

@@ -11,7 +11,8 @@ use quorate_harness::{Fleet, free_address, wait_until};
 
 /// Starts one machine. Returns its HTTP address.
 fn start(more: &[&str]) -> (Fleet, String) {
-    let (mut fleet, http) = (Fleet::new(1), free_address());
+    let mut fleet = Fleet::new(1);
+    let http = free_address();
     fleet.start(0, 1, &[&["--http", &http], more].concat());
     wait_until("it is ready", || fleet.run(&["ready", "--http", &http]).status.success());
     (fleet, http)
@@ -28,10 +29,8 @@ fn put(http: &str, key: &str, value: &str) -> u64 {
 #[test]
 fn the_openapi_document_in_the_repository_is_current() {
     let (_fleet, http) = start(&[]);
-    let (response, file) = (
-        web::get(&http, "/v1/openapi.json", ""),
-        crate::source::root().join("docs/reference/openapi.json"),
-    );
+    let response = web::get(&http, "/v1/openapi.json", "");
+    let file = crate::source::root().join("docs/reference/openapi.json");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(&file, web::body(&response)).unwrap();
     }

@@ -18,8 +18,8 @@ fn a_watch_continues_a_list_and_resumes_within_a_revision() {
         .map(|key| json!({ "write": { "key": key, "value": "v" } }));
     post(&http, "/v1/txn", "", &json!({ "then": writes }));
     call(&http, "DELETE /v1/kv/app/a", "", "");
-    let (query, mut last_id) =
-        (format!("prefix=app/&after={}", list["position"].as_str().unwrap()), String::new());
+    let query = format!("prefix=app/&after={}", list["position"].as_str().unwrap());
+    let mut last_id = String::new();
     for expected in
         [["write", "app/a"], ["write", "app/b"], ["write", "app/c"], ["delete", "app/a"]]
     {
@@ -64,21 +64,26 @@ fn a_stream_that_falls_behind_the_history_ends_and_then_gets_410() {
 
 #[test]
 fn a_watch_loses_and_repeats_nothing_through_twenty_kills() {
-    let (mut fleet, ports) = (Fleet::new(3), [(); 3].map(|()| free_address()));
+    let mut fleet = Fleet::new(3);
+    let ports = [(); 3].map(|()| free_address());
     for (machine, http) in ports.iter().enumerate() {
         fleet.start(machine, 3, &["--http", http]);
     }
     fleet.wait_whole(3);
     let mut events = Events::open(&ports[0], "prefix=k/", "", "").unwrap();
     events.next();
-    let (watched_at, seen_count, is_done) =
-        (AtomicUsize::new(0), AtomicUsize::new(0), AtomicBool::new(false));
+    let watched_at = AtomicUsize::new(0);
+    let seen_count = AtomicUsize::new(0);
+    let is_done = AtomicBool::new(false);
     let mut write = fleet.command(&["txn", "add k/a 1", "add k/b 1", "add k/c 1"]);
     let seen = std::thread::scope(|scope| {
         let deadline = Instant::now() + TIMEOUT * 5;
         let is_running =
             move |is_done: &AtomicBool| !is_done.load(SeqCst) && Instant::now() < deadline;
-        let (is_done, watched_at, seen_count, ports) = (&is_done, &watched_at, &seen_count, &ports);
+        let is_done = &is_done;
+        let watched_at = &watched_at;
+        let seen_count = &seen_count;
+        let ports = &ports;
         let writer = scope.spawn(move || {
             while is_running(is_done) {
                 write.output().unwrap();
@@ -123,7 +128,8 @@ fn a_watch_loses_and_repeats_nothing_through_twenty_kills() {
 
 #[test]
 fn an_unanswered_write_is_not_called_unapplied() {
-    let (mut fleet, ports) = (Fleet::new(3), [(); 3].map(|()| free_address()));
+    let mut fleet = Fleet::new(3);
+    let ports = [(); 3].map(|()| free_address());
     for (machine, http) in ports.iter().enumerate() {
         fleet.start(machine, 3, &["--http", http]);
     }

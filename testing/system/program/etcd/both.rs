@@ -80,7 +80,8 @@ pub(crate) struct Both {
 impl Both {
     /// Starts one machine of each, unless there is no etcd.
     pub(crate) async fn start() -> Option<Self> {
-        let (dir, ports) = (tempfile::tempdir().unwrap(), free_pairs::<2>());
+        let dir = tempfile::tempdir().unwrap();
+        let ports = free_pairs::<2>();
         let Some(etcd) = start_etcd(dir.path(), ports[0]) else {
             quorate_harness::skip("there is no etcd in the path (apt-get install etcd-server)");
             return None;
@@ -102,7 +103,8 @@ impl Both {
         method: &'static str,
         request: Req,
     ) -> [Outcome<Resp>; 2] {
-        let ([etcd, quorate], [token, own]) = (&self.channels, &self.tokens);
+        let [etcd, quorate] = &self.channels;
+        let [token, own] = &self.tokens;
         let answers = tokio::join!(
             call_with_token::<_, Resp>(etcd, token, method, request.clone()),
             call_with_token::<_, Resp>(quorate, own, method, request)

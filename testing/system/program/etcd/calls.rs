@@ -74,7 +74,8 @@ impl<Req: Message + 'static, Resp: Message + Default + 'static> Exchange<Req, Re
         }
         let mut client = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
         client.ready().await.unwrap();
-        let (path, codec) = (PathAndQuery::from_static(method), ProstCodec::default());
+        let path = PathAndQuery::from_static(method);
+        let codec = ProstCodec::default();
         let responses = client.streaming(request, path, codec).await?.into_inner();
         Ok(Self { requests, responses })
     }
@@ -208,7 +209,8 @@ pub(super) async fn range_stream(
     let method = "/etcdserverpb.KV/RangeStream";
     let mut stream =
         Exchange::<_, pb::RangeStreamResponse>::begin(channel, method, &[], request).await?;
-    let (mut merged, mut chunks) = (pb::RangeResponse::default(), 0);
+    let mut merged = pb::RangeResponse::default();
+    let mut chunks = 0;
     while let Some(response) = stream.try_next().await? {
         let rest = (merged.header, merged.count, merged.more);
         assert_eq!(rest, (None, 0, false), "only the last chunk has more than keys");

@@ -16,7 +16,8 @@ use super::{call, call_with_token};
 
 /// Starts all machines. The first has an etcd port.
 async fn start(machines: usize) -> (Fleet, u16, Channel) {
-    let (mut fleet, port) = (Fleet::new(machines), free_pair());
+    let mut fleet = Fleet::new(machines);
+    let port = free_pair();
     fleet.start(0, machines, &["--etcd", &format!("127.0.0.1:{port}")]);
     (1..machines).for_each(|machine| fleet.start(machine, machines, &[]));
     fleet.wait_whole(machines);
@@ -44,7 +45,8 @@ async fn an_alarm_is_refused_and_leases_are_listed_by_expiry() {
 async fn a_watch_from_the_compacted_revision_has_no_previous_value_for_it() {
     let (_fleet, _, channel) = start(1).await;
     write(&channel, "k", "1").await;
-    let (compacted, last) = (write(&channel, "k", "2").await, write(&channel, "k", "3").await);
+    let compacted = write(&channel, "k", "2").await;
+    let last = write(&channel, "k", "3").await;
     compact(&channel, compacted).await;
     let watch = pb::WatchCreateRequest { prev_kv: true, ..watch_of("k", compacted) };
     let events = Watches::open(&channel, &[], watch).await.events_through(last).await;

@@ -15,7 +15,8 @@ use super::random::{LEASES, RandomRequests};
 /// Waits until two leases are in the queue of a name.
 async fn wait_for_two(both: &Both, name: &[u8]) {
     for channel in &both.channels {
-        let (key, range_end) = ([name, b"/"].concat(), [name, b"0"].concat());
+        let key = [name, b"/"].concat();
+        let range_end = [name, b"0"].concat();
         let range = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         loop {
             let method = "/etcdserverpb.KV/Range";

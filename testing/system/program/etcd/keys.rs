@@ -133,7 +133,8 @@ async fn compare_lease(both: &Both, random: &mut RandomRequests) -> Option<i64> 
 async fn it_answers_as_etcd_does() {
     let Some(both) = Both::start().await else { return };
     let mut random = RandomRequests(SeededRng::new(both.seed));
-    let (mut newest, mut compacted) = (1, 0);
+    let mut newest = 1;
+    let mut compacted = 0;
     for at in 0..REQUESTS {
         if at % 100 == 99 && newest > 1 {
             let mut from = (newest - random.below(60) as i64).max(1);

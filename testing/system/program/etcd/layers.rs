@@ -19,7 +19,8 @@ const KEY_IN_QUERY: &str = "%FF%FF~layer/key";
 
 #[tokio::test]
 async fn no_gateway_reaches_the_keys_of_layers() {
-    let (mut fleet, [etcd, web]) = (Fleet::new(1), free_pairs());
+    let mut fleet = Fleet::new(1);
+    let [etcd, web] = free_pairs();
     let [etcd_address, web_address] = [etcd, web].map(|port| format!("127.0.0.1:{port}"));
     fleet.start(0, 1, &["--etcd", &etcd_address, "--http", &web_address]);
     fleet.wait_whole(1);

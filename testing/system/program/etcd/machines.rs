@@ -103,8 +103,8 @@ async fn check_ids_and_hashes(three: &Three) {
     let revision = write(&three.channels[0], "k", "one").await;
     write(&three.channels[0], "k", "two").await;
     let hash = async |channel, revision| {
-        let (method, request) =
-            ("/etcdserverpb.Maintenance/HashKV", pb::HashKvRequest { revision });
+        let method = "/etcdserverpb.Maintenance/HashKV";
+        let request = pb::HashKvRequest { revision };
         call::<_, pb::HashKvResponse>(channel, method, request).await.unwrap().hash
     };
     let first = hash(&three.channels[0], revision).await;
@@ -159,7 +159,8 @@ async fn the_leader_moves_to_each_member() {
     let first = three.fleet.coordinator();
     // The leader is asked, then the target, then the third machine. The last target leads already.
     for (asked, target) in [(0, 1), (2, 2), (1, 0), (0, 0)] {
-        let (asked, target) = ((first + asked) % 3, (first + target) % 3);
+        let asked = (first + asked) % 3;
+        let target = (first + target) % 3;
         let id = status(&three.channels[target]).await.header.unwrap().member_id;
         move_to(asked, id).await.unwrap();
         write(&three.channels[asked], "k", "").await;
@@ -207,8 +208,8 @@ async fn a_watch_begins_at_the_compacted_revision_after_a_restart_and_on_a_new_d
 type KeepAlive = Exchange<pb::LeaseKeepAliveRequest, pb::LeaseKeepAliveResponse>;
 
 async fn keep_alive(channel: &Channel, metadata: Metadata<'_>) -> Result<KeepAlive, Status> {
-    let (method, first) =
-        ("/etcdserverpb.Lease/LeaseKeepAlive", pb::LeaseKeepAliveRequest { id: 1 });
+    let method = "/etcdserverpb.Lease/LeaseKeepAlive";
+    let first = pb::LeaseKeepAliveRequest { id: 1 };
     let mut stream = KeepAlive::begin(channel, method, metadata, first).await?;
     assert!(stream.next().await.ttl > 0);
     Ok(stream)

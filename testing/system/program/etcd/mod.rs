@@ -69,7 +69,8 @@ async fn call_with_token<Req: Message + 'static, Resp: Message + Default + 'stat
 ) -> Result<Resp, Status> {
     let mut client = Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
     client.ready().await.unwrap();
-    let (path, codec) = (PathAndQuery::from_static(method), ProstCodec::default());
+    let path = PathAndQuery::from_static(method);
+    let codec = ProstCodec::default();
     let mut request = request.into_request();
     if !token.is_empty() {
         request.metadata_mut().insert("token", token.parse().unwrap());
@@ -120,7 +121,10 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
         (head.split(' ').nth(1).unwrap().parse::<u16>().unwrap(), body.to_owned())
     };
     // "app/", "app0", "app/x" and "other".
-    let (from, to, own, other) = ("YXBwLw==", "YXBwMA==", "YXBwL3g=", "b3RoZXI=");
+    let from = "YXBwLw==";
+    let to = "YXBwMA==";
+    let own = "YXBwL3g=";
+    let other = "b3RoZXI=";
     let put =
         |token: &str, key: &str| ask("kv/put", token, json!({ "key": key, "value": "MQ==" })).0;
     assert_eq!(put("", other), 200);
@@ -175,7 +179,8 @@ fn a_role_limits_its_users_and_revoking_it_ends_their_watches() {
 
 /// A cluster of one node, and a connection to it.
 async fn connected() -> ((Process, tempfile::TempDir), Channel) {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let quorate = start_quorate(dir.path(), port);
     let channel = Channel::from_shared(format!("http://127.0.0.1:{port}")).unwrap();
     ((quorate, dir), channel.connect().await.unwrap())
@@ -206,7 +211,8 @@ async fn a_long_change_is_reported_before_the_next_one() {
     let mut watch = watch_k(&channel).await;
     // The node ends its answer after the long value, within the revision.
     let success = [(b"k", 300 << 10), (b"l", 1)].map(|(key, length)| {
-        let (key, value) = (key.to_vec(), vec![0; length]);
+        let key = key.to_vec();
+        let value = vec![0; length];
         let put = pb::PutRequest { key, value, ..Default::default() };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
     });
@@ -247,7 +253,8 @@ async fn progress_comes_after_all_events_up_to_its_revision() {
     // Watch 1 is for the prefix a, 2 for b, and 3 for all keys.
     let (sender, requests) = futures::channel::mpsc::unbounded();
     for (watch_id, key, range_end) in [(1, b"a", b"b"), (2, b"b", b"c"), (3, b"\0", b"\0")] {
-        let (key, range_end) = (key.to_vec(), range_end.to_vec());
+        let key = key.to_vec();
+        let range_end = range_end.to_vec();
         let create = pb::WatchCreateRequest {
             key,
             range_end,
@@ -276,7 +283,8 @@ async fn progress_comes_after_all_events_up_to_its_revision() {
         }
         (written, sender)
     });
-    let (mut items, mut progress) = (Vec::new(), 0);
+    let mut items = Vec::new();
+    let mut progress = 0;
     while progress < WRITES / 10 {
         let answer = answers.message().await.unwrap().unwrap();
         if answer.events.is_empty() {

@@ -13,7 +13,8 @@ use super::start_quorate;
 
 #[tokio::test]
 async fn the_etcd_port_serves_probes_metrics_and_old_paths() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
     let channel = connect(port).await;
     for _ in 0..3 {
@@ -97,7 +98,8 @@ fn call_raw(socket: &mut TcpStream, stream: u8, headers: &str) -> String {
         socket.read_exact(&mut head).unwrap();
         let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
         socket.read_exact(&mut payload).unwrap();
-        let (kind, is_ours) = (head[3], head[8] == stream);
+        let kind = head[3];
+        let is_ours = head[8] == stream;
         assert!(kind != GO_AWAY && !(kind == RESET && is_ours), "{head:?} {payload:?}");
         if kind == DATA && is_ours {
             return String::from_utf8_lossy(&payload).into_owned();
@@ -107,7 +109,8 @@ fn call_raw(socket: &mut TcpStream, stream: u8, headers: &str) -> String {
 
 #[tokio::test]
 async fn old_clients_are_served_although_their_authority_is_malformed() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
     write(&connect(port).await, "k", "the value").await;
     for (first, said) in RECORDED {

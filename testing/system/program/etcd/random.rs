@@ -60,7 +60,8 @@ impl RandomRequests {
     }
 
     pub(crate) fn put(&mut self) -> pb::PutRequest {
-        let (ignore_value, ignore_lease) = (self.one_in(8), self.one_in(8));
+        let ignore_value = self.one_in(8);
+        let ignore_lease = self.one_in(8);
         let value = format!("v{}", self.below(5)).into_bytes();
         pb::PutRequest {
             key: self.key(),
@@ -79,7 +80,8 @@ impl RandomRequests {
 
     pub(crate) fn txn(&mut self, newest: i64, depth: u32) -> pb::TxnRequest {
         let compares = (0..self.below(3)).map(|_| self.compare(newest)).collect();
-        let (success, failure) = (self.branch(newest, depth), self.branch(newest, depth));
+        let success = self.branch(newest, depth);
+        let failure = self.branch(newest, depth);
         pb::TxnRequest { compare: compares, success, failure }
     }
 

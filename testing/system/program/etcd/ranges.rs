@@ -28,7 +28,8 @@ async fn fill(channel: &Channel, count: u8) -> i64 {
 
 /// Reads the values in short ranges.
 async fn in_pages(channel: &Channel) -> Vec<pb::KeyValue> {
-    let (mut request, mut all) = (pb::RangeRequest { limit: 3, ..range_of("big/") }, Vec::new());
+    let mut request = pb::RangeRequest { limit: 3, ..range_of("big/") };
+    let mut all = Vec::new();
     loop {
         let page = range(channel, request.clone()).await.unwrap();
         request.key = [&page.kvs.last().unwrap().key[..], b"\0"].concat();
@@ -64,8 +65,10 @@ async fn check_ranges(count: u8) -> usize {
     let by_key = || now.iter().collect::<Vec<_>>();
     let mut by_age = by_key();
     by_age.sort_by_key(|kv| kv.mod_revision);
-    let (all, most) = (|| range_of("big/"), now.len() - 2);
-    let (limit, sort_order) = (i64::from(count) - 2, SortOrder::Descend.into());
+    let all = || range_of("big/");
+    let most = now.len() - 2;
+    let limit = i64::from(count) - 2;
+    let sort_order = SortOrder::Descend.into();
     let sorted = pb::RangeRequest { sort_target: SortTarget::Mod.into(), ..all() };
     let filtered = by_key().into_iter().filter(|kv| kv.mod_revision >= 4).collect();
     let keys: Vec<_> = now.iter().map(|kv| pb::KeyValue { value: vec![], ..kv.clone() }).collect();
@@ -78,7 +81,8 @@ async fn check_ranges(count: u8) -> usize {
         (pb::RangeRequest { limit, ..sorted }, by_age[..most].to_vec()),
         (pb::RangeRequest { min_mod_revision: 4, ..all() }, filtered),
     ];
-    let (pid, mut growth) = (server.pid(), 0);
+    let pid = server.pid();
+    let mut growth = 0;
     for (request, kvs) in cases {
         // Resets the peak to the present size.
         fs::write(format!("/proc/{pid}/clear_refs"), "5").unwrap();
@@ -104,7 +108,8 @@ async fn a_range_of_several_pages_is_the_same_whole_and_as_a_stream() {
 #[tokio::test]
 async fn a_range_above_128_mib_is_served_in_little_memory() {
     const COUNT: u8 = 160;
-    let (growth, bytes) = (check_ranges(COUNT).await, usize::from(COUNT) * VALUE_BYTES);
+    let growth = check_ranges(COUNT).await;
+    let bytes = usize::from(COUNT) * VALUE_BYTES;
     eprintln!("ranges of {} MiB took {} MiB", bytes >> 20, growth >> 20);
     assert!(growth < bytes / 3);
 }

@@ -19,7 +19,8 @@ const PASSWORD: &str = "secret";
 async fn log_in(both: &Both, name: &str, password: &str) -> [Outcome<String>; 2] {
     let mut tokens = Vec::new();
     for channel in &both.channels {
-        let (name, password) = (name.to_owned(), password.to_owned());
+        let name = name.to_owned();
+        let password = password.to_owned();
         let request = pb::AuthenticateRequest { name, password };
         let answer: Result<pb::AuthenticateResponse, _> =
             call(channel, "/etcdserverpb.Auth/Authenticate", request).await;
@@ -100,7 +101,8 @@ async fn users_and_roles_allow_what_they_allow_in_etcd() {
         // Each range begins with a different key. Otherwise, etcd 3.4 can list one twice after its permission changed.
         let keys: [(&[u8], &[u8]); 4] = [(b"b", b""), (b"a", b"c"), (b"c", b"\0"), (b"\0", b"\0")];
         let (key, range_end) = keys[random.below(4) as usize];
-        let (key, range_end) = (key.to_vec(), range_end.to_vec());
+        let key = key.to_vec();
+        let range_end = range_end.to_vec();
         match random.below(14) {
             0 => {
                 let request = pb::AuthUserAddRequest { name: user, password, ..Default::default() };
@@ -158,13 +160,14 @@ async fn users_and_roles_allow_what_they_allow_in_etcd() {
                 compare::<_, pb::AuthRoleRevokePermissionResponse>(both, method, request).await;
             }
             11 => {
-                let (get, list) =
-                    (pb::AuthUserGetRequest { name: user }, pb::AuthUserListRequest {});
+                let get = pb::AuthUserGetRequest { name: user };
+                let list = pb::AuthUserListRequest {};
                 compare::<_, pb::AuthUserGetResponse>(both, "/etcdserverpb.Auth/UserGet", get)
                     .await;
                 compare::<_, pb::AuthUserListResponse>(both, "/etcdserverpb.Auth/UserList", list)
                     .await;
-                let (get, list) = (pb::AuthRoleGetRequest { role }, pb::AuthRoleListRequest {});
+                let get = pb::AuthRoleGetRequest { role };
+                let list = pb::AuthRoleListRequest {};
                 compare::<_, pb::AuthRoleGetResponse>(both, "/etcdserverpb.Auth/RoleGet", get)
                     .await;
                 compare::<_, pb::AuthRoleListResponse>(both, "/etcdserverpb.Auth/RoleList", list)
@@ -177,7 +180,8 @@ async fn users_and_roles_allow_what_they_allow_in_etcd() {
 
 #[tokio::test]
 async fn the_longest_name_can_use_its_token_at_a_high_revision() {
-    let (mut fleet, port) = (Fleet::new(1), free_pair());
+    let mut fleet = Fleet::new(1);
+    let port = free_pair();
     fleet.start(0, 1, &["--etcd", &format!("127.0.0.1:{port}")]);
     fleet.wait_whole(1);
     let client = Client::connect(&fleet.addresses).await.unwrap();

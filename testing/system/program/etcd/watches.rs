@@ -14,7 +14,8 @@ use super::{call, call_with_token, connected, start_quorate};
 async fn during_writes<T>(channel: &Channel, token: &str, work: impl Future<Output = T>) -> T {
     let writer = async |key| -> Status {
         loop {
-            let (method, put) = ("/etcdserverpb.KV/Put", put_of(key, ""));
+            let method = "/etcdserverpb.KV/Put";
+            let put = put_of(key, "");
             if let Err(why) =
                 call_with_token::<_, pb::PutResponse>(channel, token, method, put).await
             {
@@ -34,7 +35,8 @@ async fn a_progress_notice_is_never_behind_an_event_nor_ahead_of_one() {
     let (_quorate, channel) = connected().await;
     let work = async {
         let mut stream = Watches::open(&channel, &[], watch_of("a/", 1)).await;
-        let (mut newest_event, mut notice) = (0, 0);
+        let mut newest_event = 0;
+        let mut notice = 0;
         for round in 0..300 {
             if round % 100 == 50 {
                 // It has to catch up while the others go on.
@@ -66,10 +68,12 @@ async fn a_progress_notice_is_never_behind_an_event_nor_ahead_of_one() {
 
 #[tokio::test]
 async fn a_slow_reader_misses_nothing_and_holds_up_nobody() {
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
     // Each has its own connection, whose window it may fill.
-    let (stalled, channel) = (connect(port).await, connect(port).await);
+    let stalled = connect(port).await;
+    let channel = connect(port).await;
     let mut slow = Watches::open(&stalled, &[], watch_of("k", 0)).await;
     let mut fast = Watches::open(&channel, &[], watch_of("k", 0)).await;
     let has_live_watches = |count: usize| {
@@ -92,7 +96,8 @@ async fn a_slow_reader_misses_nothing_and_holds_up_nobody() {
 #[tokio::test]
 async fn a_large_revision_is_one_response_unless_the_client_accepts_fragments() {
     const KEYS: usize = 12;
-    let (dir, port) = (tempfile::tempdir().unwrap(), free_pair());
+    let dir = tempfile::tempdir().unwrap();
+    let port = free_pair();
     let _quorate = start_quorate(dir.path(), port);
     let channel = connect(port).await;
     for nth in 0..KEYS {
@@ -141,8 +146,8 @@ async fn a_revoked_lease_tells_the_revision_of_its_deletions() {
             grant(&channel, id, 1_000).await;
             let put = pb::PutRequest { lease: id, ..put_of("leased", "") };
             let put: pb::PutResponse = call(&channel, "/etcdserverpb.KV/Put", put).await.unwrap();
-            let (method, revoke) =
-                ("/etcdserverpb.Lease/LeaseRevoke", pb::LeaseRevokeRequest { id });
+            let method = "/etcdserverpb.Lease/LeaseRevoke";
+            let revoke = pb::LeaseRevokeRequest { id };
             let revoked: pb::LeaseRevokeResponse = call(&channel, method, revoke).await.unwrap();
             let told = [put.header, revoked.header].map(|header| header.unwrap().revision);
             assert_eq!(stream.revisions_through(told[0] + 1).await, told);
@@ -153,7 +158,8 @@ async fn a_revoked_lease_tells_the_revision_of_its_deletions() {
 
 /// Turns access control on, and returns the tokens of root and of alice. She has the role `app`, which allows nothing.
 async fn add_users(channel: &Channel) -> [String; 2] {
-    let (names, password) = (["root", "alice"].map(str::to_owned), || "pw".to_owned());
+    let names = ["root", "alice"].map(str::to_owned);
+    let password = || "pw".to_owned();
     for name in names.clone() {
         let user = pb::AuthUserAddRequest { name, password: password(), ..Default::default() };
         call::<_, ()>(channel, "/etcdserverpb.Auth/UserAdd", user).await.unwrap();
@@ -200,7 +206,8 @@ async fn a_revoked_right_ends_only_its_watches_and_they_show_nothing_later() {
             stream.create(pb::WatchCreateRequest { watch_id, ..watch_of("a/", watch_id % 2) });
             while !stream.next().await.created {}
             let revoked = revoke("a/").await;
-            let (mut has_ended, mut other_goes_on) = (false, false);
+            let mut has_ended = false;
+            let mut other_goes_on = false;
             while !(has_ended && other_goes_on) {
                 let response = stream.next().await;
                 let is_later = response.events.iter().any(|event| revision_of(event) > revoked);

@@ -30,7 +30,8 @@ fn definitions(text: &str) -> Vec<String> {
     while let Some(first) = lines.find(|line| begins_definition(line)) {
         let mut kept = Vec::new();
         // The number of open brackets, and whether the current line belongs to an attribute that is left out.
-        let (mut depth, mut is_left_out) = (0, false);
+        let mut depth = 0;
+        let mut is_left_out = false;
         for line in std::iter::once(first).chain(lines.by_ref()) {
             is_left_out |= line.starts_with("#[") && !line.starts_with("#[serde");
             if is_left_out {

@@ -51,11 +51,14 @@ fn run() -> &'static Run {
         std::fs::create_dir(&kept).unwrap();
         let dir = tempfile::tempdir_in(place).unwrap();
         let cluster = Detached::start_in(dir, &["--nodes", "4", "--trace", "traces"]);
-        let (stop, answers) = (AtomicBool::new(false), AtomicUsize::new(0));
+        let stop = AtomicBool::new(false);
+        let answers = AtomicUsize::new(0);
         let clients = 3;
         let killed = std::thread::scope(|scope| {
             for client in 0..clients {
-                let (dir, stop, answers) = (cluster.dir(), &stop, &answers);
+                let dir = cluster.dir();
+                let stop = &stop;
+                let answers = &answers;
                 scope.spawn(move || load(dir, client, stop, answers));
             }
             // Stops the load even if `kill_two` panics: the scope waits for its threads.
@@ -318,7 +321,8 @@ fn the_page_shows_a_real_run() {
     check_background_and_requests(&mut stage, events);
 
     // Select the answer to a write: its causes and effects are highlighted.
-    let (texts, keys) = (strings_of(&document, "text"), strings_of(&document, "key"));
+    let texts = strings_of(&document, "text");
+    let keys = strings_of(&document, "key");
     let expected = Expected::new(&document);
     let is_answer = |event: &usize| {
         keys[*event] == "own/1"

@@ -83,7 +83,8 @@ impl<'a> Thief<'a> {
         for via in [Via::Direct, Via::Gateway, Via::Observer, Via::ObserverGateway] {
             answers.push(self.forward(who.clone(), via, self.change(command.clone()).await).await);
         }
-        let (change, user) = (self.change(command.clone()).await, Some(who.clone()));
+        let change = self.change(command.clone()).await;
+        let user = Some(who.clone());
         answers.push(self.kv.call(KvRequest::Change { change, user }, TIMEOUT).await.unwrap());
         for answer in answers {
             let is_denied = matches!(answer.refused(), Some(Refused::Denied(_)));
@@ -108,7 +109,8 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
     let thief = Thief::of(&secured).await;
     let status = thief.kv.call(KvRequest::Status {}, TIMEOUT).await.unwrap();
     let KvResponse::Status(status) = status else { panic!("no status") };
-    let (node, cluster) = (secured.node(), status.cluster.unwrap());
+    let node = secured.node();
+    let cluster = status.cluster.unwrap();
     let peers = [Service::Heartbeat, Service::Replica, Service::Appoint, Service::Bulk];
     let peers =
         peers.map(|service| (&*node, Hello::new(service, cluster).with_disk(status.disk_id)));
@@ -168,7 +170,8 @@ async fn an_observers_certificate_is_not_that_of_a_machine() {
 async fn no_machine_takes_an_observer_for_a_node_or_a_server() {
     let secured = Secured::start(&[]);
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (address, impostor) = (port.local_addr().unwrap().to_string(), stolen(&secured));
+    let address = port.local_addr().unwrap().to_string();
+    let impostor = stolen(&secured);
     let mut listener = Listener::from_tcp(port, &Service::ALL, impostor, DiskId(1));
     tokio::spawn(async move {
         loop {
@@ -176,8 +179,8 @@ async fn no_machine_takes_an_observer_for_a_node_or_a_server() {
         }
     });
     let dial = async |credentials, service| {
-        let (known, hello) =
-            (KnownCluster::with_credentials(credentials), Hello::new(service, Default::default()));
+        let known = KnownCluster::with_credentials(credentials);
+        let hello = Hello::new(service, Default::default());
         connect::<KvRequest, KvResponse>(&address, hello, &known, TIMEOUT).await.map(drop)
     };
     for service in Service::ALL {
@@ -193,7 +196,8 @@ async fn no_machine_takes_an_observer_for_a_node_or_a_server() {
 
 /// Calls the JSON gateway of an etcd port with TLS. Returns the whole answer.
 async fn post(secured: &Secured, port: u16, who: &str, path: &str, body: &str) -> String {
-    let (certificates, mut authority) = (secured.certificates(), RootCertStore::empty());
+    let certificates = secured.certificates();
+    let mut authority = RootCertStore::empty();
     authority.add(CertificateDer::from_pem_file(certificates.join("ca.pem")).unwrap()).unwrap();
     let chain =
         vec![CertificateDer::from_pem_file(certificates.join(who).join("cert.pem")).unwrap()];
@@ -221,7 +225,8 @@ async fn an_observers_key_acts_for_no_administrator_and_uses_no_others_token() {
     let put = |key: &str| Command::Txn(Txn::put(key, "stolen"));
     let layer = Command::Layer { txn: Txn::put("secret", "stolen"), needs_room: false };
     let others = [put("secret"), layer, Command::Compact { revision: Revision(2) }];
-    let (root, alice) = (thief.user("root"), thief.user("alice"));
+    let root = thief.user("root");
+    let alice = thief.user("alice");
     let made_up = Principal::user(Name::observer(), Proof::Password(Revision(0)));
     let nobodies = [Principal::Machine, Principal::Observer, Principal::Unknown, made_up];
     for who in [root.clone(), thief.user("admin"), alice.clone()].iter().chain(&nobodies) {

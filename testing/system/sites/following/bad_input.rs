@@ -59,7 +59,8 @@ fn an_empty_cluster_at_the_old_address_costs_an_observer_nothing() {
 #[test]
 fn an_observer_does_not_go_back_with_disks_that_were_rolled_back() {
     let (mut fleet, mut observer) = observed();
-    let (data, copy) = (fleet.dir().join("data-0"), fleet.dir().join("copy"));
+    let data = fleet.dir().join("data-0");
+    let copy = fleet.dir().join("copy");
     fleet.kill(0);
     assert!(Command::new("cp").arg("-a").args([&data, &copy]).status().unwrap().success());
     fleet.start(0, 1, &[]);
@@ -116,7 +117,8 @@ fn observers_and_nodes_do_not_take_each_others_directories() {
 #[test]
 fn an_observer_needs_the_certificate_of_one_and_a_machine_cannot_use_that() {
     let secured = Secured::start(&[]);
-    let (dir, server) = (secured.fleet.dir(), secured.server());
+    let dir = secured.fleet.dir();
+    let server = secured.server();
     for wrong in ["quorate-certs/machine", "quorate-certs/root"] {
         let observer = Observer::new(dir, server, &["--tls", wrong]);
         assert_fails(&observer.observe().output().unwrap(), "quorate certs issue --observer");

@@ -76,7 +76,8 @@ async fn a_client_needs_only_the_address_of_an_observer() {
     lock.unlock().await.unwrap();
     assert!(!client.router().txn(guarded).await.unwrap().result.succeeded);
 
-    let (name, range) = ("counter", Range::Key("visit".into()));
+    let name = "counter";
+    let range = Range::Key("visit".into());
     let mut reader = client.cursor(name, range.into(), TTL).await.unwrap().with_events();
     let visit = direct.router().txn(Txn::publish("visit", "1")).await.unwrap().result.revision;
     let delivery = reader.next().await.unwrap();

@@ -18,7 +18,8 @@ use crate::observers::Observer;
 
 /// Calls the JSON gateway of an etcd port. Returns the HTTP status and the body.
 fn post(address: &str, path: &str, token: &str, body: &Json) -> (u16, Json) {
-    let (mut stream, body) = (TcpStream::connect(address).unwrap(), body.to_string());
+    let mut stream = TcpStream::connect(address).unwrap();
+    let body = body.to_string();
     write!(
         stream,
         "POST /v3/{path} HTTP/1.0\r\nHost: localhost\r\nAuthorization: {token}\r\n\
@@ -60,7 +61,8 @@ async fn accepted(address: &str, with: v5::Connect) -> Client {
 
 #[test]
 fn clients_of_etcd_use_an_observer() {
-    let (mut fleet, etcd) = (Fleet::founded(1), free_address());
+    let mut fleet = Fleet::founded(1);
+    let etcd = free_address();
     let _observer = Observer::of(&fleet, &["--etcd", &etcd, "--advertise", "site.example"]);
     let ok = |path: &str, body: Json| {
         let (status, answer) = post(&etcd, path, "", &body);
@@ -93,7 +95,9 @@ fn clients_of_etcd_use_an_observer() {
 
 #[tokio::test]
 async fn an_observer_is_a_gateway_of_the_one_broker() {
-    let (mut fleet, near, far) = (Fleet::new(1), free_address(), free_address());
+    let mut fleet = Fleet::new(1);
+    let near = free_address();
+    let far = free_address();
     fleet.start(0, 1, &["--mqtt", &near]);
     fleet.wait_whole(1);
     let _observer = Observer::of(&fleet, &["--mqtt", &far]);
@@ -118,7 +122,8 @@ async fn an_observer_is_a_gateway_of_the_one_broker() {
 
 #[tokio::test]
 async fn an_observer_refuses_devices_and_says_why_while_no_machine_has_a_gateway() {
-    let (mut fleet, mqtt) = (Fleet::founded(1), free_address());
+    let mut fleet = Fleet::founded(1);
+    let mqtt = free_address();
     let observer = Observer::of(&fleet, &["--mqtt", &mqtt]);
     let mut device = Client::dial(&mqtt, V5).await.unwrap();
     let greeting = tokio::time::timeout(TIMEOUT, device.greet(clean("device"))).await;
@@ -137,7 +142,8 @@ async fn an_observer_refuses_devices_and_says_why_while_no_machine_has_a_gateway
 
 #[tokio::test]
 async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
-    let (etcd, mqtt) = (free_address(), free_address());
+    let etcd = free_address();
+    let mqtt = free_address();
     let secured = Secured::start(&["--mqtt", &free_address()]);
     secured.add_users();
     secured.set_password("alice", "secret");
@@ -148,7 +154,8 @@ async fn the_gateways_of_an_observer_check_rights_and_do_nothing_for_root() {
         let login = json!({ "name": name, "password": "secret" });
         post(&etcd, "auth/authenticate", "", &login).1["token"].as_str().unwrap().to_owned()
     };
-    let (alice, root) = (log_in("alice"), log_in("root"));
+    let alice = log_in("alice");
+    let root = log_in("root");
     for (token, path, body, status) in [
         (alice.as_str(), "kv/put", pair("alice/a", "1"), 200),
         (&alice, "kv/range", key("alice/a"), 200),

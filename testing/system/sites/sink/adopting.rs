@@ -26,8 +26,10 @@ fn named_cluster(said: &str) -> String {
 #[test]
 fn a_sink_stops_at_a_cluster_that_was_rolled_back_until_it_is_adopted() {
     let Some(mut site) = Site::start() else { return };
-    let (data, copy) = (site.fleet.dir().join("data-0"), site.fleet.dir().join("copy"));
-    let (running, away) = (site.schema("running"), site.schema("away"));
+    let data = site.fleet.dir().join("data-0");
+    let copy = site.fleet.dir().join("copy");
+    let running = site.schema("running");
+    let away = site.schema("away");
     let write = |fleet: &Fleet, value: &str| {
         fleet.run_ok(&["write", "sensors/a", value, "--timeout", "60s"]);
     };

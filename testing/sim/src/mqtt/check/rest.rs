@@ -23,7 +23,8 @@ pub(super) fn nothing_is_left(history: &History, state: &Mirror) -> Verdict {
             return Err(format!("{id:?} has open ids: {progress:?}"));
         }
     }
-    let (sessions, online) = (state.sessions().count(), history.online().count());
+    let sessions = state.sessions().count();
+    let online = history.online().count();
     if sessions != online {
         return Err(format!("{online} devices are connected, and the store has {sessions}"));
     }

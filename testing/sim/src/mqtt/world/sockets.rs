@@ -26,7 +26,8 @@ pub(super) struct Socket {
 impl World {
     /// A device does whatever it does next.
     pub(super) fn tick(&mut self, number: usize) {
-        let (is_busy, now_ms) = (self.is_busy(), self.scheduler.now_ms());
+        let is_busy = self.is_busy();
+        let now_ms = self.scheduler.now_ms();
         let device = &mut self.devices[number];
         if !is_busy && device.traits.dies {
             return self.hang_up(number);
@@ -75,8 +76,8 @@ impl World {
             connect: device.connect(id, &mut self.rng),
         };
         self.checks.history.devices[number].dialed_at = self.cluster.store.revision();
-        let (is_clean, expiry_s) =
-            (hello.connect.clean_start, hello.connect.session_expiry_interval_secs);
+        let is_clean = hello.connect.clean_start;
+        let expiry_s = hello.connect.session_expiry_interval_secs;
         let gateway = run.gateway;
         self.log(|| format!("d{number} dials g{gateway} #{id} clean={is_clean} expiry={expiry_s}"));
         let socket = Socket {
@@ -159,7 +160,8 @@ impl World {
     pub(super) fn arrive_at_device(&mut self, id: u64) {
         let socket = self.sockets.get_mut(&id).expect("no socket is forgotten");
         let Some(packet) = socket.to_device.pop_front() else { return };
-        let (run, number) = (socket.run, socket.device);
+        let run = socket.run;
+        let number = socket.device;
         if socket.to_device.is_empty() {
             self.after(0, Event::Input(run, Input::Drained(ConnectionId(id))));
         }
@@ -197,7 +199,8 @@ impl World {
 fn describe(packet: &Packet) -> String {
     match packet {
         Packet::Publish(it) => {
-            let (name, qos) = (name_of(&it.payload), it.qos.value());
+            let name = name_of(&it.payload);
+            let qos = it.qos.value();
             let flags = [(it.retain, " retain"), (it.dup, " dup")];
             let flags: String = flags.iter().filter(|it| it.0).map(|it| it.1).collect();
             format!("PUBLISH {} {name} qos={qos} id={:?}{flags}", it.topic, it.packet_id)

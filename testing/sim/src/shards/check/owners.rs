@@ -57,7 +57,8 @@ pub(super) fn check_rest(stores: &Stores<'_>, keys: &[Key]) -> Verdict {
         })?;
     }
     for key in keys {
-        let (owners, mapped) = (owners_of(stores, key), map.shard_of(key));
+        let owners = owners_of(stores, key);
+        let mapped = map.shard_of(key);
         require(owners == [mapped], OWNERS, || {
             format!("{key} belongs to {owners:?}, and the map says {mapped}")
         })?;

@@ -134,7 +134,8 @@ async fn call_for(
 fn request(operation: &Operation) -> Request {
     match *operation {
         Operation::Put { key, value, lease } => {
-            let (key, value) = (key_name(key), value.encode());
+            let key = key_name(key);
+            let value = value.encode();
             Request::RequestPut(pb::PutRequest { key, value, lease, ..Default::default() })
         }
         Operation::Delete(ref keys) => {
@@ -177,7 +178,8 @@ pub(super) async fn read(run: Rc<Run>, machine: usize, mut rng: SeededRng) {
 }
 
 async fn read_once(run: &Run, machine: usize, rng: &mut SeededRng) {
-    let (before, keys) = (run.before(machine), random_keys(rng));
+    let before = run.before(machine);
+    let keys = random_keys(rng);
     let request = pb::RangeRequest { serializable: true, ..range(&keys) };
     if let Ok(pb::RangeResponse { header, kvs, .. }) = run.call(machine, RANGE, request).await {
         run.note_read(before, keys, header.unwrap().revision, state_of(&kvs));

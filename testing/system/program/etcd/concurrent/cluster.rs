@@ -17,7 +17,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn of_quorate() -> Self {
-        let (fleet, ports) = (Fleet::new(MACHINES), free_pairs());
+        let fleet = Fleet::new(MACHINES);
+        let ports = free_pairs();
         let addresses = &fleet.addresses;
         let commands = std::array::from_fn(|machine| {
             let mut serve = quorate(fleet.dir(), &["serve", "--cluster", &addresses.join(",")]);
@@ -31,11 +32,13 @@ impl Cluster {
     /// `None` if there is no etcd.
     pub(super) fn of_etcd() -> Option<Self> {
         Command::new("etcd").arg("--version").output().ok()?;
-        let (fleet, ports) = (Fleet::new(MACHINES), free_pairs());
+        let fleet = Fleet::new(MACHINES);
+        let ports = free_pairs();
         let peers = ports.map(|port| format!("http://127.0.0.1:{}", port + 1));
         let all: Vec<_> = peers.iter().zip(0..).map(|(url, at)| format!("m{at}={url}")).collect();
         let commands = std::array::from_fn(|machine| {
-            let (client, peer) = (format!("http://127.0.0.1:{}", ports[machine]), &peers[machine]);
+            let client = format!("http://127.0.0.1:{}", ports[machine]);
+            let peer = &peers[machine];
             let mut etcd = Command::new("etcd");
             etcd.current_dir(fleet.dir());
             etcd.args(["--name", &format!("m{machine}"), "--initial-cluster", &all.join(",")]);

@@ -18,7 +18,8 @@ fn record(tag: u64, created: Revision, modified: Revision, version: i64) -> Reco
 /// Revision 2 puts two keys, 3 puts one again without an answer, 4 deletes the other, and 5 puts it again.
 fn correct() -> History {
     let (a, b) = (record(1, 2, 2, 1), record(2, 2, 2, 1));
-    let (new_a, new_b) = (record(3, 2, 3, 2), record(4, 5, 5, 1));
+    let new_a = record(3, 2, 3, 2);
+    let new_b = record(4, 5, 5, 1);
     let event = |revision, key, record, previous| Event { revision, key, record, previous };
     let seen = vec![
         Seen::Events(vec![event(2, 0, Some(a), None), event(2, 1, Some(b), None)]),

@@ -58,7 +58,8 @@ async fn etcd_passes_the_same_checks_but_for_its_known_faults() {
 }
 
 async fn test(mut cluster: Cluster, tolerated: &[Fault]) {
-    let (seed, faults) = (setting("QUORATE_SEED", 1), setting("QUORATE_FAULTS", 4));
+    let seed = setting("QUORATE_SEED", 1);
+    let faults = setting("QUORATE_FAULTS", 4);
     eprintln!("QUORATE_SEED={seed} QUORATE_FAULTS={faults}");
     let run = Rc::new(Run::new(cluster.ports, tolerated));
     LocalSet::new().run_until(drive(&mut cluster, &run, SeededRng::new(seed), faults)).await;

@@ -28,7 +28,8 @@ impl Truth {
         let mut truth = Self { states: BTreeMap::from([(1, State::new())]), events: Vec::new() };
         for revision in 2..=last {
             let before = &truth.states[&(revision - 1)];
-            let (write, read) = (acknowledged.get(&revision), history.gaps.get(&revision));
+            let write = acknowledged.get(&revision);
+            let read = history.gaps.get(&revision);
             let after = match write {
                 Some(write) => Some(apply(before, write, revision)),
                 None => read.filter(|read| is_end_of_leases(before, read)).cloned(),
@@ -39,7 +40,8 @@ impl Truth {
                 return Err(format!("revision {revision}: {before:?}, {write:?}, then {read:?}"));
             };
             for key in (0..KEYS).filter(|key| before.get(key) != after.get(key)) {
-                let (record, previous) = (after.get(&key).copied(), before.get(&key).copied());
+                let record = after.get(&key).copied();
+                let previous = before.get(&key).copied();
                 truth.events.push(Event { revision, key, record, previous });
             }
             truth.states.insert(revision, after);

@@ -158,7 +158,8 @@ impl Watcher {
 
     fn random_watch(&mut self) -> Watch {
         let rng = &mut self.rng;
-        let (newest, compacted) = (self.run.newest(), self.run.compaction.get());
+        let newest = self.run.newest();
+        let compacted = self.run.compaction.get();
         let start = match rng.below(8) {
             0..3 => 0,
             3 | 4 => (newest - rng.below(100) as Revision).max(1),
@@ -223,7 +224,8 @@ impl Watcher {
     }
 
     fn receive(&mut self, stream: &mut Stream, response: &pb::WatchResponse) {
-        let (id, revision) = (response.watch_id, response.header.unwrap().revision);
+        let id = response.watch_id;
+        let revision = response.header.unwrap().revision;
         if response.created {
             assert!(!response.canceled, "a watch is refused: {response:?}");
             let (index, before) = stream.creating.pop_front().expect("a watch was asked for");
@@ -280,7 +282,8 @@ impl Watcher {
                 self.run.note_shown(stream.opened, reached);
             }
         }
-        let (all, compaction) = (&mut self.watch(index).seen, self.run.compaction.get());
+        let all = &mut self.watch(index).seen;
+        let compaction = self.run.compaction.get();
         if !all.iter().rev().any(|it| matches!(it, Seen::Compaction(at) if *at == compaction)) {
             all.push(Seen::Compaction(compaction));
         }
